@@ -19,7 +19,7 @@ from typing import Final, NamedTuple, TypeAlias
 import replikv
 from benchmarks.children import ChildFailedError, kill_children
 from benchmarks.compare import IN_FLIGHT, compare
-from benchmarks.failover import measure_failover
+from benchmarks.embedded import measure_embedded, measure_failover
 from benchmarks.features import measure_features
 from benchmarks.frames import measure_frames
 from benchmarks.growth import measure_growth
@@ -98,6 +98,10 @@ def _failover(directory: Path, given: argparse.Namespace) -> Sequence[Section]:
     return [measure_failover(directory, kills=3, stops=3) if given.quick else measure_failover(directory)]
 
 
+def _embedded(directory: Path, given: argparse.Namespace) -> Sequence[Section]:
+    return [measure_embedded(directory, seconds=1, learners=3) if given.quick else measure_embedded(directory)]
+
+
 def _tails(directory: Path, given: argparse.Namespace) -> Sequence[Section]:
     return [measure_tails(directory, seconds=5, keys=10_000) if given.quick else measure_tails(directory)]
 
@@ -115,6 +119,7 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
     "reads": Benchmark("local reads, beside a dict", _reads, by_default=True),
     "growth": Benchmark("puts by size, keys, members, learners and watchers; starts", _growth, by_default=True),
     "failover": Benchmark("the time without puts when the leader is killed or stops", _failover, by_default=True),
+    "embedded": Benchmark("quiet clusters, callbacks, and a leader that computes", _embedded, by_default=True),
     "tails": Benchmark("the slowest puts in a minute of steady load", _tails, by_default=True),
     "features": Benchmark("what each feature costs per put", _features, by_default=True),
     "puts": Benchmark(

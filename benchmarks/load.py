@@ -127,16 +127,19 @@ async def window(
 
 
 def thread_window(operation: Callable[[str], object], concurrency: int, seconds: float) -> Window:
-    """The same in threads."""
-    load = Load(seconds)
+    """The same in threads. The window begins when all are started."""
+    started = threading.Event()
 
     def client() -> None:
+        started.wait()
         for key in load.client():
             operation(key)
 
     threads = [threading.Thread(target=client) for _ in range(concurrency)]
     for thread in threads:
         thread.start()
+    load = Load(seconds)
+    started.set()
     for thread in threads:
         thread.join()
     return load.window()

@@ -21,7 +21,7 @@ from benchmarks.load import KEYS, UPDATES, VALUE, Load, Window, in_asyncio, wind
 from benchmarks.member import Member
 from replikv.etcd.rpc import PutRequest, RangeRequest, RangeResponse, StatusRequest, StatusResponse
 
-__all__ = ["serve_etcd", "serve_gateway", "serve_pysyncobj", "serve_redis"]
+__all__ = ["etcd_command", "serve_etcd", "serve_gateway", "serve_pysyncobj", "serve_redis"]
 
 START_TIMEOUT_S: Final = 20.0
 
@@ -48,14 +48,19 @@ def _cpu_s(pid: int) -> float | None:
 # -- etcd --------------------------------------------------------------------------------------------------------------
 
 
-def serve_etcd(pipe: Pipe, member: Member) -> None:
-    """A member of etcd, and its client."""
+def etcd_command(member: Member) -> list[str]:
+    """The command that runs a member of etcd."""
     peer, client = f"http://{member.address}", f"http://{member.client_address}"
     cluster = ",".join(f"{name}=http://{address}" for name, address in member.addresses.items())
     command = ["etcd", "--name", member.name, "--data-dir", str(member.directory), "--initial-cluster", cluster]
     command += ["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]
     command += ["--listen-client-urls", client, "--advertise-client-urls", client]
-    with _running(command) as pid:
+    return command
+
+
+def serve_etcd(pipe: Pipe, member: Member) -> None:
+    """A member of etcd, and its client."""
+    with _running(etcd_command(member)) as pid:
         run_asyncio(_call_etcd, pipe, member.client_address, pid)
 
 
@@ -71,8 +76,8 @@ async def _call_etcd(pipe: Pipe, address: str, pid: int) -> None:
     """The fastest client in Python: grpcio's for asyncio, one channel, and requests that are encoded in advance."""
     import grpc.aio  # noqa: PLC0415 - only etcd and the gateway need it
 
-    puts = {key: PutRequest(key=key.encode(), value=VALUE).encode() for key in KEYS}
-    gets = {key: RangeRequest(key=key.encode()).encode() for key in KEYS}
+    puts = {key: PutRequest(key=key.encode(), value=VALUE).SerializeToString() for key in KEYS}
+    gets = {key: RangeRequest(key=key.encode()).SerializeToString() for key in KEYS}
     async with grpc.aio.insecure_channel(address) as channel:
         put, get = (channel.unary_unary(f"/etcdserverpb.KV/{method}") for method in ("Put", "Range"))
         status = channel.unary_unary("/etcdserverpb.Maintenance/Status")
@@ -81,11 +86,11 @@ async def _call_etcd(pipe: Pipe, address: str, pid: int) -> None:
             await put(puts[KEYS[0]], wait_for_ready=True, timeout=START_TIMEOUT_S)
         except grpc.RpcError as error:
             raise TimeoutError(f"the server has not accepted a put within {START_TIMEOUT_S:.0f} s") from error
-        found = RangeResponse.decode(await get(gets[KEYS[0]]))
+        found = RangeResponse.FromString(await get(gets[KEYS[0]]))
         assert found.kvs[0].value == VALUE
 
         async def leads() -> bool:
-            answered = StatusResponse.decode(await status(StatusRequest().encode()))
+            answered = StatusResponse.FromString(await status(StatusRequest().SerializeToString()))
             assert answered.header is not None
             return answered.leader == answered.header.member_id
 

@@ -89,7 +89,9 @@ SYSTEMS: Final[Mapping[str, System]] = {
     "replikv on threads": System(peers.serve_threads),
     "pipeline": System(pipeline.serve, ("put",)),
     "etcd": System(others.serve_etcd, ("put", "get"), programs=["etcd"], packages=["grpc"], install=_ETCD_INSTALL),
-    "gateway": System(others.serve_gateway, ("put", "get"), packages=["grpc", "h2"], install="pip install grpcio h2"),
+    "gateway": System(
+        others.serve_gateway, ("put", "get"), packages=["grpc", "h2"], install="pip install grpcio h11 h2 protobuf"
+    ),
     "Redis": System(others.serve_redis, ("put",), followers=False, programs=["redis-server"], install="install Redis"),
     "PySyncObj": System(
         functools.partial(others.serve_pysyncobj, batches=True),

@@ -39,8 +39,9 @@ def tell_ready() -> None:
     if "READY_FILE" in os.environ:
         Path(os.environ["READY_FILE"]).touch()
     if "NOTIFY_SOCKET" in os.environ:  # systemd sets it for Type=notify
+        path = os.environ["NOTIFY_SOCKET"]
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
-            systemd.sendto(b"READY=1", os.environ["NOTIFY_SOCKET"].replace("@", "\0", 1))
+            systemd.sendto(b"READY=1", "\0" + path[1:] if path.startswith("@") else path)
 
 
 def tell_unready() -> None:

@@ -3,53 +3,46 @@
 from __future__ import annotations
 
 import contextlib
-import math
 import os
-from collections.abc import Callable, Mapping, Sequence
+import socket
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
-from functools import partial
-from types import TracebackType
-from typing import TYPE_CHECKING, Never, Self
+from typing import TYPE_CHECKING, Any, Self, TypeVar
 
-import trio
-
-from replikv.control.protocol import control_path
-from replikv.control.server import serve_control
+from replikv.environment import arguments_from_env, has_data_dir
 from replikv.errors import (
-    ClusterClosedError,
     ConfigurationError,
     EncodingError,
-    OutcomeUnknownError,
     UnavailableError,
     ValueTooLargeError,
 )
-from replikv.leadership import Leadership, lead
+from replikv.leadership import Leadership, Term, lead
 from replikv.machine.base import StateMachine
 from replikv.machine.envelope import CommandKind
 from replikv.machine.envelope import Status as ResultStatus
-from replikv.peer.failures import is_cancellation, sole_error
-from replikv.peer.forked import forked_error, leave
-from replikv.peer.loop_thread import LoopThread, check_trio
+from replikv.peer.forked import forked_error
 from replikv.peer.membership.admission import LEARNER
 from replikv.peer.metrics import Metrics
 from replikv.peer.outcomes import Outcome
-from replikv.peer.peer import Peer
 from replikv.peer.snapshots.backup import back_up
 from replikv.peer.status import Status
 from replikv.raft.membership import ChangeKind, MemberChange
+from replikv.runner import Runner
 from replikv.settings import Settings
-from replikv.startup import Startup, check_address, check_node_id
+from replikv.startup import check_address, check_node_id
 from replikv.storage.backups import Backup
-from replikv.store.former_leases import revoke_former_leases
 from replikv.store.store import Store
-from replikv.store.watches.hub import WatchHub
 from replikv.transport.base import Transport
-from replikv.workers import Workplace, another_machine, another_transport
+
+if TYPE_CHECKING:
+    from replikv.recipes import Lock
 
 __all__ = ["Cluster"]
 
+T = TypeVar("T")
 
-class Cluster:
+
+class Cluster(Runner):
     """One peer of a replicated map, inside this process.
 
     Use it as a block, or start ``run`` in your own nursery::
@@ -68,6 +61,9 @@ class Cluster:
     An exception of the body leaves the block unchanged. If the peer fails (because of its disk, for example), the body
     is cancelled and the block raises the peer's error. It raises a group only if both have failed.
 
+    A cluster that has ended can be started again. One that runs can be entered again: that block uses the same peer,
+    and does not end it.
+
     Args:
         node_id: the name of this peer, the same at every start. Not needed if ``data_dir`` has data of a peer.
         members: node id -> ``"host:port"`` of the first voters, with the same ids on every peer at the first start.
@@ -80,13 +76,17 @@ class Cluster:
             when this peer is a member. A peer whose ``data_dir`` has a membership already continues with that.
             With both ``join`` and ``members``, the same arguments are right at every start: a peer without data joins a
             running cluster, also after its disk was lost, and founds a cluster only together with all members.
+            ``True`` stands for the addresses in ``members``.
+        expect: instead of ``members``, for processes with random names. If no process at ``join`` knows a cluster, they
+            found one when at least so many are there, and all addresses answer. See docs/deployments.md.
         learner: join as a learner, and never become a voter unless promoted by name.
         data_dir: the directory of the log and the snapshots. Without it the peer keeps its data in memory: it loses the
             data when it ends, and must not return to the other members with its old id.
         workers: whether several processes on this machine have these same arguments, as the workers of gunicorn do. One
             of them runs the peer that the arguments describe, and another one continues with it when that process ends.
             Besides, each has a peer of its own, a learner in memory. The first one is ``f"{node_id}.1"``, and listens
-            on the next port. The block begins when this learner has joined. See docs/workers.md.
+            on the next port. The block begins when this learner has joined; without a majority, when it has the
+            data of its machine. See docs/workers.md.
         transport: the connection between peers; by default TCP, or none for a single peer without an address.
         machine: your own replicated state machine, beside the map.
         settings: the settings of this peer.
@@ -105,7 +105,8 @@ class Cluster:
         members: Mapping[str, str] | None = None,
         address: str | None = None,
         listen: str | None = None,
-        join: Sequence[str] = (),
+        join: Sequence[str] | bool = (),
+        expect: int | None = None,
         learner: bool = False,
         data_dir: str | os.PathLike[str] | None = None,
         workers: bool = False,
@@ -114,244 +115,93 @@ class Cluster:
         settings: Settings | None = None,
         secret: str | bytes | Sequence[str | bytes] | None = None,
     ) -> None:
-        self._settings = settings if settings is not None else Settings()
-        self._machine = machine
-        self._startup = Startup(
+        if join is True and not (members and isinstance(members, Mapping)):
+            raise ConfigurationError("join=True stands for the addresses in members, which has none: give addresses")
+        if isinstance(join, bool):
+            join = list(members.values()) if join and members else ()
+        super().__init__(
+            node_id=node_id,
+            members=members,
+            address=address,
+            listen=listen,
+            join=[join] if isinstance(join, str) else join,
+            expect=expect,
+            learner=learner,
+            data_dir=data_dir,
+            workers=workers,
+            transport=transport,
+            machine=machine,
+            settings=settings if settings is not None else Settings(),
+            secret=secret,
+        )
+
+    @classmethod
+    def from_env(
+        cls,
+        node_id: str | None = None,
+        *,
+        members: Mapping[str, str] | None = None,
+        address: str | None = None,
+        listen: str | None = None,
+        join: Sequence[str] | bool | None = None,
+        expect: int | None = None,
+        learner: bool = False,
+        data_dir: str | os.PathLike[str] | None = None,
+        workers: bool = True,
+        transport: Transport | None = None,
+        machine: StateMachine | None = None,
+        settings: Settings | None = None,
+        secret: str | bytes | Sequence[str | bytes] | None = None,
+    ) -> Self:
+        """A cluster for any number of worker processes, configured by the variables ``REPLIKV_...``. Arguments win.
+
+        It reads REPLIKV_NODE (else the name of the host), _MEMBERS, _JOIN, _ADDRESS, _LISTEN, _EXPECT, _DATA_DIR and
+        _SECRET. Without any address, it is a cluster of this machine and this directory. See docs/environment.md.
+
+        Raises ConfigurationError, which names the wrong variable.
+        """
+        with arguments_from_env(
             node_id=node_id,
             members=members,
             address=address,
             listen=listen,
             join=join,
-            learner=learner,
             data_dir=data_dir,
-            transport=transport,
-            machine=machine,
-            settings=self._settings,
             secret=secret,
-        )
-        # With ``workers``: the peer that the arguments describe, which this process may run beside its own.
-        self._machine_peer: Cluster | None = None
-        if workers:
-            self._workplace = Workplace(
-                node_id=node_id,
-                members=members,
-                address=address,
-                listen=listen,
-                join=join,
-                data_dir=self._startup.data_dir,
-                more={"transport": transport, "machine": machine, "settings": self._settings, "secret": secret},
-            )
-            self._machine_peer = Cluster(
-                node_id,
-                members=members,
-                address=address,
-                listen=listen,
-                join=join,
+            expect=expect,
+        ) as arguments:
+            local = not arguments["address"] and not arguments["members"]
+            if local and not workers and arguments["node_id"] is None:
+                arguments["node_id"] = socket.gethostname()
+            # A pod with a random name never returns to its directory, which then has only locks and the socket.
+            in_memory = arguments["expect"] is not None and not has_data_dir(data_dir)
+            if in_memory and not workers:
+                arguments["data_dir"] = None
+            cluster = cls(
+                **arguments,
                 learner=learner,
-                data_dir=data_dir,
-                transport=another_transport(transport),
-                machine=another_machine(machine),
+                workers=workers and not local,
+                transport=transport,
+                machine=machine,
                 settings=settings,
-                secret=secret,
             )
-        self._used = False
-        # The peer: set when it is made, and set again under the second name when it can be used.
-        self._begun: Peer | None = None
-        self._peer: Peer | None = None
-        # The peer when it has ended: it knows why.
-        self._ended_peer: Peer | None = None
-        self._hub: WatchHub | None = None
-        self._store: Store | None = None
-        # Cancelled to end the peer; the event is set when the peer has ended.
-        self._scope = trio.CancelScope()
-        self._ended = trio.Event()
-        # None before ``run``.
-        self._thread: LoopThread | None = None
-        # -- of the block --
-        self._nursery_manager: contextlib.AbstractAsyncContextManager[trio.Nursery] | None = None
-        self._failure: BaseException | None = None
+        cluster._in_memory = in_memory
+        cluster._is_local = local and workers
+        return cluster
 
-    def __repr__(self) -> str:
-        peer = self._begun or self._ended_peer
-        return "<Cluster, not started>" if peer is None else f"<Cluster {peer.node_id}>"
+    @staticmethod
+    def _another(**arguments: Any) -> Cluster:
+        return Cluster(**arguments)
 
-    # -- start and stop ------------------------------------------------------------------------------------------------
+    @contextlib.asynccontextmanager
+    async def lifespan(self, app: object = None) -> AsyncGenerator[None]:  # noqa: ARG002
+        """Run the cluster as long as an ASGI application: ``FastAPI(lifespan=cluster.lifespan)``.
 
-    @trio.lowlevel.enable_ki_protection
-    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run the peer until ``shutdown`` is called or this is cancelled: ``await nursery.start(cluster.run)``.
-
-        ``nursery.start`` returns when an ``async with`` block would begin. At the end, the peer stops in good order,
-        shielded from cancellation for at most ``settings.shutdown_timeout_s``.
-
-        Raises the error that made the peer fail (StorageError, CorruptionError, DataDirInUseError, WrongClusterError,
-        RemovedError, UpgradeRequiredError, InternalError for a replica that has diverged), and ConfigurationError if
-        the arguments contradict the data on disk.
+        If the peer fails, the server gets SIGTERM: it would serve on without the cluster.
         """
-        self._check_unused()
-        self._used = True
-        self._thread = LoopThread()
-        try:
-            with self._scope:
-                if self._machine_peer is None:
-                    await self._open_and_run(task_status)
-                else:
-                    async with self._workplace.take_place(self._machine_peer) as self._startup:
-                        await self._open_and_run(task_status)
-        except Exception as exc:
-            if self._ended_peer is not None:  # with ``workers``, the peer of the machine may have failed
-                self._ended_peer.ended_by(exc)
-            raise
-        finally:
-            self._ended.set()
-
-    async def _open_and_run(self, task_status: trio.TaskStatus[None]) -> None:
-        storage = await self._startup.open_storage()
-        try:
-            peer = self._startup.make_peer(storage)
-        except BaseException:
-            storage.close()
-            raise
-        self._begun = peer
-        try:
-            await self._run_peer(peer, task_status)
-        finally:
-            self._begun = None
-
-    def _check_unused(self) -> None:
-        if self._forked:
-            raise forked_error()
-        check_trio()
-        if self._used:
-            if self._thread is not None and not self._ended.is_set():
-                raise ClusterClosedError("this cluster was started before, and still runs: a Cluster runs once")
-            raise ClusterClosedError("a Cluster runs once: make a new one to start again")
-
-    async def _run_peer(self, peer: Peer, task_status: trio.TaskStatus[None]) -> None:
-        try:
-            async with trio.open_nursery() as nursery:
-                await nursery.start(peer.run)
-                self._peer = peer
-                self._hub = WatchHub(peer)
-                self._store = Store(peer, self._hub)
-                if peer.former_leases:
-                    revoke = partial(revoke_former_leases, self._store, peer, peer.former_leases)
-                    peer.start_soon(revoke, "former leases")
-                if (socket := control_path(self._startup.data_dir, self._settings.control_socket)) is not None:
-                    await nursery.start(serve_control, self, socket)
-                task_status.started()
-        except BaseExceptionGroup as group:
-            raise sole_error(group) from None
-        finally:
-            if self._hub is not None:
-                self._hub.close()
-            self._peer, self._ended_peer = None, peer
-
-    @trio.lowlevel.enable_ki_protection
-    async def shutdown(self) -> None:
-        """End the peer, and return when it has ended: all acknowledged writes are on disk, and its tasks have ended.
-
-        Inside an ``async with`` block, the body runs on without the cluster, unless it holds a lease: end it yourself.
-        A second call does nothing, and neither does a call before the start. If the call is cancelled, the peer ends
-        all the same. From another thread: ``trio.from_thread.run(cluster.shutdown)``, with ``trio_token=`` unless trio
-        has started that thread.
-        """
-        if self._thread is None:
-            check_trio()
-        elif not self._ended.is_set():
-            self._thread.check()
-        self._scope.cancel()
-        if self._used:
-            await self._ended.wait()
-        else:
-            self._used = True
-            await trio.lowlevel.checkpoint()
-
-    if not TYPE_CHECKING:  # type checkers report a plain ``with`` themselves
-
-        def __enter__(self) -> Never:
-            raise TypeError(
-                "a Cluster of replikv needs 'async with': in a program on threads, import everything from"
-                " replikv.blocking"
-            )
-
-        def __exit__(self, *_: object) -> None: ...
-
-    @trio.lowlevel.enable_ki_protection
-    async def __aenter__(self) -> Self:
-        self._check_unused()
-        manager = self._nursery_manager = trio.open_nursery()
-        nursery = await manager.__aenter__()
-        try:
-            await nursery.start(self._run_for_block, nursery.cancel_scope)
-            if self._failure is None:  # else the failure itself has cancelled this scope, and is raised below
-                await trio.lowlevel.checkpoint_if_cancelled()
-        except BaseException:
-            self._scope.cancel()
-            nursery.cancel_scope.cancel()
-            await self._close_nursery()
-            raise
-        if self._failure is not None:
-            await self._close_nursery()
-            raise self._failure
-        return self
-
-    @trio.lowlevel.enable_ki_protection
-    async def _run_for_block(
-        self, body: trio.CancelScope, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
-    ) -> None:
-        """Run the peer. A failure cancels the body of the block, and is raised at the block's end."""
-        started = _Started(task_status, self._outlive_body)
-        try:
-            await self.run(task_status=started)
-        except trio.Cancelled:
-            raise
-        except BaseException as exc:  # raised again at the end of the block
-            self._failure = exc
-            body.cancel()
-        started.started()
-
-    def _outlive_body(self) -> None:
-        """Shield the peer from an outer cancellation: a shielded clean-up in the body may still use the cluster."""
-        # A cancellation that came before this reaches the peer's tasks anyway: a shield would be too late.
-        if trio.current_effective_deadline() > -math.inf:
-            self._scope.shield = True
-
-    @trio.lowlevel.enable_ki_protection
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> bool:
-        if self._forked:
-            leave(error)
-        self._scope.cancel()
-        try:
-            swallowed = await self._close_nursery(kind, error, traceback)
-        except (trio.Cancelled, BaseExceptionGroup):  # cancelled from outside: raise that only if there is no error
-            if self._failure is None and (error is None or is_cancellation(error)):
-                raise
-            swallowed = False
-        if self._failure is None:
-            return swallowed
-        own = None if error is None else own_error(error)
-        if own is None:
-            raise self._failure
-        if isinstance(own, Exception) and isinstance(self._failure, Exception):
-            raise ExceptionGroup("the cluster failed, and so did the block's body", [own, self._failure])
-        raise BaseExceptionGroup("the cluster failed, and so did the block's body", [own, self._failure])
-
-    async def _close_nursery(
-        self,
-        kind: type[BaseException] | None = None,
-        error: BaseException | None = None,
-        traceback: TracebackType | None = None,
-    ) -> bool:
-        """Wait for the peer's end. The nursery gets only cancellations: it would wrap other errors in a group."""
-        manager, self._nursery_manager = self._nursery_manager, None
-        assert manager is not None
-        if isinstance(error, trio.Cancelled):
-            return bool(await manager.__aexit__(kind, error, traceback))
-        await manager.__aexit__(None, None, None)
-        return False
+        async with self:
+            self._stops_server = True
+            yield
 
     # -- using the cluster ---------------------------------------------------------------------------------------------
 
@@ -362,6 +212,30 @@ class Cluster:
             raise self._closed_error()
         return self._store
 
+    def bind(self, prefix: str, settings: T) -> T:
+        """Keep a settings object equal to the keys under a prefix, one key a field, and return it.
+
+        ::
+
+            settings = cluster.bind("settings/", Settings())
+            await cluster.store.put("settings/discount", 15)
+            settings.discount  # 15, and in a moment in every process
+
+        The object is of a pydantic model, a dataclass, an attrs class or a msgspec Struct, and may be frozen. A field
+        without a key has the value that it has now. A put in this process that the class refuses raises SchemaError.
+        Works in any thread, before the start and after it. Raises ConfigurationError. See docs/live-settings.md.
+        """
+        self._bindings.add(prefix, settings)
+        return settings
+
+    def accompany(self, name: str, function: Callable[[], Awaitable[object]]) -> None:
+        """Run an async function in a task whenever this cluster runs: for recipes that need no block, as Schedule.
+
+        The task begins at each start, and now if the cluster runs. It is cancelled at the stop. An exception is logged,
+        and ends only this task. Works in any thread. Raises ConfigurationError if the name is in use.
+        """
+        self._companions.add(name, function)
+
     @property
     def is_leader(self) -> bool:
         """Whether this peer is the leader, as far as it knows. Do not rely on it: a newer leader may have been elected.
@@ -370,6 +244,8 @@ class Cluster:
         """
         if self._forked:
             raise forked_error()
+        if self._thread is None or not self._thread.answers(self._settings.election_timeout_s):
+            return False  # the others have elected another leader by now
         if self._machine_peer is not None and self._machine_peer.is_leader:
             return True
         return self._peer is not None and self._peer.is_leader
@@ -385,26 +261,25 @@ class Cluster:
     def healthy(self) -> bool:
         """Whether this process works: if not, restart it. For liveness probes.
 
-        False when the peer has ended, by itself or by :meth:`shutdown`, and when the cluster's event loop has not
-        answered for ``settings.request_timeout_s`` since an earlier call of this or :meth:`ready`. True also before and
-        during the start, however long that takes, without a leader or a majority, and with a full disk: a restart ends
-        none of that.
+        False when the peer has ended, by itself or by :meth:`shutdown`, and when the cluster's event loop has been
+        stalled for ``settings.request_timeout_s``. True also before and during the start, however long that takes,
+        without a leader or a majority, and with a full disk: a restart ends none of that.
 
         Works in any thread, and does not wait.
         """
         if self._forked:
             raise forked_error()
         if self._thread is None:
-            return not self._used
-        return not self._ended.is_set() and self._thread.answers(self._settings.request_timeout_s)
+            return not self._scope.cancel_called
+        return self._running and self._thread.answers(self._settings.request_timeout_s)
 
     def ready(self) -> bool:
         """Whether this peer can serve now. For readiness probes, and for load balancers.
 
         True when the block has begun and the peer is not about to end; it knows a leader; since it does, its replica
         has had all writes that were acknowledged before; and it has its final role, as in :meth:`wait_ready`. So it is
-        false during an election, and without a majority. It is also false when the cluster's event loop has not
-        answered for ``settings.election_timeout_s`` since an earlier call.
+        false during an election, and without a majority. It is also false when the cluster's event loop has been
+        stalled for ``settings.election_timeout_s``.
 
         Other members that are down do not count. So before another process may be restarted, use :meth:`wait_ready`.
         Works in any thread, and does not wait.
@@ -438,8 +313,8 @@ class Cluster:
             problems = self._begun.doctor()
             if self._machine_peer is not None and self._machine_peer._begun is not None:
                 problems += self._machine_peer._begun.doctor()
-            return list(dict.fromkeys(problems))
-        if self._used and not self._ended.is_set() and not self._forked:
+            return list(dict.fromkeys(problems + self._bindings.problems()))
+        if self._running and not self._forked:
             return []  # the data directory is being opened
         raise self._closed_error()
 
@@ -551,6 +426,30 @@ class Cluster:
         Raises ConfigurationError, ClusterClosedError.
         """
         return lead(self.store, name, self._open_peer().node_id, ttl_s)
+
+    async def lead(
+        self,
+        name: str,
+        function: Callable[[Leadership], Awaitable[T]] | Callable[[], Awaitable[T]],
+        *,
+        ttl_s: float = 10.0,
+    ) -> T:
+        """Run a function whenever this process holds the leadership with this name, also again after each loss.
+
+        The function gets the Leadership if it takes an argument. A loss cancels it, as in :meth:`leading`. This call
+        ends only when the function returns or raises by itself, and then does the same.
+        """
+        while True:
+            with Term(name, function) as term:
+                async with self.leading(name, ttl_s=ttl_s) as leadership:
+                    with term.running(leadership) as call:
+                        return await call()
+
+    def lock(self, name: str, *, ttl_s: float = 10.0, owner: Any = None) -> Lock:
+        """The lock with this name, for ``async with``: the same as ``Lock(cluster.store, name)`` of the recipes."""
+        from replikv.recipes import Lock  # noqa: PLC0415  # the recipes import this class
+
+        return Lock(self.store, name, ttl_s=ttl_s, owner=owner)
 
     async def transfer_leadership(self, to: str | None = None) -> None:
         """Make another voter the leader, and return when it leads. Without ``to``, the one with the longest log.
@@ -676,23 +575,6 @@ class Cluster:
         replica = peer.replica
         return replica.position, replica.digest().hex()
 
-    def _open_peer(self) -> Peer:
-        if self._peer is None:
-            raise self._closed_error()
-        return self._peer
-
-    @property
-    def _forked(self) -> bool:
-        """Whether the peer runs in the parent of this process."""
-        return self._thread is not None and self._thread.forked
-
-    def _closed_error(self) -> ClusterClosedError:
-        if self._forked:
-            return forked_error()
-        if self._ended_peer is not None:
-            return self._ended_peer.closed_error()
-        return ClusterClosedError("the cluster is not open: use it inside its block")
-
 
 def check_token(token: object) -> tuple[int, int]:
     """The session and the sequence number. Raises ConfigurationError unless this can be the token of a command."""
@@ -704,25 +586,3 @@ def check_token(token: object) -> tuple[int, int]:
         f"{token!r} is not the token of a command: use OutcomeUnknownError.token, which is two integers; a membership"
         " change has no token: see status().members"
     )
-
-
-def own_error(error: BaseException) -> BaseException | None:
-    """The body's error without cancellations and errors of its calls, which follow from the peer's failure."""
-    felt = (trio.Cancelled, ClusterClosedError, OutcomeUnknownError)
-    if isinstance(error, BaseExceptionGroup):
-        return error.split(felt)[1]
-    return None if isinstance(error, felt) else error
-
-
-class _Started:
-    """A task status that may be started twice, and calls a function before the first time."""
-
-    def __init__(self, task_status: trio.TaskStatus[None], before: Callable[[], None]) -> None:
-        self._task_status: trio.TaskStatus[None] | None = task_status
-        self._before = before
-
-    def started(self, value: None = None) -> None:
-        task_status, self._task_status = self._task_status, None
-        if task_status is not None:
-            self._before()
-            task_status.started(value)

@@ -16,9 +16,9 @@ import os
 import signal
 import threading
 import weakref
-from typing import Protocol
+from typing import NoReturn, Protocol, Self
 
-__all__ = ["Inherited", "register_at_fork"]
+__all__ = ["Inherited", "ProcessLocal", "register_at_fork"]
 
 
 class Inherited(Protocol):
@@ -27,6 +27,21 @@ class Inherited(Protocol):
     def after_fork_in_child(self) -> None:
         """Called in the child, before its other code. Must not block, and must not change what the parent shares."""
         ...
+
+
+class ProcessLocal:
+    """An object that cannot be sent to another process, and says what to do instead."""
+
+    __slots__ = ()
+
+    def __copy__(self) -> Self:
+        return self
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(
+            f"a {type(self).__name__} of replikv cannot be pickled or copied, since it belongs to this process: pass"
+            " plain data, such as dict(store.items()), or start a Cluster with workers=True in the other process"
+        )
 
 
 _registered: weakref.WeakSet[Inherited] = weakref.WeakSet()

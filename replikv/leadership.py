@@ -10,8 +10,10 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-from collections.abc import AsyncGenerator
-from typing import Final
+import inspect
+from collections.abc import AsyncGenerator, Callable, Iterator
+from functools import partial
+from typing import Any, Final, Generic, Self, TypeVar
 
 from replikv.errors import ConfigurationError, LeaseExpiredError, OutcomeUnknownError, UnavailableError
 from replikv.logs import get_logger
@@ -20,7 +22,9 @@ from replikv.store.leases import Lease
 from replikv.store.store import Store
 from replikv.store.txn import Compare
 
-__all__ = ["PREFIX", "Leadership", "candidates", "lead"]
+__all__ = ["PREFIX", "Leadership", "Term", "candidates", "lead"]
+
+T = TypeVar("T")
 
 PREFIX: Final = "_replikv/leading/"
 """Keys are PREFIX, the name (% and / escaped as in a URL), a slash, and the lease in 16 hexadecimal digits."""
@@ -48,6 +52,43 @@ class Leadership:
     def remaining_s(self) -> float:
         """For how long this process surely leads, even if the lease cannot be renewed; 0 when that time is over."""
         return self.lease.remaining_s
+
+
+class Term(Generic[T]):
+    """One round of ``Cluster.lead``, on any face: a block around the leadership that ends quietly if that is lost."""
+
+    def __init__(self, name: str, function: Callable[..., T]) -> None:
+        self._name = name
+        self._function = function
+        self._own_error: BaseException | None = None
+
+    @contextlib.contextmanager
+    def running(self, leadership: Any) -> Iterator[Callable[[], T]]:
+        """The block in which the function runs. The value is the function, with the leadership if it needs one."""
+        call = self._function
+        try:
+            inspect.signature(call).bind()
+        except TypeError:
+            call = partial(call, leadership)
+        try:
+            yield call
+        except LeaseExpiredError as exc:
+            if leadership.remaining_s:  # so it is about another lease
+                self._own_error = exc
+            raise
+        except (UnavailableError, OutcomeUnknownError) as exc:
+            if leadership.remaining_s:
+                raise
+            raise LeaseExpiredError(f"the leadership {self._name!r} was lost: {exc}") from exc
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
+        if not isinstance(error, LeaseExpiredError) or error is self._own_error:
+            return False
+        get_logger("leadership").warning("leadership lost", leadership=self._name, reason=str(error))
+        return True
 
 
 def candidates(name: str) -> str:

@@ -11,17 +11,19 @@ equal line within ``REPEAT_S`` is counted instead of written, and the next writt
 from __future__ import annotations
 
 import contextlib
+import inspect
 import logging
 import os
 import threading
 import time
 import traceback
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, Final
 
 import structlog
 
-__all__ = ["CAUSES_MAX", "REPEAT_S", "Logger", "get_logger"]
+__all__ = ["CAUSES_MAX", "REPEAT_S", "Logger", "describe", "get_logger"]
 
 REPEAT_S: Final = 60.0
 """An equal line is written once within this time."""
@@ -110,20 +112,24 @@ class Logger:
         self._write("error", event, fields, exc_info)
 
     def _write(self, level: str, event: str, fields: dict[str, object], error: BaseException | None) -> None:
-        if level != "debug":
-            cause = (event, *(f"{name}={value}" for name, value in fields.items()), repr(error))
-            repeated = self._repeats.note(cause)
-            if repeated is None:
-                return
-            if repeated:
-                fields["repeated"] = repeated
         try:
+            if level != "debug":
+                cause = (event, *(f"{name}={value}" for name, value in fields.items()), describe(error))
+                repeated = self._repeats.note(cause)
+                if repeated is None:
+                    return
+                if repeated:
+                    fields["repeated"] = repeated
             with _lines.writing:
                 self._hand_over(level, event, {**self._bound, **fields}, error)
-        except Exception as exc:  # from the application's logging: a processor, a filter, a handler, a closed pipe
-            if logging.raiseExceptions and self._repeats.note(("logging has failed", repr(exc))) is not None:
-                exc.add_note(f"a log line of replikv was lost by this error: {event}")
-                with contextlib.suppress(Exception):
+        except structlog.DropEvent:
+            pass  # of a processor that runs in a formatter of ``logging``, where structlog does not catch it
+        except BaseException as exc:  # from the application's logging: a processor, a filter, a handler, a closed pipe
+            if not isinstance(exc, Exception) and threading.current_thread() is threading.main_thread():
+                raise  # it is to end the program, and may be that of a signal handler
+            with contextlib.suppress(Exception):
+                if logging.raiseExceptions and self._repeats.note(("logging has failed", describe(exc))) is not None:
+                    exc.add_note(f"a log line of replikv was lost by this error: {event}")
                     traceback.print_exception(exc)
 
     def _hand_over(self, level: str, event: str, fields: dict[str, object], error: BaseException | None) -> None:
@@ -132,7 +138,7 @@ class Logger:
         if structlog.is_configured():
             if error is not None:
                 fields["exc_info"] = error
-            getattr(structlog.get_logger(name, component=self._component), level)(event, **fields)
+            _structlog_method(name, self._component, level)(event, **fields)
             return
         logger = logging.getLogger(name)
         if logger.isEnabledFor(_LEVELS[level]):
@@ -168,6 +174,25 @@ class Repeats:
 def get_logger(component: str, *, clock: Callable[[], float] = time.monotonic, **bound: object) -> Logger:
     """A logger for a part of replikv: ``replikv.<component>`` in the standard library's tree."""
     return Logger(component, bound, Repeats(clock))
+
+
+def _structlog_method(name: str, component: str, level: str) -> Callable[..., object]:
+    """The plain function that passes a line to the application's processors, whatever its wrapper class is."""
+    wrapper = structlog.get_config()["wrapper_class"]
+    if inspect.iscoroutinefunction(getattr(wrapper, level, None)):
+        wrapper = structlog.stdlib.BoundLogger  # what AsyncBoundLogger wraps; that itself needs a loop of asyncio
+    logger = structlog.wrap_logger(None, wrapper_class=wrapper, logger_factory_args=(name,)).bind(component=component)
+    # Twisted's wrapper has no levels, and an application's own one may have any methods.
+    method: Callable[..., object] | None = getattr(logger, level, None) or getattr(logger, "msg", None)
+    return method or partial(logger._proxy_to_logger, level)
+
+
+def describe(error: BaseException | None) -> str:
+    """The ``repr`` of an error. That of an application's class may fail."""
+    try:
+        return repr(error)
+    except Exception:
+        return type(error).__name__
 
 
 def _readable(value: object) -> str:

@@ -40,9 +40,14 @@ class Settings:
     """The Unix socket for the commands of the shell, relative to ``data_dir``. Empty: none. A peer in memory has one
     only if this is an absolute path."""
 
+    shorten_switch_interval: bool = True
+    """On asyncio and threads: whether Python's switch interval may be shortened while this process holds a lease or
+    has bound settings, and while its computing threads leave the peer no turn. Without it, a busy application may lose
+    its leases."""
+
     # -- time (Raft paper, section 5.6: broadcast time << election timeout << time between failures) ------------------
     heartbeat_interval_s: float = 0.1
-    """The leader's heartbeat, and the length of a tick. etcd: 0.1."""
+    """The leader's heartbeat, and the length of a tick. A quiet cluster may leave out every second one. etcd: 0.1."""
     election_timeout_s: float = 1.0
     """A follower campaigns after one to two of these without a leader. etcd: 1.0, ten heartbeats."""
     request_timeout_s: float = 10.0
@@ -64,9 +69,17 @@ class Settings:
     """A joining peer becomes a voter while there are fewer than this. The others stay learners, with the same reads,
     puts and watches. Five voters survive the loss of two; with more voters, each put waits for more disks. dqlite: 3
     voters by default."""
+    move_busy_leader: bool = True
+    """Whether leadership moves from a process whose application computes to a voter that has time. A leader that
+    ``transfer_leadership`` has chosen stays."""
     voter_replace_after_s: float = 30.0
     """If a voter is unreachable for so long, a learner that has caught up becomes a voter in its place. Long enough for
     a restart or a deployment."""
+    memory_member_remove_after_s: float = 45.0
+    """The leader removes a member without a disk that is silent for so long. If it still runs, it joins again."""
+    member_remove_after_s: float | None = None
+    """The same for members with disks; a voter is removed only if three remain. None: they stay until you remove them.
+    Consul: 72 hours."""
 
     # -- sizes of what is proposed: value < command < entry < frame ----------------------------------------------------
     value_bytes_max: int = 1 * MIB
@@ -169,10 +182,11 @@ class Settings:
     def __post_init__(self) -> None:
         for field in dataclasses.fields(self):
             value: object = getattr(self, field.name)
-            if field.name in ("cluster_name", "zone", "control_socket", "lease_reads"):
-                expected = bool if field.name == "lease_reads" else str
+            if (expected := type(field.default)) in (str, bool):
                 if not isinstance(value, expected):
                     raise ConfigurationError(f"{field.name} must be a {expected.__name__}, not {value!r}")
+                continue
+            if value is None and field.default is None:
                 continue
             number = int | float if field.name.endswith("_s") else int
             if isinstance(value, bool) or not isinstance(value, number):

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import os
 import threading
-import uuid
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
@@ -16,6 +16,7 @@ from replikv.machine.base import StateMachine
 from replikv.peer.membership.admission import cluster_id_of
 from replikv.peer.membership.requests import NODE_ID_BYTES_MAX
 from replikv.peer.peer import Joining, Peer, own_identity
+from replikv.peer.system import SYSTEM
 from replikv.raft.entries import SnapshotMetadata
 from replikv.raft.membership import Membership
 from replikv.settings import Settings
@@ -53,6 +54,7 @@ class Startup:
         machine: StateMachine | None,
         settings: Settings,
         secret: str | bytes | Sequence[str | bytes] | None,
+        expect: int | None = None,
         lease_notes: LeaseNotes | None = None,
     ) -> None:
         if not isinstance(settings, Settings):
@@ -72,7 +74,9 @@ class Startup:
         self._members = dict(members) if members is not None else None
         self._address = address
         self._listen = listen
-        self._data_dir = Path(data_dir) if data_dir is not None else None
+        self._given_dir = Path(data_dir) if data_dir is not None else None
+        # The application may change to another directory.
+        self._data_dir = self._given_dir.absolute() if self._given_dir is not None else None
         if secret is not None and transport is not None:
             raise ConfigurationError(
                 "secret= and transport= contradict each other: give it to the transport, as in"
@@ -82,7 +86,10 @@ class Startup:
         self._transport = transport
         self._tcp = TcpTransport(secret=secret) if transport is None else None
         self._machine = machine
-        self._join = join if isinstance(join, str) else tuple(join)
+        # The state of the machine before the first start, or why it is not known; None before that start.
+        self._first_state: list[bytes] | Exception | None = None
+        self._join = tuple(join)
+        self._expect = expect
         self._learner = learner
         # Without an argument, None until the data directory is open.
         self._lease_notes = lease_notes
@@ -93,14 +100,50 @@ class Startup:
         """The directory of the log and the snapshots; None for a peer in memory."""
         return self._data_dir
 
+    def prepare(self) -> None:
+        """Make the arguments ready for a start, the first or a later one. Raises ConfigurationError."""
+        machine = self._machine
+        if self._first_state is None:
+            self._find_data()
+            try:
+                self._first_state = [] if machine is None else list(machine.snapshot())
+            except Exception as exc:  # matters only for a later start
+                self._first_state = exc
+            return
+        if isinstance(self._first_state, Exception):
+            raise ConfigurationError(
+                "this Cluster cannot start again, since snapshot() of its new StateMachine has failed: make a new"
+                " Cluster with a new machine"
+            ) from self._first_state
+        if machine is not None:  # the log is applied from its beginning
+            machine.activate(1)
+            machine.restore(iter(self._first_state))
+        self._tcp = copy.copy(self._tcp)
+        if hasattr(self._transport, "__copy__"):
+            self._transport = copy.copy(self._transport)
+
+    def _find_data(self) -> None:
+        """Look for data where earlier versions kept it: they took a relative ``data_dir`` as of the start."""
+        given, own = self._given_dir, self._data_dir
+        if given is None or own is None or not os.path.isdir(given / "wal") or given.resolve() == own.resolve():
+            return
+        other = given.absolute()
+        if not os.path.isdir(own / "wal"):
+            self._data_dir = other
+        get_logger("startup").warning(
+            "relative data_dir is ambiguous",
+            data_dir=str(self._data_dir),
+            reason=f"it meant {own} when the Cluster was made, and {other} has data: give data_dir an absolute path",
+        )
+
     def _check(self) -> None:
         node_id, members = self._node_id, self._members
         if node_id is None and self._data_dir is None:
             raise ConfigurationError("node_id is missing: a peer without a data_dir to read it from needs a name")
         if node_id is not None:
             check_node_id(node_id)
-        if isinstance(self._join, str):
-            raise ConfigurationError(f"join must be a list of addresses, not the str {self._join!r}")
+        if self._expect is not None:
+            self._check_expect(self._expect)
         for joined in self._join:
             check_address("join", joined)
         if self._learner and (not self._join or self._founds):
@@ -130,6 +173,19 @@ class Startup:
         if len(set(addresses)) < len(addresses):
             raise ConfigurationError(f"two members have the same address: {members}")
 
+    def _check_expect(self, expect: object) -> None:
+        if type(expect) is not int or expect < 1:
+            raise ConfigurationError(f"expect must be a number of processes, 1 or more, not {expect!r:.100}")
+        if self._members is not None or self._learner:
+            raise ConfigurationError("expect= finds the first voters itself: leave out members= and learner=")
+        if not self._join:
+            raise ConfigurationError("expect= needs join=: a host name with the addresses of all processes, or a list")
+        if self._transport is not None and not hasattr(self._transport, "__copy__"):
+            raise ConfigurationError(
+                f"expect= needs a second transport until there is a cluster: give {type(self._transport).__name__} a"
+                " method __copy__, which returns a new one with the same configuration"
+            )
+
     @property
     def _founds(self) -> bool:
         """Whether this peer is a founding member, if there is no cluster yet."""
@@ -145,11 +201,11 @@ class Startup:
         """The storage; initialized, unless this peer has to join. Raises ConfigurationError, StorageError."""
         storage: Storage
         if self._data_dir is None:
-            storage = VolatileStorage()
+            storage = VolatileStorage(SYSTEM.get().new_id)
             if self._founds:
                 self._initialize(storage)
             return storage
-        directory = self._data_dir.absolute()  # the application may change to another one
+        directory = self._data_dir
 
         def open_disk() -> Storage:
             with _warning_if_slow(directory):
@@ -159,16 +215,22 @@ class Startup:
 
     def _open_disk(self, directory: Path) -> Storage:
         settings = self._settings
-        disk = DiskStorage(directory, segment_bytes=settings.wal_segment_bytes, snapshots_kept=settings.snapshots_kept)
+        make = SYSTEM.get().disk or DiskStorage
+        disk = make(directory, segment_bytes=settings.wal_segment_bytes, snapshots_kept=settings.snapshots_kept)
         try:
             self._forget_former_list(disk)
             if disk.identity is not None:
                 self._check_against_disk(disk, disk.identity, directory)
                 self._move(disk, disk.identity)
-            elif self._founds:
+            elif disk.outdated and not self._others():
+                raise ConfigurationError(
+                    f"{directory} belongs to a peer that was stopped while it joined its cluster again: start it with"
+                    " its node id, its address and join="
+                )
+            elif self._founds and not disk.outdated:
                 self._initialize(disk)
             incarnation = disk.draw_incarnation() if disk.identity is None else disk.identity.incarnation
-            self._lease_notes = LeaseNotes(directory, incarnation)
+            self._lease_notes = SYSTEM.get().lease_notes(directory, incarnation)
         except BaseException:
             disk.close()
             raise
@@ -181,7 +243,7 @@ class Startup:
             raise ConfigurationError(f"node_id is missing: {self._data_dir} is empty, so this is the first start")
         address = self._address or (self._members[node_id] if self._members else "")
         if self._members is None:
-            cluster_id = uuid.uuid4().hex
+            cluster_id = SYSTEM.get().new_id()
         else:
             cluster_id = cluster_id_of(self._members, self._settings.cluster_name)
         identity = Identity(cluster_id, node_id, storage.draw_incarnation(), address, self._listen or address)
@@ -247,7 +309,9 @@ class Startup:
             version=__version__,
             lease_notes=self._lease_notes,
             addresses=self._others(),
-            may_replace=bool(self._join and self._members is not None),
+            listed=tuple(self._members or ()),
+            may_replace=bool(self._expect or (self._join and self._members is not None)),
+            expect=self._expect or 0,
         )
 
     def _joining(self, identity: Identity | None) -> Joining:
@@ -258,11 +322,12 @@ class Startup:
             raise ConfigurationError(
                 f"node_id is missing: {self._data_dir} is empty, so this peer has to join under one"
             )
-        if self._address is None:
+        address = self._address or (self._members or {}).get(self._node_id)
+        if address is None:
             raise ConfigurationError("address is missing: the members have to dial a peer that joins")
-        if not members:
+        if not members and self._expect != 1:
             raise ConfigurationError(f"join={list(self._join)} contains only this peer: give addresses of members")
-        return Joining(self._node_id, self._address, self._listen or self._address, members, self._learner)
+        return Joining(self._node_id, address, self._listen or address, members, self._learner)
 
 
 @contextlib.contextmanager

@@ -18,12 +18,12 @@ from __future__ import annotations
 import contextlib
 import errno
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from typing import Final, TypeVar
 
 import trio
 
-__all__ = ["NoThreadError", "run_in_thread", "try_in_thread"]
+__all__ = ["SIMULATED_WAIT", "NoThreadError", "run_in_thread", "try_in_thread"]
 
 T = TypeVar("T")
 
@@ -41,6 +41,9 @@ PAUSE_S: Final = 0.00005
 """How often and how long a busy event loop pauses for threads. This costs it less than a tenth of its time."""
 
 _limiter: Final = trio.lowlevel.RunVar[trio.CapacityLimiter]("replikv's threads")
+
+SIMULATED_WAIT: Final = trio.lowlevel.RunVar[Callable[[], Awaitable[None]] | None]("instead of threads", default=None)
+"""Set in a simulated process, which has no threads: a blocking call runs in the event loop, between two such waits."""
 
 
 class NoThreadError(OSError):
@@ -88,6 +91,12 @@ def _pausing(has_work: Callable[[], bool]) -> Iterator[None]:
 
 async def run_in_thread(call: Callable[..., T], *args: object, limiter: trio.CapacityLimiter | None = None) -> T:
     """Run a short blocking call, and return its result. A cancelled caller waits until the call ends."""
+    if (wait := SIMULATED_WAIT.get()) is not None:
+        await wait()
+        result = call(*args)
+        with trio.CancelScope(shield=True):
+            await wait()
+        return result
     if limiter is None:
         try:
             limiter = _limiter.get()

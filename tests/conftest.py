@@ -1,28 +1,74 @@
-"""Fixtures for the whole suite."""
+"""Settings and fixtures for the whole suite. CONTRIBUTING.md describes its tiers."""
 
 from __future__ import annotations
 
+import collections
+import gc
+import os
+import random
+import sys
 from collections.abc import Iterator
 
 import pytest
 import structlog
-from hypothesis import HealthCheck, settings
+import trio
+from hypothesis import HealthCheck, is_hypothesis_test, settings
 
+from replikv.peer.system import SYSTEM, System
 from replikv.version import COMPILED
 
-pytest_plugins = ["time_limit"]
+LONG_TIMEOUT_S = 3600
 
-# A busy machine takes longer than any deadline for one example, or for making some. The time limit of each test finds
+# The tests start hundreds of processes. Without bytecode files, each of them compiles the whole package again.
+os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+sys.dont_write_bytecode = False
+
+# A busy machine takes longer than any deadline for one example, or for making some. The timeout of each test finds
 # endless loops.
-settings.register_profile("replikv", deadline=None, suppress_health_check=[HealthCheck.too_slow])
-settings.load_profile("replikv")
+settings.register_profile("thorough", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.register_profile("quick", settings.get_profile("thorough"), max_examples=15, derandomize=True)
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Skip the tests that cannot run against the compiled wheel."""
+def is_first_tier(config: pytest.Config) -> bool:
+    return "not slow" in config.option.markexpr
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Property tests try a few fixed examples in the first tier, and all of their examples otherwise."""
+    settings.load_profile("quick" if is_first_tier(config) else "thorough")
+
+
+@pytest.hookimpl(tryfirst=True)  # before -m selects
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Divide sampled tests between the tiers. Put property tests into both, and long tests into neither."""
+    if "long" not in config.option.markexpr:
+        config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("long")])
+        items[:] = [item for item in items if not item.get_closest_marker("long")]
+    cases = collections.Counter[str]()
     for item in items:
+        if item.get_closest_marker("long"):
+            item.add_marker(pytest.mark.timeout(LONG_TIMEOUT_S))
+        elif sampled := item.get_closest_marker("sampled"):
+            function = item.nodeid.partition("[")[0]
+            if cases[function] % sampled.kwargs["every"]:
+                item.add_marker(pytest.mark.slow)
+            cases[function] += 1
+        if not is_first_tier(config) and is_hypothesis_test(getattr(item, "obj", None)):
+            item.add_marker(pytest.mark.slow)
         if COMPILED and item.get_closest_marker("interpreted"):
             item.add_marker(pytest.mark.skip(reason="replaces parts of compiled modules"))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Iterator[None]:
+    """Hide the collected tests from the garbage collector, which would pause each full collection to walk them."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.enable()
 
 
 @pytest.fixture(autouse=True)
@@ -30,3 +76,16 @@ def _structlog_defaults() -> Iterator[None]:
     """Reset structlog after each test: ``capture_logs`` leaves it configured, and later log lines miss ``logging``."""
     yield
     structlog.reset_defaults()
+
+
+@pytest.fixture(autouse=True)
+def _seeded_chance(request: pytest.FixtureRequest) -> None:
+    """Under a virtual clock, election timeouts and the order of tasks are the same in each run of a test.
+
+    Otherwise a rare series of split votes fails a test that expects a leader in time. ``--replikv-seed`` tries others.
+    """
+    if "autojump_clock" in request.fixturenames:
+        source = random.Random(request.config.getoption("--replikv-seed", None) or 0)
+        token = SYSTEM.set(System(random=lambda: random.Random(source.getrandbits(64))))
+        request.addfinalizer(lambda: SYSTEM.reset(token))  # noqa: PT021  # only for these tests
+        trio._core._run._r.seed(source.getrandbits(64))  # as pytest-trio does for Hypothesis

@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
 import io
+import json
 import logging
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
 from typing import Any
 
 import pytest
 import structlog
+import trio
 
+from replikv import Cluster, aio, blocking
 from replikv.logs import CAUSES_MAX, REPEAT_S, Logger, get_logger
 
 
@@ -101,7 +106,9 @@ def test_structlog_is_followed_once_it_is_configured(when: str) -> None:
 
 
 @pytest.mark.parametrize("by", ["structlog", "logging"])
-def test_logging_that_fails_harms_nobody(records: Records, capsys: pytest.CaptureFixture[str], by: str) -> None:
+def test_a_logging_failure_does_not_reach_the_caller(
+    records: Records, capsys: pytest.CaptureFixture[str], by: str
+) -> None:
     """A processor or filter may raise, or a pipe may be closed. Standard error has the failure, once for equal ones."""
 
     def fail(*_: object) -> Any:
@@ -119,19 +126,97 @@ def test_logging_that_fails_harms_nobody(records: Records, capsys: pytest.Captur
     assert "a log line of replikv was lost by this error: first" in told
 
 
+class WithoutLevels(structlog.BoundLoggerBase):
+    """A wrapper class of an application."""
+
+
+class WithMsg(structlog.BoundLoggerBase):
+    """As the wrapper class for Twisted."""
+
+    def msg(self, event: str, **fields: Any) -> None:
+        self._proxy_to_logger("msg", event, **fields)
+
+
+@pytest.mark.parametrize(
+    "wrapper",
+    [
+        structlog.stdlib.AsyncBoundLogger,
+        structlog.stdlib.BoundLogger,
+        structlog.BoundLogger,
+        structlog.make_filtering_bound_logger(logging.INFO),
+        WithoutLevels,
+        WithMsg,
+    ],
+)
+@pytest.mark.parametrize("face", ["trio", "asyncio", "threads"])
+def test_lines_arrive_under_every_wrapper_class(wrapper: Any, face: str, capsys: pytest.CaptureFixture[str]) -> None:
+    """They pass the application's processors, also where its own calls are awaited."""
+    structlog.configure(wrapper_class=wrapper, processors=[structlog.processors.JSONRenderer()])
+
+    async def use(cluster: Any) -> None:
+        async with cluster:
+            await cluster.store.put("key", 1)
+
+    if face == "trio":
+        trio.run(use, Cluster("a"))
+    elif face == "asyncio":
+        asyncio.run(use(aio.Cluster("a")))
+    else:
+        with blocking.Cluster("a") as cluster:
+            cluster.store.put("key", 1)
+    output, errors = capsys.readouterr()
+    assert "" == errors
+    assert "a" in [json.loads(line).get("node") for line in output.splitlines()]
+
+
+class UnprintableError(Exception):
+    def __repr__(self) -> str:
+        raise AttributeError("no such field")
+
+
+@pytest.mark.parametrize("kind", [SystemExit, asyncio.CancelledError, UnprintableError, structlog.DropEvent])
+def test_no_exception_of_logging_ends_the_thread_of_the_peers(
+    records: Records, capsys: pytest.CaptureFixture[str], kind: type[BaseException]
+) -> None:
+    """The peer serves. The lost lines are reported, unless they were dropped on purpose."""
+
+    def fail(_: object) -> bool:
+        if threading.current_thread() is threading.main_thread():
+            return True
+        raise kind
+
+    records.addFilter(fail)
+    with blocking.Cluster("a") as cluster:
+        assert 1 == cluster.store.put("key", 1)
+    assert (kind is not structlog.DropEvent) == ("a log line of replikv was lost" in capsys.readouterr().err)
+
+
+def test_an_exit_during_a_line_of_the_main_thread_is_not_lost(records: Records) -> None:
+    """It may be that of a handler of SIGTERM."""
+    records.addFilter(lambda _: sys.exit(3))
+    with pytest.raises(SystemExit):
+        get_logger("test").warning("line")
+
+
+def test_an_error_without_a_repr_is_logged(records: Records) -> None:
+    """Callbacks raise the application's classes."""
+    get_logger("test").exception("failed", exc_info=UnprintableError())
+    assert ["failed"] == records.texts
+
+
 # -- the form of a line ------------------------------------------------------------------------------------------------
 
 
-def test_fields_are_readable_and_there_for_handlers(records: Records) -> None:
+def test_fields_are_in_the_text_and_on_the_record(records: Records) -> None:
     """They are text after the event, and attributes of the record. The record has the file and line of the call."""
     get_logger("part", node="a").warning("peer refused", peer="b", reason="of another cluster", size=3)
     (record,) = records.records
     assert "peer refused node=a peer=b reason='of another cluster' size=3" == record.getMessage()
     assert ("replikv.part", "a", "b", 3) == (record.name, record.node, record.peer, record.size)
-    assert "test_fields_are_readable_and_there_for_handlers" == record.funcName
+    assert "test_fields_are_in_the_text_and_on_the_record" == record.funcName
 
 
-def test_what_others_say_forges_no_line_and_no_field(records: Records) -> None:
+def test_values_cannot_forge_lines_or_fields(records: Records) -> None:
     """Control characters, quotes and percent signs in values are escaped."""
     get_logger("part").warning("peer refused", reason="x\nERROR disk=full %s", peer="b=1", empty="")
     assert [r"peer refused reason='x\nERROR disk=full %s' peer='b=1' empty=''"] == records.texts
@@ -179,7 +264,7 @@ def refuse(log: Logger, reason: str, times: int = 1) -> None:
         log.bind(attempt=attempt).warning("peer refused", peer="b", reason=reason)
 
 
-def test_one_cause_is_one_line_and_then_one_now_and_then(records: Records) -> None:
+def test_lines_of_one_cause_are_rate_limited(records: Records) -> None:
     """The next line has the number of omitted ones. Bound fields may change without making another cause."""
     clock = Clock()
     log = get_logger("part", clock=clock)
@@ -195,7 +280,7 @@ def test_one_cause_is_one_line_and_then_one_now_and_then(records: Records) -> No
     assert ["peer refused attempt=0 peer=b reason=secret repeated=4"] == records.texts[2:]
 
 
-def test_another_cause_is_told_at_once(records: Records) -> None:
+def test_another_cause_is_logged_at_once(records: Records) -> None:
     """Another reason, peer or event is another cause, and so is the same event of another owner."""
     log = get_logger("part", clock=Clock())
     refuse(log, "secret")
@@ -214,7 +299,7 @@ def test_debug_lines_are_all_written(records: Records) -> None:
     assert 3 == len(records.texts)
 
 
-def test_what_a_logger_remembers_is_bounded(records: Records) -> None:
+def test_remembered_causes_are_bounded(records: Records) -> None:
     """If other peers cause ever new fields, further causes of an event share a line, and are counted together."""
     clock = Clock()
     log = get_logger("part", clock=clock)

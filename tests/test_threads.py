@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 import trio
-from cancelling import Tally
-from clusters import peer_of
-from test_every_call_cancelled import OTHERWHERE, public_names
+from support.awaited_calls import OTHERWHERE, public_names
+from support.cancelling import Tally
+from support.clusters import peer_of
 
 from replikv import (
     Cluster,
@@ -202,7 +202,7 @@ async def holding() -> AsyncIterator[Held]:
         yield held
 
 
-def test_no_call_is_forgotten() -> None:
+def test_the_cases_cover_every_public_call() -> None:
     """The cases cover exactly the public calls."""
     left = {"Barrier.__aexit__", "Lock.__aexit__", "Semaphore.__aexit__"}
     own = {"Cluster.__aenter__", "Cluster.__aexit__", "Cluster.run", "Cluster.shutdown"}
@@ -240,7 +240,7 @@ async def test_a_call_from_another_event_loop_is_refused_and_leaves_no_trace(run
             assert {} == wrong
             assert all("trio.from_thread.run(" in str(answer) for answer in told.values())
             assert before == held.store.revision
-            assert 0 == peer_of(held.cluster)._proposals.in_flight
+            assert 0 == peer_of(held.cluster)._callers.proposals.in_flight
             await held.store.put("key", 3)
             assert held.lease.remaining_s > 0
 
@@ -255,7 +255,7 @@ async def test_asyncio_in_the_same_thread_is_refused() -> None:
 
 
 @pytest.mark.parametrize("begin", [Cluster.__aenter__, Cluster.run, Cluster.shutdown])
-def test_a_program_without_trio_is_told_what_to_do(begin: Callable[[Cluster], Awaitable[object]]) -> None:
+def test_a_program_without_trio_gets_advice(begin: Callable[[Cluster], Awaitable[object]]) -> None:
     """An example is a program with asyncio. The same Cluster object can be used with trio afterwards."""
 
     async def main() -> None:
@@ -271,7 +271,7 @@ def test_a_program_without_trio_is_told_what_to_do(begin: Callable[[Cluster], Aw
     trio.run(use)
 
 
-async def test_a_worker_thread_goes_by_trio() -> None:
+async def test_a_worker_thread_can_call_through_trio() -> None:
     """The way in the error message works."""
     async with Cluster("a") as cluster:
         store = cluster.store
@@ -279,7 +279,7 @@ async def test_a_worker_thread_goes_by_trio() -> None:
         assert 1 == store["key"]
 
 
-async def test_what_a_health_check_asks_works_in_any_thread() -> None:
+async def test_health_checks_work_in_any_thread() -> None:
     """An example is a web server in its own thread."""
 
     def look() -> tuple[Any, ...]:
@@ -289,7 +289,7 @@ async def test_what_a_health_check_asks_works_in_any_thread() -> None:
         assert look() == await trio.to_thread.run_sync(look)
 
 
-async def test_a_health_check_tells_of_a_loop_that_is_blocked() -> None:
+async def test_a_health_check_reports_a_blocked_loop() -> None:
     """The loop may even wait for the thread of the health check. Neither waits for ever."""
     told: list[Any] = []
 
@@ -320,7 +320,7 @@ async def test_a_subscription_is_cancelled_from_any_thread() -> None:
         assert [1] == [change.value for change in told]  # type: ignore[attr-defined]
 
 
-def test_a_cluster_runs_in_whatever_thread_runs_it() -> None:
+def test_a_cluster_can_run_in_any_thread() -> None:
     """It may be created in another thread, and two threads can run a cluster each."""
 
     async def main(cluster: Cluster, told: list[object]) -> None:
@@ -412,7 +412,7 @@ def take(iterator: Iterator[Any], count: int) -> list[Any]:
     return list(itertools.islice(iterator, count))
 
 
-async def test_who_interrupts_a_change_may_read_keys_and_no_ranges() -> None:
+async def test_only_other_threads_wait_for_the_end_of_a_change() -> None:
     """A signal handler may interrupt a change in the event loop. Another thread waits for the end of the change."""
     async with Cluster("a") as cluster:
         store = cluster.store
@@ -422,8 +422,7 @@ async def test_who_interrupts_a_change_may_read_keys_and_no_ranges() -> None:
         thread = threading.Thread(target=lambda: found.append(dict(store.items())))
         keyspace.turn += 1  # a change begins
         assert 1 == store["key"]
-        with pytest.raises(UnavailableError, match="in the middle of a change"):
-            list(store)
+        assert ["key"] == list(store)
         thread.start()
         thread.join(0.05)
         assert thread.is_alive()
@@ -432,7 +431,7 @@ async def test_who_interrupts_a_change_may_read_keys_and_no_ranges() -> None:
         assert [{"key": 1}] == found
 
 
-async def test_readers_in_other_threads_are_told_of_the_end() -> None:
+async def test_readers_in_other_threads_get_cluster_closed_error() -> None:
     """After the cluster is closed, they get ClusterClosedError."""
     ended: list[BaseException] = []
 

@@ -27,7 +27,8 @@ class CompiledModules(BuildHookInterface):
         built = Path(self._directory.name)
         os.chdir(self.root)  # mypy derives the names of modules from relative paths
         extensions = mypycify(
-            ["--config-file=", f"--cache-dir={built / 'cache'}", *self._modules()],
+            # Modules that are not compiled may import extras, which the build environment lacks.
+            ["--config-file=", "--follow-imports=silent", f"--cache-dir={built / 'cache'}", *self._modules()],
             target_dir=str(built / "source"),
             group_name="replikv",
             debug_level="0",

@@ -34,13 +34,16 @@ MODULES: Final = {
     "cluster": ["Cluster", "Leadership"],
     "recipes": [
         *("Lock", "Semaphore", "ReadWriteLock", "Barrier", "Counter", "Election", "Elected", "Leaders"),
-        *("Queue", "Delivery", "ServiceRegistry", "Registration", "EndpointWatch", "Balancer"),
+        *("Queue", "Delivery", "ServiceRegistry", "Registration", "EndpointWatch", "Balancer", "Schedule"),
     ],
     "etcd": ["EtcdGateway"],
 }
 """Module of each face -> the classes in it."""
 
 HOME: Final = {name: module for module, names in MODULES.items() for name in names}
+
+PLAIN_RECIPES: Final = {"DeadItem", "Endpoint", "Leader", "NoEndpointError", "Passage", "QueueStatistics", "Run"}
+"""Names of the recipes that are plain data or errors, and so the same in every face."""
 
 DOCSTRINGS: Final = {
     "store": "The map",
@@ -54,7 +57,7 @@ OWN_NAMES: Final = {"Watch": "watches", "stop_on_signal": "signals"}
 
 CONSTRUCTED: Final = {
     *("Contenders", "Cluster", "Lock", "Semaphore", "ReadWriteLock", "Barrier", "Counter", "Election", "Queue"),
-    *("ServiceRegistry", "EtcdGateway"),
+    *("ServiceRegistry", "Schedule", "EtcdGateway"),
 }
 """Classes that applications make. Calls return objects of the others."""
 
@@ -63,6 +66,7 @@ BASES: Final = {
     "EtcdGateway": "Gateway",
     "Lease": "LeaseFace",
     "Queue": "Taking",
+    "Schedule": "Scheduling",
 }
 """Class -> its base class, unless that follows from its methods."""
 
@@ -73,7 +77,7 @@ VIEWS: Final = {"keys": "Keys", "items": "Items", "values": "Values"}
 """Functions of a mapping -> the classes of what they return for threads."""
 
 BY_HAND: Final = {
-    "Cluster": {"run", "shutdown", "store"},
+    "Cluster": {"accompany", "lead", "lifespan", "lock", "run", "shutdown", "store"},
     "EtcdGateway": {"run"},
     "Lease": {"cleanup", "after_fork_in_child"},
     "Store": {"check_thread"},
@@ -182,6 +186,11 @@ class Writer:
         classes = "\n\n".join(self.write_class(name) for name in MODULES[self.module])
         names = {*MODULES[self.module]}
         if self.module == "recipes":
+            if unknown := sorted(set(recipes.__all__) - HOME.keys() - PLAIN_RECIPES):
+                raise LookupError(
+                    f"tools/faces.py does not know the recipes {', '.join(unknown)}: add a class that uses the cluster"
+                    " to MODULES, and to CONSTRUCTED if applications make it; add plain data to PLAIN_RECIPES"
+                )
             names |= {self.use("replikv.recipes", name) for name in recipes.__all__ if name not in HOME}
         if self.variables:
             self.imports.setdefault("typing", set()).update(
@@ -271,7 +280,7 @@ class Writer:
         base = BASES.get(name)
         package = f"replikv.{self.world.name}"
         if base is not None:
-            return self.use(f"{package}.{'peer' if base == 'Peer' else 'base'}", base)
+            return self.use(f"{package}.{base.lower() if base in ('Peer', 'Scheduling') else 'base'}", base)
         if hasattr(source, "__aenter__"):
             value = self.value_of_block(inspect.unwrap(source.__aenter__))
             return f"{self.use(f'{package}.base', 'Entering')}[{own}, {value}]"
@@ -281,7 +290,8 @@ class Writer:
             return f"{self.use(f'{package}.mapping', 'Map')}[{own}, {'T' if name == 'TypedStore' else 'Any'}]"
         kind = "Held" if self.world.blocks and name in HELD else "Recipe" if self.module == "recipes" else "Face"
         base = self.use(f"{package}.base", kind)
-        return f"{base}[{own}]" + (f", {self.use('typing', 'Generic')}[T]" if name == "TypedStore" else "")
+        hints = f", {self.use('replikv.store.hints', 'Hints')}" if name in ("Store", "TypedStore") else ""
+        return f"{base}[{own}]{hints}" + (f", {self.use('typing', 'Generic')}[T]" if name == "TypedStore" else "")
 
     def value_of_block(self, function: Any) -> str:
         return self.annotation(inspect.signature(function).return_annotation, function)
@@ -300,7 +310,7 @@ class Writer:
 
     def field(self, name: str, field: str, returns: str, doc: str, source: Any) -> str:
         returns = self.annotation(returns, source)
-        value = f"self._own.{field}"
+        value = f"self._fresh().{field}"
         if returns in HOME:
             value = f"{returns}(self._caller, {value}{', self.lost' if self.world.blocks and name in HELD else ''})"
         return f"@property\ndef {field}(self) -> {returns}:\n    {docstring(doc)}\n    return {value}"
@@ -313,13 +323,38 @@ class Writer:
             return self.field(name, member, returns, summary(static), inspect.unwrap(static.fget))
         if isinstance(static, staticmethod):
             return f"{member} = staticmethod({self.own(name)}.{member})"
+        if isinstance(static, classmethod):  # another constructor
+            signature = inspect.signature(getattr(trio_class(name), member))
+            return (
+                f"@classmethod\ndef {member}(cls, {self.parameters(signature, static.__func__)})"
+                f" -> {self.use('typing', 'Self')}:\n    {docstring(summary(static))}\n"
+                f"    return cls._{member}({self.own(name)}.{member}({self.passed(signature)}))"
+            )
         function = inspect.unwrap(static)
         overloads = [
             f"@{self.use('typing', 'overload')}\n{self.head(member, each)} ..." for each in typing.get_overloads(static)
         ]
         doc = f"    {docstring(summary(function))}\n" if summary(function) else ""
+        doc += self.fast_path(name, member)
         body = f"{self.head(member, function)}\n{doc}    return {self.handed_over(name, member, function)}"
         return "\n\n".join([*overloads, body])
+
+    def fast_path(self, name: str, member: str) -> str:
+        """The first lines of the two calls whose speed matters most."""
+        if member == "__getitem__":
+            return (
+                f"    if {self.use('time', 'monotonic')}() < self._caller.pulse.due:\n        return self._own[key]\n"
+            )
+        if (name, member) != ("Store", "put"):
+            return ""
+        timeout = "timeout_s, " if self.world.blocks else ""
+        return (
+            "    if lease is None and ttl_s is None:  # for bridge/puts.py\n"
+            "        patience_s = self._caller.settings.request_timeout_s\n"
+            f"        revision: int = {self.world.waits}self._caller.call("
+            f"{timeout}replikv.Store.put, (self._own, key, value), patience_s=patience_s)\n"
+            "        return revision\n"
+        )
 
     def head(self, member: str, function: Any) -> str:
         signature = inspect.signature(function)
@@ -388,6 +423,7 @@ class Writer:
             "__iter__": "iter(self._own)",
             "__reversed__": "reversed(self._own)",
         }.get(member, f"{target}({passed})")
+        call = call.replace("self._own", "self._fresh()", 1)
         if self.world.blocks and member in VIEWS:
             return f"{self.use('replikv.blocking.mapping', VIEWS[member])}(self, lambda: {call})"
         returns = str(signature.return_annotation)
@@ -492,7 +528,7 @@ def sorted_members(source: type) -> Iterator[str]:
     """The public members that are methods and properties, in the order of their definitions, inherited ones first."""
     members = {name: value for base in reversed(source.__mro__) for name, value in vars(base).items()}
     for name, value in members.items():
-        if not name.startswith("_") and (callable(value) or isinstance(value, property | staticmethod)):
+        if not name.startswith("_") and (callable(value) or isinstance(value, property | staticmethod | classmethod)):
             yield name
 
 
@@ -546,7 +582,7 @@ def modules() -> Iterator[tuple[Path, str]]:
 def main() -> None:
     """Write the modules."""
     written = []
-    for path, text in modules():
+    for path, text in list(modules()):
         path.write_text(text, "utf-8")
         written.append(str(path))
     subprocess.run(["ruff", "check", "--quiet", "--fix", "--select", "I,F401", *written], check=False)

@@ -1,10 +1,11 @@
 """Feature flags of a Flask application that runs on three machines. Each machine reads them from its own memory.
 
     pip install flask gunicorn
-    NODE=a MEMBERS=a=127.0.0.1:7100,b=127.0.0.1:7200,c=127.0.0.1:7300 gunicorn --bind 127.0.0.1:8001 --threads 8 app
+    export REPLIKV_MEMBERS=a=127.0.0.1:7100,b=127.0.0.1:7200,c=127.0.0.1:7300
+    REPLIKV_NODE=a gunicorn --bind 127.0.0.1:8001 --threads 8 app
 
-Start the same for b and c, with NODE and the port for HTTP changed. Then set a flag through one, and read it through
-another one:
+Start the same for b and c, with the node and the port for HTTP changed. Then set a flag through one,
+and read it through another one:
 
     curl -X PUT -H 'Content-Type: application/json' -d true http://127.0.0.1:8001/flags/dark-mode
     curl http://127.0.0.1:8002/flags/dark-mode
@@ -16,10 +17,8 @@ import flask
 
 from replikv.blocking import Cluster
 
-NODE = os.environ["NODE"]
-MEMBERS = dict(member.split("=") for member in os.environ["MEMBERS"].split(","))
-
-cluster = Cluster(NODE, members=MEMBERS, join=[*MEMBERS.values()], data_dir=f"state/{NODE}", workers=True)
+cluster = Cluster.from_env()
+cluster.start()
 application = flask.Flask(__name__)
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractAsyncContextManager
 from types import TracebackType
@@ -16,7 +15,11 @@ import replikv
 from replikv import recipes
 from replikv.aio.calls import AsyncioBlock, Caller, Cancellation
 from replikv.bridge.blocks import run_as
-from replikv.errors import ConfigurationError
+from replikv.bridge.changes import Inbox, next_item
+from replikv.bridge.entries import Entry, OpenBlocks
+from replikv.bridge.faces import BaseFace
+from replikv.errors import ConfigurationError, OutcomeUnknownError, UnavailableError
+from replikv.peer.loop_thread import asyncio_task
 
 if TYPE_CHECKING:
     from replikv import etcd  # its dependency is optional
@@ -29,27 +32,17 @@ T = TypeVar("T")
 V = TypeVar("V")
 
 
-class Face(Generic[Own]):
+class Face(BaseFace[Caller, Own]):
     """An object for asyncio that stands for one of trio's."""
 
-    __slots__ = ("__weakref__", "_caller", "_own")
-
-    def __init__(self, caller: Caller, own: Own) -> None:
-        self._caller = caller
-        self._own = own
-        """The object of trio."""
+    __slots__ = ()
 
     def __repr__(self) -> str:
         return f"<replikv.aio: {self._own!r}>"
 
     async def _call(self, function: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs) -> T:
         """Call an async function of the other object."""
-        return cast("T", await self._caller.call(function, args, kwargs))
-
-    def _call_sync(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-        """Call a plain function that must run in the peers' loop, and wait for it."""
-        self._caller.check()
-        return self._caller.peers.call_sync(lambda: function(*args, **kwargs))
+        return cast("T", await self._caller.call(function, args, kwargs, self._caller.patience_s(function)))
 
     @overload
     def _block(self, manager: Callable[[], AbstractAsyncContextManager[V]]) -> AbstractAsyncContextManager[V]: ...
@@ -75,12 +68,13 @@ def own(face: Any, kind: type[Own]) -> Own:
 
 
 class Recipe(Face[Own]):
-    """A face of a recipe. Recipes note which task holds them, so that a task does not wait for itself."""
+    """A face of a recipe. Recipes note which blocks hold them, so that a body does not wait for itself."""
 
     __slots__ = ()
 
     async def _call(self, function: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs) -> T:
-        return cast("T", await self._caller.call(run_as, (asyncio.current_task(), function, args, kwargs)))
+        call = (Entry("task"), function, args, kwargs)
+        return cast("T", await self._caller.call(run_as, call, patience_s=self._caller.patience_s(function)))
 
 
 class Entering(Recipe[Own], Generic[Own, T]):
@@ -90,21 +84,21 @@ class Entering(Recipe[Own], Generic[Own, T]):
 
     def __init__(self, caller: Caller, own: Own) -> None:
         super().__init__(caller, own)
-        # Task -> its block. __aexit__ does not get the block that it ends, but runs in the same task.
-        self._blocks: dict[asyncio.Task[Any] | None, AbstractAsyncContextManager[T]] = {}
+        self._blocks: OpenBlocks[AbstractAsyncContextManager[T]] = OpenBlocks()
 
     async def __aenter__(self) -> T:
         block = self._enter()
         value = await block.__aenter__()
-        self._blocks[asyncio.current_task()] = block
+        self._blocks.add(block, asyncio_task())
         return value
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool | None:
-        block = self._blocks.pop(asyncio.current_task(), None)
+        block = self._blocks.find(asyncio_task())
+        self._blocks.remove(block)
         if block is None:
-            raise RuntimeError(f"this task does not hold {self!r}: only the task that has entered a block may leave it")
+            raise RuntimeError(f"this process does not hold {self!r}: it was left more often than it was entered")
         return await block.__aexit__(kind, error, traceback)
 
     def _enter(self) -> AbstractAsyncContextManager[T]:
@@ -114,20 +108,17 @@ class Entering(Recipe[Own], Generic[Own, T]):
 class Stream(Face[Own]):
     """A face of an async iterator. A cancelled step loses nothing."""
 
-    __slots__ = ("_late",)
+    __slots__ = ("_inbox",)
 
     def __init__(self, caller: Caller, own: Own) -> None:
         super().__init__(caller, own)
-        # What came just after a step was cancelled.
-        self._late: deque[Any] = deque()
+        self._inbox = Inbox()
 
     def __aiter__(self) -> Self:
         return self
 
     async def _next(self, function: Callable[[], Awaitable[T]]) -> T:
-        if self._late:
-            return cast("T", self._late.popleft())
-        return cast("T", await self._caller.call(function, late=self._late.append))
+        return cast("T", await self._caller.next(self._inbox, next_item, function))
 
 
 class Gateway(Face["etcd.EtcdGateway"]):
@@ -173,7 +164,10 @@ class LeaseFace(Face[replikv.Lease]):
         that time.
         """
         self._caller.check()
-        left_s = self._caller.peers.call_sync(lambda: self._own.cleanup().deadline - trio.current_time())
+        try:
+            left_s = self._caller.peers.call_sync(lambda: self._own.cleanup().deadline - trio.current_time(), 0.0)
+        except (UnavailableError, OutcomeUnknownError):  # the peers' loop is stalled
+            left_s = self._caller.settings.shutdown_timeout_s
         cancellation = Cancellation()
         timer = asyncio.get_running_loop().call_later(left_s, cancellation.cancel)
         try:

@@ -6,8 +6,11 @@ import asyncio
 import contextlib
 import contextvars
 import inspect
+import math
+import threading
+import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager
 from types import TracebackType
 from typing import Any, Generic, Self, TypeVar, cast, overload
@@ -15,11 +18,18 @@ from typing import Any, Generic, Self, TypeVar, cast, overload
 import trio
 
 from replikv.bridge.blocks import Block, BodyEnd
-from replikv.bridge.loop import NO_ARGUMENTS, Call, PeerLoop
-from replikv.errors import ClusterClosedError, ConfigurationError, WrongThreadError
-from replikv.peer.forked import forked_error
+from replikv.bridge.changes import BATCH_S, Inbox
+from replikv.bridge.entries import Entry
+from replikv.bridge.faces import BaseCaller
+from replikv.bridge.loop import LOOK_S, NO_ARGUMENTS, Call, PeerLoop
+from replikv.errors import ConfigurationError, ReplikvError, WrongThreadError
+from replikv.logs import get_logger
+from replikv.peer.forked import forked_error, unstarted_error
+from replikv.settings import Settings
+from replikv.sigpipe import without_sigpipe
+from replikv.store.watches.subscriptions import Relay, as_failure, log_exit
 
-__all__ = ["AsyncioBlock", "Caller", "Cancellation"]
+__all__ = ["AsyncioBlock", "Caller", "Cancellation", "Mailbox"]
 
 T = TypeVar("T")
 
@@ -35,88 +45,73 @@ def check_asyncio() -> asyncio.AbstractEventLoop:
     return loop
 
 
-class Caller:
-    """The asyncio loop in which a cluster is open, and its way to the peers' loop."""
+class Mailbox:
+    """The way from one asyncio loop to the peers' loop, and back."""
 
-    def __init__(self) -> None:
-        self.peers: PeerLoop
-        self.loop: asyncio.AbstractEventLoop | None = None
-        # Calls that are not handed over yet.
+    def __init__(self, loop: asyncio.AbstractEventLoop, peers: PeerLoop) -> None:
+        self.loop = loop
+        self.peers = peers
+        self.users = 0
+        """How often the cluster is open in this loop."""
+        self.blocks: set[AsyncioBlock[Any]] = set()
+        """Those that were entered in this loop, and are not left yet."""
+        # Calls that are not handed over yet, and calls without an answer that have a deadline.
         self._calls: list[Call] = []
+        self._watched: set[_AsyncioCall] = set()
+        self._watchdog: asyncio.TimerHandle | None = None
         self._deliveries: deque[Callable[[], object]] = deque()
         # Whether the asyncio loop is about to look at the deliveries.
         self._woken = False
-
-    def open(self) -> None:
-        """Begin, in the present asyncio loop. Raises WrongThreadError if there is none.
-
-        Raises ClusterClosedError if the parent of this process has begun.
-        """
-        if self.forked:
-            raise forked_error()
-        loop = check_asyncio()
-        self.peers = PeerLoop.acquire()
-        self.loop = loop
-
-    @property
-    def forked(self) -> bool:
-        """Whether the cluster runs in the parent of this process."""
-        return self.loop is not None and self.peers.forked
-
-    @property
-    def is_closed(self) -> bool:
-        """Whether the asyncio loop is closed. Nothing runs in it any more."""
-        return self.loop is None or self.loop.is_closed()
-
-    def close(self) -> None:
-        """The cluster has ended."""
-        self.peers.release()
-
-    def check(self) -> None:
-        """Raise ClusterClosedError before :meth:`open` and in a forked child, and WrongThreadError in another loop."""
-        if self.forked:
-            raise forked_error()
-        if self.loop is None:
-            raise ClusterClosedError("the cluster is not open yet: use it inside its 'async with' block")
-        if asyncio._get_running_loop() is not self.loop:
-            raise WrongThreadError(
-                "this cluster was opened in another asyncio loop than the caller's: from another thread, use"
-                " asyncio.run_coroutine_threadsafe(store.put(key, value), loop); store[key], store.items() and other"
-                " plain reads work in any thread"
-            )
 
     async def call(
         self,
         function: Callable[..., Awaitable[Any]],
         args: tuple[Any, ...] = (),
         kwargs: Mapping[str, Any] = NO_ARGUMENTS,
-        late: Callable[[Any], object] | None = None,
+        patience_s: float = math.inf,
     ) -> Any:
         """Call an async function in the peers' loop. A cancelled caller waits until the function has ended.
 
-        ``late`` gets the value if the function has returned one although the caller was cancelled.
+        After a cancellation, and after ``patience_s``, a stalled loop is not waited for.
         """
-        self.check()
-        loop = cast("asyncio.AbstractEventLoop", self.loop)
-        call = _AsyncioCall(function, args, kwargs)
-        call.caller = self
+        loop = self.loop
+        call = _AsyncioCall(function, args, kwargs, patience_s)
+        call.mailbox, call.ended = self, False
         waiter = call.waiter = loop.create_future()
         self.peers.check_running()
         if not self._calls:
             loop.call_soon(self._submit)
         self._calls.append(call)
         try:
+            if patience_s < math.inf:
+                self._watch(call)
             return await waiter
         except asyncio.CancelledError:
             self._submit()
             self.peers.cancel(call)
+            self._watch(call)
             while not call.ended:
                 call.waiter = loop.create_future()
                 with contextlib.suppress(asyncio.CancelledError):
                     await call.waiter
-            if call.error is None and late is not None:
-                late(call.value)
             raise
+        finally:
+            self._watched.discard(call)
+
+    def _watch(self, call: _AsyncioCall) -> None:
+        self._watched.add(call)
+        if self._watchdog is None:
+            self._watchdog = self.loop.call_later(LOOK_S, self._look)
+
+    def _look(self) -> None:
+        """End the calls whose time is up while the peers' loop is stalled. One timer for each would cost too much."""
+        self._watchdog = self.loop.call_later(LOOK_S, self._look) if self._watched else None
+        self.peers.give_turn()
+        for call in self._watched.copy():
+            if not call.ended:
+                cancelled = call.cancelled
+                if (error := self.peers.abandon_if_stalled(call)) is not None:
+                    call.end(None, None if cancelled else error)
 
     def _submit(self) -> None:
         """Hand the calls over that all tasks have made in this turn of the asyncio loop.
@@ -135,9 +130,9 @@ class Caller:
             self.peers.wake_later(self._wake)
 
     def _wake(self) -> None:
-        assert self.loop is not None
         try:
-            self.loop.call_soon_threadsafe(self._take)
+            with without_sigpipe():  # a loop that is being closed closes the reading end of its wake-up socket first
+                self.loop.call_soon_threadsafe(self._take)
         except RuntimeError:  # the loop is closed: nothing waits in it
             self._deliveries.clear()
 
@@ -146,6 +141,77 @@ class Caller:
         deliveries = self._deliveries
         while deliveries:
             deliveries.popleft()()
+
+
+class Caller(BaseCaller):
+    """The asyncio loops in which a cluster is open."""
+
+    def __init__(self, settings: Settings | None = None) -> None:
+        super().__init__(settings)
+        # Loops in which it is closed stay until the next ``open``: their calls get the errors of the peer.
+        self._mailboxes: dict[asyncio.AbstractEventLoop | None, Mailbox] = {}
+        self._opening = threading.Lock()
+
+    def open(self) -> Mailbox:
+        """Begin, in the present asyncio loop. Raises WrongThreadError if there is none.
+
+        Raises ClusterClosedError if the parent of this process has begun.
+        """
+        if self.forked and self.home().users:
+            raise forked_error()
+        loop = check_asyncio()
+        with self._opening:
+            self.peers = PeerLoop.acquire((self, loop))
+            mailboxes = {loop: mailbox for loop, mailbox in self._mailboxes.items() if mailbox.users}
+            mailbox = mailboxes.setdefault(loop, Mailbox(loop, self.peers))
+            mailbox.users += 1
+            self._mailboxes, self.has_opened, self.pulse = mailboxes, True, self.peers.pulse
+        return mailbox
+
+    def close(self, mailbox: Mailbox) -> None:
+        """The reverse of :meth:`open`."""
+        if not mailbox.peers.forked:
+            mailbox.users -= 1
+            if not mailbox.users:
+                PeerLoop.release((self, mailbox.loop))
+
+    def home(self, loop: asyncio.AbstractEventLoop | None = None) -> Mailbox:
+        """The mailbox for callbacks: that of this loop if the cluster is open in it, else of the first such loop."""
+        return max(self._mailboxes.values(), key=lambda mailbox: (mailbox.users > 0, mailbox.loop is loop))
+
+    def check(self) -> Mailbox:
+        """The mailbox of the caller's loop.
+
+        Raises ClusterClosedError before :meth:`open` and in a forked child, and WrongThreadError in another loop.
+        """
+        if not self.has_opened:
+            raise unstarted_error()
+        if self.peers.forked:
+            raise forked_error()
+        mailbox = self._mailboxes.get(asyncio._get_running_loop())
+        if mailbox is None:
+            raise WrongThreadError(
+                "this cluster was opened in another asyncio loop than the caller's: enter it in this loop, too, or use"
+                " asyncio.run_coroutine_threadsafe(store.put(key, value), loop); store[key], store.items() and other"
+                " plain reads work in any thread"
+            )
+        return mailbox
+
+    def call(
+        self,
+        function: Callable[..., Awaitable[Any]],
+        args: tuple[Any, ...] = (),
+        kwargs: Mapping[str, Any] = NO_ARGUMENTS,
+        patience_s: float = math.inf,
+    ) -> Awaitable[Any]:
+        """As :meth:`Mailbox.call`, in the caller's loop."""
+        return self.check().call(function, args, kwargs, patience_s)
+
+    async def next(self, inbox: Inbox, next_items: Callable[[Any], Awaitable[list[Any]]], source: Any) -> Any:
+        """The next item of an iterator of changes."""
+        while not inbox.items:
+            await self.call(inbox.fill, (next_items, source))
+        return inbox.items.popleft()
 
     @overload
     def relay(self, callback: None) -> None: ...
@@ -158,52 +224,55 @@ class Caller:
         if not callable(callback):
             raise ConfigurationError(f"a callback must be callable, not {callback!r:.100}")
 
-        context = contextvars.copy_context()
+        context, loop = contextvars.copy_context(), asyncio._get_running_loop()
 
-        async def call_back(argument: object) -> None:
-            await _Callback(self, callback, argument, context).run()
+        async def call_back(arguments: Iterator[object]) -> None:
+            await _Callback(self.home(loop), callback, arguments, context).run()
 
-        return call_back
+        return Relay(call_back)
 
 
 class _AsyncioCall(Call):
-    """``value`` and ``error`` are the answer, and are set once ``ended`` is true."""
+    """A call whose caller waits for a future."""
 
-    __slots__ = ("caller", "ended", "error", "value", "waiter")
+    __slots__ = ("ended", "error", "mailbox", "value", "waiter")
 
-    caller: Caller
+    ended: bool
+    mailbox: Mailbox
     waiter: asyncio.Future[Any]
-
-    def __init__(
-        self, function: Callable[..., Awaitable[Any]], args: tuple[Any, ...], kwargs: Mapping[str, Any]
-    ) -> None:
-        super().__init__(function, args, kwargs)
-        self.ended = False
 
     def answer(self, value: Any, error: BaseException | None) -> None:
         self.value = value
         self.error = error
-        self.caller.deliver(self._wake)
+        self.mailbox.deliver(self._wake)
 
     def _wake(self) -> None:
+        self.end(self.value, None if self.cancelled else self.error)
+
+    def end(self, value: Any, error: BaseException | None) -> None:
+        """Wake the caller. In the asyncio loop."""
         self.ended = True
         if self.waiter.done():  # cancelled: the caller looks at ``ended``
             return
-        if self.error is None or self.cancelled:
-            self.waiter.set_result(self.value)
+        if error is None:
+            self.waiter.set_result(value)
         else:
-            self.waiter.set_exception(self.error)
+            self.waiter.set_exception(error)
 
 
 class _Callback:
-    """One run of a callback, which may be a plain or an async function, for a task of trio."""
+    """Some calls of a callback, which may be a plain or an async function, for a task of trio."""
 
     def __init__(
-        self, caller: Caller, function: Callable[[Any], object], argument: object, context: contextvars.Context
+        self,
+        mailbox: Mailbox,
+        function: Callable[[Any], object],
+        arguments: Iterator[object],
+        context: contextvars.Context,
     ) -> None:
-        self._caller = caller
+        self._mailbox = mailbox
         self._function = function
-        self._argument = argument
+        self._arguments = arguments
         self._context = context
         self._ended = trio.Event()
         self._error: Exception | None = None
@@ -212,13 +281,13 @@ class _Callback:
 
     async def run(self) -> None:
         """Run it, and raise its exception. A cancellation ends it at its next ``await``, and waits for its end."""
-        self._caller.deliver(self._begin)
+        self._mailbox.deliver(self._begin)
         try:
             await self._ended.wait()
         except trio.Cancelled:
-            self._caller.deliver(self._cancel)
+            self._mailbox.deliver(self._cancel)
             with trio.CancelScope(shield=True):
-                while not self._ended.is_set() and not self._caller.is_closed:
+                while not self._ended.is_set() and not self._mailbox.loop.is_closed():
                     with trio.move_on_after(1.0):
                         await self._ended.wait()
             raise
@@ -241,16 +310,28 @@ class _Callback:
 
     async def _call(self) -> None:
         try:
-            returned = self._function(self._argument)
-            if inspect.isawaitable(returned):
-                await returned
+            task, pause_at = cast("asyncio.Task[None]", asyncio.current_task()), time.monotonic() + BATCH_S
+            for argument in self._arguments:
+                returned = self._function(argument)
+                if inspect.isawaitable(returned):
+                    await returned
+                if task.cancelling():  # the next call gets a new task
+                    return
+                if time.monotonic() >= pause_at:
+                    await asyncio.sleep(0)
+                    pause_at = time.monotonic() + BATCH_S
         except asyncio.CancelledError:
             pass  # its own end, and not one of the subscription
-        except Exception as exc:
-            self._error = exc
+        except (SystemExit, KeyboardInterrupt) as exc:  # asyncio ends its loop with these two
+            log_exit(exc)
+            raise
+        except BaseException as exc:
+            self._error = as_failure(exc)
 
-    def _end(self, _: object = None) -> None:
-        self._caller.peers.call_soon(self._ended.set)
+    def _end(self, task: asyncio.Task[None] | None = None) -> None:
+        if task is not None and not task.cancelled():
+            task.exception()  # an exit has reached the program: asyncio need not report it as lost
+        self._mailbox.peers.call_soon(self._ended.set)
 
 
 class Cancellation:
@@ -268,7 +349,9 @@ class Cancellation:
         """Cancel the block, from outside of its task. Does nothing if it has ended."""
         if not self._ended and not self._begun:
             self._begun = True
-            self._task.cancel()
+            if not self._task.cancel():
+                reason = "the task that entered the block has ended: use asyncio.timeout, and not wait_for, to enter it"
+                get_logger("cluster").error("a lost block cannot be cancelled", reason=reason)
 
     def __enter__(self) -> Self:
         return self
@@ -286,7 +369,8 @@ class AsyncioBlock(AbstractAsyncContextManager[T], Generic[T]):
     """An ``async with`` block of the peers' loop whose body runs in an asyncio task.
 
     When trio would cancel the body, its task is cancelled, as ``asyncio.timeout`` does. The end of the block then
-    raises the block's error instead of CancelledError, unless the task was also cancelled by others.
+    raises the block's error instead of CancelledError, unless the task was also cancelled by others. A timer in the
+    asyncio loop does the same when the time of a lease is up. The block may end in any task, and in any loop.
     """
 
     def __init__(
@@ -302,21 +386,47 @@ class AsyncioBlock(AbstractAsyncContextManager[T], Generic[T]):
         # Of the body, once that has begun.
         self._cancellation: Cancellation | None = None
         self._lost = False
+        self._timer: asyncio.TimerHandle | None = None
+        self._entry: Entry
+        self.mailbox: Mailbox
 
     async def __aenter__(self) -> T:
-        self._caller.check()
-        self._block = Block(self._caller.peers, self._manager, lambda: self._caller.deliver(self._lose))
-        entered: list[T] = []
+        mailbox = self.mailbox = self._caller.check()
+        block = self._block = Block(mailbox.peers, self._manager, lambda: mailbox.deliver(self._lose))
+        self._entry, self._cancellation, self._lost = Entry("task"), None, False
         try:
-            value = await self._caller.call(self._block.enter, (asyncio.current_task(),), late=entered.append)
-        except asyncio.CancelledError:
-            if entered:
-                await self._caller.call(self._block.leave, (BodyEnd.CANCELLED, None))
+            value = await mailbox.call(block.enter, (self._entry,))
+            if (expiry := block.expiry()) is not None:  # this loop got no turn in time
+                raise expiry
+        except BaseException as exc:
+            block.leave(BodyEnd.CANCELLED)
+            if block.is_entered and not isinstance(exc, GeneratorExit):
+                with contextlib.suppress(ReplikvError):
+                    await mailbox.call(block.abandon, patience_s=0.0)
             raise
+        self._entry.begin()
+        mailbox.blocks.add(self)
         self._cancellation = Cancellation()
-        if self._lost:
-            asyncio.get_running_loop().call_soon(self._cancellation.cancel)
+        self._set_timer(0.0 if self._lost else block.left_s())
         return cast("T", value) if self._wrap is None else self._wrap(self._caller, value)
+
+    def drop_if_entered_by(self, task: object) -> None:
+        """The task leaves the cluster. So a block that it has entered is in a generator that it has left early."""
+        if self._cancellation is not None and self._cancellation._task is task:
+            self._cancellation._ended = True
+            self._block.leave(BodyEnd.CANCELLED)
+
+    def _set_timer(self, left_s: float) -> None:
+        if left_s < math.inf:
+            # Without a shorter switch interval, a busy loop gives the peers' thread its turns by these looks.
+            often = not self._caller.settings.shorten_switch_interval
+            self._timer = self.mailbox.loop.call_later(min(left_s, LOOK_S) if often else left_s, self._look)
+
+    def _look(self) -> None:
+        if self._lost or (left_s := self._block.left_s()) <= 0:
+            self._lose()
+        else:
+            self._set_timer(left_s)
 
     def _lose(self) -> None:
         self._lost = True
@@ -326,15 +436,19 @@ class AsyncioBlock(AbstractAsyncContextManager[T], Generic[T]):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool:
-        if self._caller.forked:
+        block, loop = self._block, asyncio._get_running_loop()
+        if block.peers.forked:
             return False  # the parent is in the block
         assert self._cancellation is not None
         lost = self._cancellation.__exit__(kind, error, traceback)
-        end = BodyEnd.DONE if error is None else BodyEnd.FAILED
-        if error is not None and not isinstance(error, Exception):
-            end, error = BodyEnd.LOST if lost else BodyEnd.CANCELLED, None
-        try:
-            return bool(await self._caller.call(self._block.leave, (end, error)))
-        finally:
-            if error is not None:
-                error.__traceback__ = traceback  # without the frames of the peers' loop
+        with block.leaving(error, traceback, lost=lost) as patient:
+            self._entry.end()
+            self.mailbox.blocks.discard(self)
+            if loop is None:  # the garbage collector closes a coroutine
+                return False
+            if loop is self.mailbox.loop and self._timer is not None:
+                self._timer.cancel()
+            mailbox = self.mailbox if loop is self.mailbox.loop else Mailbox(loop, block.peers)
+            patience_s = self._caller.settings.request_timeout_s if patient else 0.0
+            return bool(await mailbox.call(block.wait_ended, patience_s=patience_s))
+        return False

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
+from typing import Self, TypeVar
 
 import replikv
 from replikv import Backup, Compare, Metrics, Outcome, Settings, StateMachine, Status, Transport
@@ -13,6 +14,7 @@ from replikv.aio.peer import Peer
 from replikv.aio.store import Lease
 
 __all__ = ["Cluster", "Leadership"]
+T = TypeVar("T")
 
 
 class Cluster(Peer):
@@ -27,7 +29,8 @@ class Cluster(Peer):
         members: Mapping[str, str] | None = None,
         address: str | None = None,
         listen: str | None = None,
-        join: Sequence[str] = (),
+        join: Sequence[str] | bool = (),
+        expect: int | None = None,
         learner: bool = False,
         data_dir: str | os.PathLike[str] | None = None,
         workers: bool = False,
@@ -43,6 +46,7 @@ class Cluster(Peer):
                 address=address,
                 listen=listen,
                 join=join,
+                expect=expect,
                 learner=learner,
                 data_dir=data_dir,
                 workers=workers,
@@ -53,32 +57,73 @@ class Cluster(Peer):
             )
         )
 
+    @classmethod
+    def from_env(
+        cls,
+        node_id: str | None = None,
+        *,
+        members: Mapping[str, str] | None = None,
+        address: str | None = None,
+        listen: str | None = None,
+        join: Sequence[str] | bool | None = None,
+        expect: int | None = None,
+        learner: bool = False,
+        data_dir: str | os.PathLike[str] | None = None,
+        workers: bool = True,
+        transport: Transport | None = None,
+        machine: StateMachine | None = None,
+        settings: Settings | None = None,
+        secret: str | bytes | Sequence[str | bytes] | None = None,
+    ) -> Self:
+        """A cluster for any number of worker processes, configured by the variables ``REPLIKV_...``. Arguments win."""
+        return cls._from_env(
+            replikv.Cluster.from_env(
+                node_id,
+                members=members,
+                address=address,
+                listen=listen,
+                join=join,
+                expect=expect,
+                learner=learner,
+                data_dir=data_dir,
+                workers=workers,
+                transport=transport,
+                machine=machine,
+                settings=settings,
+                secret=secret,
+            )
+        )
+
+    def bind(self, prefix: str, settings: T) -> T:
+        """Keep a settings object equal to the keys under a prefix, one key a field, and return it."""
+        return self._fresh().bind(prefix, settings)
+
     @property
     def is_leader(self) -> bool:
         """Whether this peer is the leader, as far as it knows. Do not rely on it: a newer leader may have been
         elected.
         """
-        return self._own.is_leader
+        return self._fresh().is_leader
 
     def status(self) -> Status:
         """What this peer knows about itself and the cluster at this moment. Raises ClusterClosedError."""
-        return self._own.status()
+        return self._fresh().status()
 
     def healthy(self) -> bool:
         """Whether this process works: if not, restart it. For liveness probes."""
-        return self._own.healthy()
+        return self._fresh().healthy()
 
     def ready(self) -> bool:
         """Whether this peer can serve now. For readiness probes, and for load balancers."""
-        return self._own.ready()
+        return self._fresh().ready()
 
     def metrics(self) -> Metrics:
         """What this peer has counted and measured, for a monitoring system. Raises as :meth:`status`."""
-        return self._own.metrics()
+        return self._fresh().metrics()
 
     def doctor(self) -> list[str]:
         """One sentence for each problem that this peer knows, the most important first; empty if there is none."""
-        return self._own.doctor()
+        return self._fresh().doctor()
 
     async def propose(self, command: bytes) -> bytes:
         """Apply a command to the application's own StateMachine, exactly once, and return its result."""
@@ -87,7 +132,7 @@ class Cluster(Peer):
     @property
     def machine_version(self) -> int:
         """The version of the StateMachine that is in use: the highest one that every member has; 0 without one."""
-        return self._own.machine_version
+        return self._fresh().machine_version
 
     async def outcome(self, token: tuple[int, int]) -> Outcome:
         """Settle whether a command was applied, after an OutcomeUnknownError: ``cluster.outcome(error.token)``."""
@@ -150,31 +195,31 @@ class Leadership(Face[replikv.Leadership]):
     @property
     def name(self) -> str:
         """As in :class:`replikv.Leadership`."""
-        return self._own.name
+        return self._fresh().name
 
     @property
     def token(self) -> int:
         """The fencing token: greater than those of all earlier leaders of this name. Send it with writes to other
         systems, which must refuse a smaller token than the greatest that they have seen. In the map, use ``fence``.
         """
-        return self._own.token
+        return self._fresh().token
 
     @property
     def key(self) -> str:
         """The key in ``cluster.store`` that exists as long as this process leads. Its value is the node id."""
-        return self._own.key
+        return self._fresh().key
 
     @property
     def lease(self) -> Lease:
         """The lease of this leadership: keys that are put with it vanish before another process may lead."""
-        return Lease(self._caller, self._own.lease)
+        return Lease(self._caller, self._fresh().lease)
 
     @property
     def fence(self) -> Compare:
         """A comparison that is true as long as this process leads: ``store.txn([leadership.fence], [...])``."""
-        return self._own.fence
+        return self._fresh().fence
 
     @property
     def remaining_s(self) -> float:
         """For how long this process surely leads, even if the lease cannot be renewed; 0 when that time is over."""
-        return self._own.remaining_s
+        return self._fresh().remaining_s

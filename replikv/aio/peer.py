@@ -4,34 +4,89 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from types import TracebackType
-from typing import TYPE_CHECKING, Never, Self
+from typing import TYPE_CHECKING, Any, Never, Self, TypeVar, cast
 
 import replikv
 from replikv.aio.base import Face
-from replikv.aio.calls import AsyncioBlock, Caller
+from replikv.aio.calls import AsyncioBlock, Caller, Mailbox, check_asyncio
 from replikv.aio.store import Store
+from replikv.bridge.entries import OpenBlocks
+from replikv.bridge.runs import SharedRun, shut_down_all
 from replikv.errors import ClusterClosedError
+from replikv.leadership import Term
 from replikv.logs import get_logger
+from replikv.peer.loop_thread import asyncio_task
+
+if TYPE_CHECKING:
+    from replikv.aio.cluster import Cluster, Leadership
+    from replikv.aio.recipes import Lock
 
 __all__ = ["Peer"]
+
+T = TypeVar("T")
 
 
 class Peer(Face[replikv.Cluster]):
     """The base of ``Cluster``: the peer runs in a thread of its own."""
 
-    __slots__ = ("_entered", "_life")
+    __slots__ = ("_awaited", "_blocks", "_life", "_run")
 
-    def __init__(self, own: replikv.Cluster) -> None:
-        super().__init__(Caller(), own)
-        self._entered: AsyncioBlock[replikv.Cluster]
+    def __init__(self, own: replikv.Cluster, caller: Caller | None = None) -> None:
+        super().__init__(caller or Caller(own._settings), own)
+        self._run = SharedRun(own, "await Cluster.shutdown_all()")
+        self._blocks: OpenBlocks[AsyncioBlock[object]] = OpenBlocks()
         # The task that runs the peer, after ``start``.
         self._life: asyncio.Task[None] | None = None
+        # The last one whose end ``run`` has reported, or will: the next call starts anew.
+        self._awaited: asyncio.Task[None] | None = None
+
+    @classmethod
+    def _of(cls, own: replikv.Cluster, caller: Caller | None = None) -> Self:
+        """The face of a cluster that exists: the constructor would make a new one."""
+        face = cls.__new__(cls)
+        Peer.__init__(face, own, caller)
+        return face
+
+    @classmethod
+    def _from_env(cls, own: replikv.Cluster) -> Self:
+        return cls._of(own)
 
     @property
     def store(self) -> Store:
         """The replicated map. Raises ClusterClosedError before the block begins."""
         return Store(self._caller, self._own.store)
+
+    def lock(self, name: str, *, ttl_s: float = 10.0, owner: Any = None) -> Lock:
+        """The lock with this name, for ``async with``: the same as ``Lock(cluster.store, name)`` of the recipes."""
+        from replikv.aio.recipes import Lock  # noqa: PLC0415  # the recipes import this class
+
+        return Lock(self.store, name, ttl_s=ttl_s, owner=owner)
+
+    async def lead(
+        self,
+        name: str,
+        function: Callable[[Leadership], Awaitable[T]] | Callable[[], Awaitable[T]],
+        *,
+        ttl_s: float = 10.0,
+    ) -> T:
+        """Run a function whenever this process holds the leadership with this name, also again after each loss."""
+        while True:
+            with Term(name, function) as term:
+                async with cast("Cluster", self).leading(name, ttl_s=ttl_s) as leadership:
+                    with term.running(leadership) as call:
+                        return await call()
+
+    @contextlib.asynccontextmanager
+    async def lifespan(self, app: object = None) -> AsyncGenerator[None]:  # noqa: ARG002
+        """Run the cluster as long as an ASGI application: ``FastAPI(lifespan=cluster.lifespan)``.
+
+        If the peer fails, the server gets SIGTERM: it would serve on without the cluster.
+        """
+        async with self:
+            self._own._stops_server = True
+            yield
 
     if not TYPE_CHECKING:  # type checkers report a plain ``with`` themselves
 
@@ -44,30 +99,40 @@ class Peer(Face[replikv.Cluster]):
         def __exit__(self, *_: object) -> None: ...
 
     async def __aenter__(self) -> Self:
-        self._caller.open()
-        self._entered = AsyncioBlock(self._caller, lambda: self._own)
+        mailbox = self._caller.open()
+        block: AsyncioBlock[object] = AsyncioBlock(self._caller, lambda: self._run.use(mailbox.peers))
         try:
-            await self._entered.__aenter__()
+            await block.__aenter__()
         except BaseException:
-            self._caller.close()
+            self._caller.close(mailbox)
             raise
+        self._blocks.add(block, asyncio_task())
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool:
+        block = self._blocks.find(asyncio_task())
+        self._blocks.remove(block)
+        if block is None:
+            return False
+        if block.mailbox.users == 1:
+            for inner in block.mailbox.blocks - {block}:
+                inner.drop_if_entered_by(asyncio_task())
         try:
-            return await self._entered.__aexit__(kind, error, traceback)
+            return await block.__aexit__(kind, error, traceback)
         finally:
-            self._caller.close()
+            self._caller.close(block.mailbox)
 
     async def start(self) -> None:
         """Open the cluster without a block, for frameworks that call one function at the start and another at the end.
 
         Returns when an ``async with`` block would begin. End the cluster by :meth:`shutdown`. If the peer fails before,
         this is logged, every operation raises ClusterClosedError, and ``run`` and ``shutdown`` raise the peer's error.
+        A second call does nothing.
         """
-        self._caller.open()
+        if self._is_started:
+            return
         begun = asyncio.Event()
         life = asyncio.create_task(self._live(begun), name="replikv peer")
         try:
@@ -81,13 +146,20 @@ class Peer(Face[replikv.Cluster]):
         life.add_done_callback(_log_failure)
         self._life = life
 
+    @property
+    def _is_started(self) -> bool:
+        """Whether the peer runs because of a call of :meth:`start` in this loop."""
+        loop, life = check_asyncio(), self._life
+        running = not self._run.has_ended and not self._caller.forked
+        return running and life is not None and not life.done() and life.get_loop() is loop
+
     async def _live(self, begun: asyncio.Event) -> None:
         """Run the peer. The event is set when it can be used, or has ended."""
-        try:
-            await self._caller.call(self._own.run, kwargs={"task_status": _Status(self._caller, begun)})
-        finally:
-            begun.set()
-            self._caller.close()
+        with contextlib.ExitStack() as stack:
+            stack.callback(begun.set)
+            mailbox = self._caller.open()
+            stack.callback(self._caller.close, mailbox)
+            await mailbox.call(self._run.run, (mailbox.peers, lambda: mailbox.deliver(begun.set)))
 
     async def run(self) -> None:
         """Run the peer until :meth:`shutdown` is called or this is cancelled, and raise the error that made it fail.
@@ -99,10 +171,11 @@ class Peer(Face[replikv.Cluster]):
                 group.create_task(cluster.run())
                 ...
         """
-        if self._life is None:
+        if self._life is None or self._life.cancelled() or self._life is self._awaited:
             await self.start()
-        if self._life is not None:
-            await self._life
+        if (life := self._life) is not None:
+            self._awaited = life
+            await life
 
     async def shutdown(self) -> None:
         """End the peer, and return when it has ended: all acknowledged writes are on disk.
@@ -110,25 +183,27 @@ class Peer(Face[replikv.Cluster]):
         A second call does nothing, and neither does a call before the start. Inside an ``async with`` block, the body
         runs on without the cluster. Raises the error that has made the peer fail after :meth:`start`.
         """
-        if self._caller.forked:
+        if self._caller.forked or not self._caller.has_opened:
             return
+        peers, loop = self._caller.peers, check_asyncio()
         with contextlib.suppress(ClusterClosedError):
-            await self._caller.call(self._own.shutdown)
-        if self._life is not None:
-            await asyncio.wait([self._life])
-            if not self._life.cancelled():
-                self._life.result()
+            patience_s = self._caller.settings.request_timeout_s
+            await Mailbox(loop, peers).call(self._run.shutdown, (peers,), patience_s=patience_s)
+        if (life := self._life) is not None and life.get_loop() is loop:
+            await asyncio.wait([life])
+            if not life.cancelled():
+                life.result()
+        self._life = None
 
-
-class _Status:
-    """A ``task_status`` of trio that tells a task of asyncio that the peer can be used."""
-
-    def __init__(self, caller: Caller, begun: asyncio.Event) -> None:
-        self._caller = caller
-        self._begun = begun
-
-    def started(self) -> None:
-        self._caller.deliver(self._begun.set)
+    @staticmethod
+    async def shutdown_all() -> None:
+        """End all peers that this process runs for asyncio or threads, also those that no name refers to any more."""
+        caller = Caller()
+        mailbox = caller.open()
+        try:
+            await mailbox.call(shut_down_all)
+        finally:
+            caller.close(mailbox)
 
 
 def _log_failure(life: asyncio.Task[None]) -> None:

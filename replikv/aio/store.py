@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager
 from functools import partial
+from time import monotonic
 from typing import Any, Generic, TypeVar, TypeVarTuple, overload
 
 import replikv
@@ -28,6 +29,7 @@ from replikv.store.arguments import RAISE
 from replikv.store.change import Kind
 from replikv.store.contenders import Rule
 from replikv.store.entry import Absent
+from replikv.store.hints import Hints
 from replikv.store.leases import HeldLease, Keep
 from replikv.store.reads import LocalMap
 from replikv.store.typed.schema import Upgrade
@@ -38,38 +40,40 @@ T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
 
-class Store(Face[replikv.Store]):
+class Store(Face[replikv.Store], Hints):
     """One map, sorted by key, the same on every peer of the cluster: ``cluster.store``."""
 
     __slots__ = ()
 
     def __getitem__(self, key: str) -> Any:
         """The value under a key, the caller's own copy. O(1). Raises KeyError."""
-        return self._own[key]
+        if monotonic() < self._caller.pulse.due:
+            return self._own[key]
+        return self._fresh()[key]
 
     def __contains__(self, key: object) -> bool:
         """Whether the key is there. O(1)."""
-        return key in self._own
+        return key in self._fresh()
 
     def __len__(self) -> int:
         """How many keys there are. O(log n); O(1) without a scope."""
-        return len(self._own)
+        return len(self._fresh())
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._own)
+        return iter(self._fresh())
 
     def __reversed__(self) -> Iterator[str]:
-        return reversed(self._own)
+        return reversed(self._fresh())
 
     def entry(self, key: str) -> Entry:
         """The value with its revisions. O(1). Raises KeyError."""
-        return self._own.entry(key)
+        return self._fresh().entry(key)
 
     def count(
         self, prefix: str = "", *, start: str | None = None, stop: str | None = None, revision: int | None = None
     ) -> int:
         """The number of keys that :meth:`keys` would return, without a step for each. O(log n)."""
-        return self._own.count(prefix, start=start, stop=stop, revision=revision)
+        return self._fresh().count(prefix, start=start, stop=stop, revision=revision)
 
     def keys(
         self,
@@ -82,7 +86,7 @@ class Store(Face[replikv.Store]):
         revision: int | None = None,
     ) -> Iterator[str]:
         """The keys in order, as of this call: changes while the iterator is used make no difference."""
-        return self._own.keys(prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision)
+        return self._fresh().keys(prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision)
 
     def items(
         self,
@@ -95,7 +99,7 @@ class Store(Face[replikv.Store]):
         revision: int | None = None,
     ) -> Iterator[tuple[str, Any]]:
         """As :meth:`keys`, with the values. Each value is decoded when the iterator reaches it."""
-        return self._own.items(prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision)
+        return self._fresh().items(prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision)
 
     def values(
         self,
@@ -108,7 +112,7 @@ class Store(Face[replikv.Store]):
         revision: int | None = None,
     ) -> Iterator[Any]:
         """As :meth:`items`, the values only, in the order of their keys."""
-        return self._own.values(prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision)
+        return self._fresh().values(prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision)
 
     def entries(
         self,
@@ -121,23 +125,23 @@ class Store(Face[replikv.Store]):
         revision: int | None = None,
     ) -> Iterator[Entry]:
         """As :meth:`items`, with the revisions: the :meth:`entry` of each key, all as of one revision of the map."""
-        return self._own.entries(prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision)
+        return self._fresh().entries(prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision)
 
     @property
     def revision(self) -> int:
         """The newest revision that this replica has applied, 0 before the first. Scopes have that of the whole map."""
-        return self._own.revision
+        return self._fresh().revision
 
     @property
     def local(self) -> LocalMap:
         """The same replica as a :class:`collections.abc.Mapping`, for code that takes one. Its ``get`` is
         synchronous.
         """
-        return self._own.local
+        return self._fresh().local
 
     def scoped(self, prefix: str) -> Store:
         """The same interface for the keys under a prefix, relative to it. Takes no time; scopes nest."""
-        return Store(self._caller, self._own.scoped(prefix))
+        return Store(self._caller, self._fresh().scoped(prefix))
 
     def typed(
         self,
@@ -151,12 +155,18 @@ class Store(Face[replikv.Store]):
         """The keys under a prefix, with values of one class instead of plain data."""
         return TypedStore(
             self._caller,
-            self._own.typed(prefix, record_class, version=version, upgrade=upgrade, ignore_unknown=ignore_unknown),
+            self._fresh().typed(prefix, record_class, version=version, upgrade=upgrade, ignore_unknown=ignore_unknown),
         )
 
-    async def put(self, key: str, value: Any, *, lease: HeldLease | int | Keep | None = None) -> int:
+    async def put(
+        self, key: str, value: Any, *, lease: HeldLease | int | Keep | None = None, ttl_s: float | None = None
+    ) -> int:
         """Set a key, and return the revision of the change."""
-        return await self._call(self._own.put, key, value, lease=lease)
+        if lease is None and ttl_s is None:  # for bridge/puts.py
+            patience_s = self._caller.settings.request_timeout_s
+            revision: int = await self._caller.call(replikv.Store.put, (self._own, key, value), patience_s=patience_s)
+            return revision
+        return await self._call(self._own.put, key, value, lease=lease, ttl_s=ttl_s)
 
     async def delete(self, key: str) -> bool:
         """Delete a key, and return whether it was there. A delete of nothing takes no revision."""
@@ -308,7 +318,7 @@ class Store(Face[replikv.Store]):
 
     def leases(self) -> list[int]:
         """The ids of all leases, ascending. In scopes, too, those of the whole cluster."""
-        return self._own.leases()
+        return self._fresh().leases()
 
     async def attach(self, key: str, lease: HeldLease | int) -> bool:
         """Attach a key to this lease instead of its former one, and return whether the key was there. Its value
@@ -321,38 +331,40 @@ class Store(Face[replikv.Store]):
         return await self._call(self._own.detach, key)
 
 
-class TypedStore(Face[replikv.TypedStore[T]], Generic[T]):
+class TypedStore(Face[replikv.TypedStore[T]], Hints, Generic[T]):
     """The keys under a prefix, with values of one class: made by :meth:`Store.typed`."""
 
     __slots__ = ()
 
     def __getitem__(self, key: str) -> T:
         """The value under a key, the caller's own copy. Raises KeyError, SchemaError."""
-        return self._own[key]
+        if monotonic() < self._caller.pulse.due:
+            return self._own[key]
+        return self._fresh()[key]
 
     def __contains__(self, key: object) -> bool:
         """Whether the key is there. O(1)."""
-        return key in self._own
+        return key in self._fresh()
 
     def __len__(self) -> int:
         """How many keys there are. O(log n); O(1) without a scope."""
-        return len(self._own)
+        return len(self._fresh())
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._own)
+        return iter(self._fresh())
 
     def __reversed__(self) -> Iterator[str]:
-        return reversed(self._own)
+        return reversed(self._fresh())
 
     def entry(self, key: str) -> TypedEntry[T]:
         """The value with its revisions. Raises KeyError, SchemaError."""
-        return self._own.entry(key)
+        return self._fresh().entry(key)
 
     def count(
         self, prefix: str = "", *, start: str | None = None, stop: str | None = None, revision: int | None = None
     ) -> int:
         """The number of keys that :meth:`keys` would return, without a step for each. O(log n)."""
-        return self._own.count(prefix, start=start, stop=stop, revision=revision)
+        return self._fresh().count(prefix, start=start, stop=stop, revision=revision)
 
     def keys(
         self,
@@ -365,7 +377,7 @@ class TypedStore(Face[replikv.TypedStore[T]], Generic[T]):
         revision: int | None = None,
     ) -> Iterator[str]:
         """The keys in order, as of this call: changes while the iterator is used make no difference."""
-        return self._own.keys(prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision)
+        return self._fresh().keys(prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision)
 
     def items(
         self,
@@ -379,7 +391,7 @@ class TypedStore(Face[replikv.TypedStore[T]], Generic[T]):
         on_error: Callable[[SchemaError], object] | None = None,
     ) -> Iterator[tuple[str, T]]:
         """As :meth:`Store.items`. ``limit`` includes values that do not fit."""
-        return self._own.items(
+        return self._fresh().items(
             prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision, on_error=on_error
         )
 
@@ -395,7 +407,7 @@ class TypedStore(Face[replikv.TypedStore[T]], Generic[T]):
         on_error: Callable[[SchemaError], object] | None = None,
     ) -> Iterator[T]:
         """As :meth:`items`, the values only."""
-        return self._own.values(
+        return self._fresh().values(
             prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision, on_error=on_error
         )
 
@@ -411,34 +423,36 @@ class TypedStore(Face[replikv.TypedStore[T]], Generic[T]):
         on_error: Callable[[SchemaError], object] | None = None,
     ) -> Iterator[TypedEntry[T]]:
         """As :meth:`items`, with the revisions."""
-        return self._own.entries(
+        return self._fresh().entries(
             prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision, on_error=on_error
         )
 
     @property
     def revision(self) -> int:
         """The newest revision that this replica has applied, 0 before the first. Scopes have that of the whole map."""
-        return self._own.revision
+        return self._fresh().revision
 
     @property
     def local(self) -> LocalMap:
         """The same replica as a :class:`collections.abc.Mapping`, for code that takes one. Its ``get`` is
         synchronous.
         """
-        return self._own.local
+        return self._fresh().local
 
     @property
     def untyped(self) -> Store:
         """The same keys with plain data, as they are stored."""
-        return Store(self._caller, self._own.untyped)
+        return Store(self._caller, self._fresh().untyped)
 
     def scoped(self, prefix: str) -> TypedStore[T]:
         """The same class under a longer prefix."""
-        return TypedStore(self._caller, self._own.scoped(prefix))
+        return TypedStore(self._caller, self._fresh().scoped(prefix))
 
-    async def put(self, key: str, value: T, *, lease: HeldLease | int | Keep | None = None) -> int:
+    async def put(
+        self, key: str, value: T, *, lease: HeldLease | int | Keep | None = None, ttl_s: float | None = None
+    ) -> int:
         """As :meth:`Store.put`."""
-        return await self._call(self._own.put, key, value, lease=lease)
+        return await self._call(self._own.put, key, value, lease=lease, ttl_s=ttl_s)
 
     async def delete(self, key: str) -> bool:
         """As :meth:`Store.delete`. The stored value need not fit."""
@@ -569,17 +583,17 @@ class Lease(LeaseFace):
     @property
     def id(self) -> int:
         """The id, as in ``Entry.lease``. It is never granted again."""
-        return self._own.id
+        return self._fresh().id
 
     @property
     def ttl_s(self) -> float:
         """The time to live in seconds, which each keep-alive grants again."""
-        return self._own.ttl_s
+        return self._fresh().ttl_s
 
     @property
     def remaining_s(self) -> float:
         """How long the holder may rely on the lease without another answer; 0 when it is over. Works in any thread."""
-        return self._own.remaining_s
+        return self._fresh().remaining_s
 
     async def revoke(self) -> bool:
         """End the lease now, delete its keys, and return whether it was there."""
@@ -594,24 +608,24 @@ class Claim(Face[replikv.Claim]):
     @property
     def key(self) -> str:
         """As in :class:`replikv.Claim`."""
-        return self._own.key
+        return self._fresh().key
 
     @property
     def token(self) -> int:
         """The create revision of the key. Of two holders that exclude each other, the later one has the greater
         token.
         """
-        return self._own.token
+        return self._fresh().token
 
     @property
     def lease(self) -> Lease:
         """The lease of the key. The key stays for at least ``lease.remaining_s``, also if no renewal succeeds."""
-        return Lease(self._caller, self._own.lease)
+        return Lease(self._caller, self._fresh().lease)
 
     @property
     def fence(self) -> Compare:
         """A comparison that holds as long as the claim does, for transactions that must not come too late."""
-        return self._own.fence
+        return self._fresh().fence
 
 
 class Contenders(Face[replikv.Contenders]):
@@ -626,19 +640,19 @@ class Contenders(Face[replikv.Contenders]):
     @property
     def prefix(self) -> str:
         """The prefix of the keys of all contenders."""
-        return self._own.prefix
+        return self._fresh().prefix
 
     def all(self) -> list[Entry]:
         """All contenders, in the order in which they came. O(n log n)."""
-        return self._own.all()
+        return self._fresh().all()
 
     def ahead_of(self, claim: Claim) -> list[Entry]:
         """The earlier contenders, in order. Raises LeaseExpiredError if the claim is lost."""
-        return self._own.ahead_of(own(claim, replikv.Claim))
+        return self._fresh().ahead_of(own(claim, replikv.Claim))
 
     def entry_of(self, claim: Claim) -> Entry:
         """The entry of a claim's key. Raises LeaseExpiredError if the claim is lost."""
-        return self._own.entry_of(own(claim, replikv.Claim))
+        return self._fresh().entry_of(own(claim, replikv.Claim))
 
     def join(self, value: Any = None, *, kind: str = "") -> AbstractAsyncContextManager[Claim]:
         """Be a contender for a block: the last in line when the block is entered."""

@@ -3,23 +3,25 @@
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+import contextlib
+import weakref
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from types import TracebackType
 from typing import Any, Generic, Self, TypeVar, cast
 
 from replikv.aio.calls import Caller
-from replikv.bridge.blocks import Block, BodyEnd
-from replikv.bridge.changes import Changes, next_changes
-from replikv.errors import SchemaError
+from replikv.bridge.blocks import Block
+from replikv.bridge.changes import Changes, Inbox, next_changes
+from replikv.errors import ReplikvError, SchemaError
+from replikv.forks import ProcessLocal
 
 __all__ = ["Watch"]
 
 C_co = TypeVar("C_co", covariant=True)
 
 
-class Watch(Generic[C_co]):
+class Watch(ProcessLocal, Generic[C_co]):
     """An async iterator of changes, made by ``store.watch(...)``.
 
     ::
@@ -32,7 +34,7 @@ class Watch(Generic[C_co]):
     A cancelled step loses no change. Several tasks may iterate over one watch: each change goes to one of them.
     """
 
-    __slots__ = ("_block", "_caller", "_changes", "_manager", "_on_error", "_opening", "_watch")
+    __slots__ = ("__weakref__", "_block", "_caller", "_changes", "_drop", "_manager", "_on_error", "_opening", "_watch")
 
     def __init__(
         self,
@@ -43,9 +45,10 @@ class Watch(Generic[C_co]):
         self._caller = caller
         self._manager = manager
         self._on_error = on_error
-        self._changes: deque[Any] = deque()
-        # Both are set when the watch has begun.
+        self._changes = Inbox()
         self._block: Block | None = None
+        # Leaves the block. Not ``__del__``, which would run after each use, and swallow exceptions of signal handlers.
+        self._drop: Callable[[], object] = lambda: None
         self._watch: Changes | None = None
         self._opening = asyncio.Lock()
 
@@ -53,25 +56,22 @@ class Watch(Generic[C_co]):
         self._caller.check()  # before the lock: in a forked child it may be held for ever
         async with self._opening:
             if self._watch is None:
-                block = Block(self._caller.peers, self._manager, lambda: None)
-
-                def begin(watch: Changes) -> None:
-                    self._block, self._watch = block, watch
-
-                begin(await self._caller.call(block.enter, late=begin))
+                self._drop()  # of an attempt that was cancelled
+                self._block = Block(self._caller.peers, self._manager, lambda: None)
+                self._drop = finalizer = weakref.finalize(self, self._block.leave)
+                finalizer.atexit = False  # the loop ends it then, without an error in a daemon thread that waits
+                self._watch = await self._caller.call(self._block.enter)
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        if not self._caller.forked:
-            assert self._block is not None
-            self._changes.clear()
-            await self._caller.call(self._block.leave, (BodyEnd.DONE, None))
-
-    def __del__(self) -> None:
-        if self._block is not None:
-            self._block.drop()
+        block = self._block
+        self._drop()
+        self._changes.items.clear()
+        if block is not None and not block.peers.ended:
+            with contextlib.suppress(ReplikvError):  # it ends all the same
+                await self._caller.call(block.wait_ended, patience_s=0.0)
 
     def __aiter__(self) -> Self:
         return self
@@ -79,11 +79,10 @@ class Watch(Generic[C_co]):
     async def __anext__(self) -> C_co:
         if self._watch is None or self._caller.peers.forked:
             await self.__aenter__()
-        changes = self._changes
         while True:
-            while not changes:
-                changes.extend(await self._caller.call(next_changes, (self._watch,), late=changes.extend))
-            change = changes.popleft()
+            if not self._changes.items:
+                cast("Block", self._block).peers.check_running()  # a later start has another loop
+            change = await self._caller.next(self._changes, next_changes, self._watch)
             if not isinstance(change, SchemaError):
                 return cast("C_co", change)
             if self._on_error is None:
@@ -97,4 +96,4 @@ class Watch(Generic[C_co]):
         """
         self._caller.check()
         watch = cast("Any", self._watch)
-        self._caller.peers.call_sync(watch.request_progress)
+        self._caller.peers.call_sync(watch.request_progress, self._caller.settings.request_timeout_s)

@@ -4,22 +4,24 @@ from __future__ import annotations
 
 import contextlib
 import threading
-from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, Self, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar, cast, overload
 
 import replikv
 from replikv import recipes
 from replikv.blocking.calls import Caller, ThreadBlock
 from replikv.bridge.blocks import run_as
-from replikv.errors import ConfigurationError
+from replikv.bridge.changes import Inbox, next_item
+from replikv.bridge.entries import Entry, OpenBlocks
+from replikv.bridge.faces import BaseFace
+from replikv.errors import ConfigurationError, ReplikvError
 
 if TYPE_CHECKING:
     from replikv import etcd  # its dependency is optional
 
-__all__ = ["Entering", "Face", "Gateway", "Held", "LeaseFace", "Recipe", "Stream", "Taking", "own"]
+__all__ = ["Entering", "Face", "Gateway", "Held", "LeaseFace", "Recipe", "SharedBlock", "Stream", "Taking", "own"]
 
 Own = TypeVar("Own")
 P = ParamSpec("P")
@@ -27,35 +29,21 @@ T = TypeVar("T")
 V = TypeVar("V")
 
 
-class Face(Generic[Own]):
+class Face(BaseFace[Caller, Own]):
     """An object for threads that stands for one of trio's."""
 
-    __slots__ = ("__weakref__", "_caller", "_own")
+    __slots__ = ()
 
-    def __init__(self, caller: Caller, own: Own) -> None:
-        self._caller = caller
-        self._own = own
-        """The object of trio."""
+    __copy__ = None  # type: ignore[assignment]  # a copy of a mapping that changes the original would be a trap
 
     def __repr__(self) -> str:
         return object.__repr__(self) if type(self._own).__repr__ is object.__repr__ else repr(self._own)
-
-    def __reduce__(self) -> NoReturn:
-        raise TypeError(
-            f"a {type(self).__name__} of replikv cannot be pickled or copied, since it belongs to this process: pass"
-            " plain data, such as dict(store.items())"
-        )
 
     def _call(
         self, timeout_s: float | None, function: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs
     ) -> T:
         """Call an async function of the other object."""
-        return cast("T", self._caller.call(timeout_s, function, args, kwargs))
-
-    def _call_sync(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-        """Call a plain function that must run in the peers' loop."""
-        self._caller.check()
-        return self._caller.peers.call_sync(lambda: function(*args, **kwargs))
+        return cast("T", self._caller.call(timeout_s, function, args, kwargs, self._caller.patience_s(function)))
 
     @overload
     def _block(
@@ -115,69 +103,86 @@ class LeaseFace(Held[replikv.Lease]):
 
 
 class Recipe(Face[Own]):
-    """A face of a recipe. Recipes note which thread holds them, so that a thread does not wait for itself."""
+    """A face of a recipe. Recipes note which blocks hold them, so that a body does not wait for itself."""
 
     __slots__ = ()
 
     def _call(
         self, timeout_s: float | None, function: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs
     ) -> T:
-        return cast("T", self._caller.call(timeout_s, run_as, (threading.current_thread(), function, args, kwargs)))
+        call = (Entry("thread"), function, args, kwargs)
+        return cast("T", self._caller.call(timeout_s, run_as, call, patience_s=self._caller.patience_s(function)))
 
 
-class Entering(Recipe[Own], Generic[Own, T]):
-    """A recipe that is itself a ``with`` block, for many threads at a time."""
+class SharedBlock(Face[Own], Generic[Own, T]):
+    """An object that is itself a ``with`` block, for many threads at a time. A block may end in another thread."""
 
-    __slots__ = ("_blocks", "_timeout_s")
+    __slots__ = ("_blocks",)
 
-    def __init__(self, caller: Caller, own: Own, timeout_s: float | None) -> None:
+    def __init__(self, caller: Caller, own: Own) -> None:
         super().__init__(caller, own)
-        self._timeout_s = timeout_s
-        # Thread -> its block. __exit__ does not get the block that it ends, but runs in the same thread.
-        self._blocks: dict[threading.Thread, ThreadBlock[T]] = {}
+        self._blocks: OpenBlocks[ThreadBlock[T]] = OpenBlocks()
 
     def __enter__(self) -> T:
         thread, block = threading.current_thread(), self._enter()
         try:
             value = block.__enter__()
-            self._blocks[thread] = block
+            self._blocks.add(block, thread)
         except BaseException:
             block.abandon()
+            self._blocks.remove(block)
             raise
         return value
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool | None:
-        block = self._blocks.pop(threading.current_thread(), None)
-        if block is None:
-            raise RuntimeError(
-                f"this thread does not hold {self!r}: only the thread that has entered a block may leave it"
-            )
-        return block.__exit__(kind, error, traceback)
+        block = None
+        try:
+            block = self._blocks.find(threading.current_thread())
+            return self._exit_unentered() if block is None else block.__exit__(kind, error, traceback)
+        except (ReplikvError, RuntimeError):
+            raise
+        except BaseException:  # perhaps of a signal handler, at any point above
+            if block := block or self._blocks.find(threading.current_thread()):
+                block.abandon()
+            raise
+        finally:
+            self._blocks.remove(block)
 
     def _enter(self) -> ThreadBlock[T]:
         raise NotImplementedError
+
+    def _exit_unentered(self) -> bool:
+        raise RuntimeError(f"this process does not hold {self!r}: it was left more often than it was entered")
+
+
+class Entering(Recipe[Own], SharedBlock[Own, T]):
+    """A recipe that is itself a ``with`` block."""
+
+    __slots__ = ("_timeout_s",)
+
+    def __init__(self, caller: Caller, own: Own, timeout_s: float | None) -> None:
+        super().__init__(caller, own)
+        self._timeout_s = timeout_s
+        self._blocks = OpenBlocks(ThreadBlock.lose)
 
 
 class Stream(Face[Own]):
     """A face of an async iterator. A step that was interrupted loses nothing."""
 
-    __slots__ = ("_late", "_timeout_s")
+    __slots__ = ("_inbox", "_timeout_s")
 
     def __init__(self, caller: Caller, own: Own, timeout_s: float | None) -> None:
         super().__init__(caller, own)
         self._timeout_s = timeout_s
-        # What came just after a step was interrupted.
-        self._late: deque[Any] = deque()
+        self._inbox = Inbox()
 
     def __iter__(self) -> Self:
         return self
 
     def _next(self, function: Callable[[], Awaitable[T]]) -> T:
-        if self._late:
-            return cast("T", self._late.popleft())
-        return cast("T", self._caller.call(self._timeout_s, function, late=self._late.append))
+        return cast("T", self._caller.next(self._timeout_s, self._inbox, next_item, function))
 
 
 class Taking(Recipe[recipes.Queue]):

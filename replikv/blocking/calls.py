@@ -7,59 +7,81 @@ import contextlib
 import inspect
 import math
 import threading
+import time
 from _thread import allocate_lock
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from functools import partial
 from types import TracebackType
-from typing import Any, Final, Generic, TypeVar, cast, overload
+from typing import Any, Generic, TypeVar, cast, overload
 
-import outcome
 import trio
 
+from replikv.blocking.waiting import Lost, end_with_program, listening
 from replikv.bridge.blocks import Block, BodyEnd
-from replikv.bridge.loop import NO_ARGUMENTS, Call, CallCancelledError, PeerLoop
-from replikv.errors import ClusterClosedError, ConfigurationError, WrongThreadError
-from replikv.peer.forked import forked_error
+from replikv.bridge.changes import Inbox
+from replikv.bridge.entries import Entry
+from replikv.bridge.faces import BaseCaller
+from replikv.bridge.loop import LOOK_S, NO_ARGUMENTS, Call, CallCancelledError, PeerLoop
+from replikv.errors import (
+    ConfigurationError,
+    ReplikvError,
+    WrongThreadError,
+)
+from replikv.expiring import STEP_S
+from replikv.peer.forked import forked_error, unstarted_error
 from replikv.peer.loop_thread import in_trio
+from replikv.settings import Settings
+from replikv.store.watches.subscriptions import Relay, as_failure
 from replikv.threads import try_in_thread
 
 __all__ = ["Caller", "ThreadBlock"]
 
 T = TypeVar("T")
 
-STEP_S: Final = 0.5
-"""How long a thread waits without a pause. A signal that comes just before that does not interrupt it, and Python calls
-the handler only afterwards."""
 
-
-class Caller:
+class Caller(BaseCaller):
     """The way from any thread to the peers' loop."""
 
-    def __init__(self) -> None:
-        self.peers: PeerLoop
-        self._is_open = False
+    def __init__(self, settings: Settings | None = None) -> None:
+        super().__init__(settings)
+        self._users: set[object] = set()
+        self.first_use: Callable[..., object] | None = None
+        """Starts a cluster that starts by itself; None once it was started in this process."""
+        self.starting = threading.local()
+        """``now``: whether the calls of this thread are those of a start."""
+        self.is_child = False
+        """Whether such a cluster ran in the parent of this process."""
         # Of calls that last until the cluster has ended.
         self._lasting: list[trio.CancelScope] = []
 
-    def open(self) -> None:
+    def use(self, timeout_s: float | None = None) -> None:
+        """Start the cluster, if it starts at its first use."""
+        if (start := self.first_use) is not None:
+            start(timeout_s=timeout_s)
+
+    def forget_parent(self) -> None:
+        """This process is a forked child that will start the cluster itself."""
+        self.has_opened, self.is_child, self._users, self._lasting = False, True, set(), []
+
+    def open(self, user: object = None) -> None:
         """Begin. Raises WrongThreadError in an event loop, and ClusterClosedError if the parent process has begun."""
-        if self.forked:
+        if self.forked and self._users:
             raise forked_error()
         self.check_thread()
-        self.peers = PeerLoop.acquire()
-        self._is_open = True
+        self.peers = PeerLoop.acquire((self, user))
+        self.has_opened, self.pulse = True, self.peers.pulse
+        self._users.add(user)
 
-    @property
-    def forked(self) -> bool:
-        """Whether the cluster runs in the parent of this process."""
-        return self._is_open and self.peers.forked
-
-    def close(self) -> None:
-        """The cluster has ended."""
-        for scope in self._lasting:
-            self.peers.call_soon(scope.cancel)
-        self.peers.release()
+    def close(self, user: object = None) -> None:
+        """The reverse of :meth:`open`. May be repeated."""
+        if self.forked:
+            return
+        self._users.discard(user)
+        if not self._users:
+            lasting, self._lasting = self._lasting, []
+            for scope in lasting:
+                self.peers.call_soon(scope.cancel)
+        PeerLoop.release((self, user))
 
     async def until_closed(self, function: Callable[[], Awaitable[None]]) -> None:
         """Run a function in the peers' loop, and cancel it when the cluster has ended."""
@@ -67,10 +89,12 @@ class Caller:
             self._lasting.append(scope)
             await function()
 
-    def check(self) -> None:
+    def check(self, timeout_s: float | None = None) -> None:
         """Raise ClusterClosedError before :meth:`open` and in a forked child, and WrongThreadError in an event loop."""
-        if not self._is_open:
-            raise ClusterClosedError("the cluster is not open yet: use it inside its 'with' block, or after start()")
+        if self.first_use is not None and not getattr(self.starting, "now", False):
+            self.use(timeout_s)
+        if not self.has_opened:
+            raise unstarted_error()
         if self.peers.forked:
             raise forked_error()
         self.check_thread()
@@ -95,34 +119,48 @@ class Caller:
         function: Callable[..., Awaitable[Any]],
         args: tuple[Any, ...] = (),
         kwargs: Mapping[str, Any] = NO_ARGUMENTS,
-        late: Callable[[Any], object] | None = None,
+        patience_s: float = math.inf,
     ) -> Any:
         """Call an async function in the peers' loop, and wait until it has ended.
 
-        Raises TimeoutError if it was cancelled after ``timeout_s``. If a signal handler raises an exception meanwhile,
-        such as KeyboardInterrupt, the function is cancelled, and ``late`` gets its value if it has returned one.
+        Raises TimeoutError if it was cancelled after ``timeout_s``. It is also cancelled if a signal handler raises an
+        exception meanwhile, such as KeyboardInterrupt. After that, and after ``patience_s``, a stalled loop is not
+        waited for.
         """
-        self.check()
-        wait_s = math.inf if timeout_s is None else max(0.0, timeout_s)
-        self.peers.check_running()
-        call = _ThreadCall(function, args, kwargs)
+        self.check(timeout_s)
+        peers = self.peers
+        peers.check_running()
+        call = _ThreadCall(function, args, kwargs, patience_s)
         try:
-            self.peers.submit(call)
-            if not call.wait(wait_s):
-                self.peers.cancel(call)
-                call.wait()
+            peers.submit(call)
+            stalled = call.wait(peers, math.inf if timeout_s is None else timeout_s)
+            if not call.answered and stalled is None:
+                peers.cancel(call)
+                call.wait(peers, self.settings.shutdown_timeout_s + 1.0)  # a disk that hangs may hold it up
         except BaseException:
-            self.peers.cancel(call)
-            while not (self.peers.ended or call.wait(1.0)):
-                pass
-            if late is not None and call.answered and call.error is None:
-                late(call.value)
+            peers.cancel(call)
+            while not (peers.ended or call.answered or call.abandoned):
+                call.wait(peers, 1.0)
             raise
-        if call.error is None:
+        if call.answered and call.error is None:
             return call.value
-        if isinstance(call.error, CallCancelledError):
-            raise TimeoutError(f"no answer within {timeout_s:g} s; the operation may take effect all the same")
+        if stalled is not None:
+            raise stalled
+        if call.error is None or isinstance(call.error, CallCancelledError):
+            stall = peers.pulse.stall(timeout_s or 0.0)
+            cause = f": {stall}" if stall else ""
+            raise TimeoutError(f"no answer within {timeout_s:g} s{cause}; the operation may take effect all the same")
         raise call.error
+
+    def next(
+        self, timeout_s: float | None, inbox: Inbox, next_items: Callable[[Any], Awaitable[list[Any]]], source: Any
+    ) -> Any:
+        """The next item of an iterator of changes."""
+        while True:
+            with contextlib.suppress(IndexError):  # another thread may take the last one
+                return inbox.items.popleft()
+            with listening() if timeout_s is None else contextlib.nullcontext():
+                self.call(timeout_s, inbox.fill, (next_items, source))
 
     @overload
     def relay(self, callback: None) -> None: ...
@@ -139,12 +177,19 @@ class Caller:
             raise ConfigurationError(f"a callback must be a plain function, not {callback!r:.100}")
         limiter = trio.CapacityLimiter(1)
 
-        async def call_back(argument: object) -> None:
-            # Captured, so that the traceback of an error is the callback's, without the steps of the thread.
-            call = partial(outcome.capture, callback, argument)
-            (await try_in_thread(call, limiter=limiter, abandon_on_cancel=True)).unwrap()
+        def call(arguments: Iterator[object]) -> Exception | None:
+            try:
+                for argument in arguments:
+                    callback(argument)
+            except BaseException as exc:  # returned, so that its traceback does not have the steps of the thread
+                return as_failure(exc)
+            return None
 
-        return call_back
+        async def call_back(arguments: Iterator[object]) -> None:
+            if (error := await try_in_thread(call, arguments, limiter=limiter, abandon_on_cancel=True)) is not None:
+                raise error
+
+        return Relay(call_back)
 
 
 class _ThreadCall(Call):
@@ -153,9 +198,14 @@ class _ThreadCall(Call):
     __slots__ = ("_running", "answered", "error", "value")
 
     def __init__(
-        self, function: Callable[..., Awaitable[Any]], args: tuple[Any, ...], kwargs: Mapping[str, Any]
+        self,
+        function: Callable[..., Awaitable[Any]],
+        args: tuple[Any, ...],
+        kwargs: Mapping[str, Any],
+        patience_s: float,
     ) -> None:
-        super().__init__(function, args, kwargs)
+        super().__init__(function, args, kwargs, patience_s)
+        self.error: BaseException | None = None
         self._running = allocate_lock()
         self._running.acquire()
         self.answered = False
@@ -167,20 +217,24 @@ class _ThreadCall(Call):
         self.answered = True
         self._running.release()
 
-    def wait(self, timeout_s: float = math.inf) -> bool:
-        """Wait for the answer, and return whether it is there. May be called again, also after an interruption."""
-        while not self.answered and not self._running.acquire(timeout=min(timeout_s, STEP_S)):
-            timeout_s -= STEP_S
-            if timeout_s <= 0:
-                return False
-        return True
+    def wait(self, peers: PeerLoop, timeout_s: float) -> Exception | None:
+        """Wait for the answer, for this time at most. If the call is abandoned instead, return the error for that."""
+        until = time.monotonic() + timeout_s
+        while not self.answered and (now := time.monotonic()) < until:
+            if self._running.acquire(timeout=min(until - now, STEP_S if now < self.deadline else LOOK_S)):
+                break
+            if (stalled := peers.abandon_if_stalled(self)) is not None:
+                return stalled
+            if not self.cancelled:
+                end_with_program()
+        return None
 
 
 class ThreadBlock(AbstractContextManager[T], Generic[T]):
     """An ``async with`` block of the peers' loop whose body runs in a thread.
 
     A thread cannot be cancelled: when trio would cancel the body, ``lost`` is set. The end of the block
-    raises its error.
+    raises its error. The block may end in any thread.
     """
 
     def __init__(
@@ -196,37 +250,61 @@ class ThreadBlock(AbstractContextManager[T], Generic[T]):
         self._timeout_s = timeout_s
         self._manager = manager
         self._wrap = wrap
-        self._lost = lost or threading.Event()
+        self._lost = lost
         self._block: Block | None = None
+        self._entry: Entry
 
     def __enter__(self) -> T:
         caller = self._caller
-        caller.check()
-        block = self._block = Block(caller.peers, self._manager, self._lost.set)
+        caller.check(self._timeout_s)
+        lost = self._lost or Lost(lambda: block.left_s())  # noqa: PLW0108  # made in the next line
+        self._entry = Entry("thread")
+        block: Block = Block(caller.peers, self._manager, lost.set)
+        self._block = block
         try:
-            value = caller.call(self._timeout_s, block.enter, (threading.current_thread(),))
-            return cast("T", value) if self._wrap is None else self._wrap(caller, value, self._lost)
+            value = caller.call(self._timeout_s, block.enter, (self._entry,))
+            if (expiry := block.expiry()) is not None:  # this thread got no turn in time
+                raise expiry
+            self._entry.begin()
+            return cast("T", value) if self._wrap is None else self._wrap(caller, value, lost)
         except BaseException:
             self.abandon()
             raise
 
-    def abandon(self) -> None:
-        """Leave the block if it was entered: an exception of a signal handler came before the body could begin."""
+    def lose(self) -> None:
+        """Tell the body to end."""
         if self._block is not None:
-            with contextlib.suppress(ClusterClosedError):
-                self._caller.call(None, self._block.abandon)
+            self._block.lose()
+
+    def abandon(self) -> None:
+        """Leave the block if it was entered: an exception has interrupted its entry or its exit."""
+        block, self._block = self._block, None
+        if block is not None:
+            self._entry.end()
+            block.leave(BodyEnd.CANCELLED)
+            if block.is_entered:
+                with contextlib.suppress(ReplikvError):
+                    self._caller.call(None, block.abandon, patience_s=0.0)
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool:
-        if self._caller.forked:
+        block, caller = self._block, self._caller
+        if block is None or block.peers.forked:
             return False  # the parent is in the block
-        assert self._block is not None
-        end = BodyEnd.DONE if error is None else BodyEnd.FAILED
-        if error is not None and not isinstance(error, Exception):
-            end, error = BodyEnd.CANCELLED, None
         try:
-            return bool(self._caller.call(None, self._block.leave, (end, error)))
-        finally:
-            if error is not None:
-                error.__traceback__ = traceback  # without the frames of the peers' loop
+            with block.leaving(error, traceback) as patient:
+                self._entry.end()
+                if block.peers.exiting:
+                    return False
+                block.peers.check_running()
+                patience_s = caller.settings.request_timeout_s if patient else 0.0
+                return bool(caller.call(None, block.wait_ended, patience_s=patience_s))
+        except WrongThreadError:  # an event loop has closed a generator, and must not wait
+            pass
+        except ReplikvError:
+            raise
+        except BaseException:  # perhaps of a signal handler, at any point above
+            ThreadBlock.abandon(self)
+            raise
+        return False

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import ssl
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 import replikv
 from replikv import etcd
@@ -27,13 +28,24 @@ class EtcdGateway(Gateway):
         prefix: str = "",
         read_only: bool = False,
         json: Sequence[str] = (),
+        users: Mapping[str, Mapping[str, Any]] | None = None,
+        token_ttl_s: float = 300.0,
+        hosts: Sequence[str] = (),
     ) -> None:
         made = etcd.EtcdGateway(
-            own(cluster, replikv.Cluster), listen, tls=tls, prefix=prefix, read_only=read_only, json=json
+            own(cluster, replikv.Cluster),
+            listen,
+            tls=tls,
+            prefix=prefix,
+            read_only=read_only,
+            json=json,
+            users=users,
+            token_ttl_s=token_ttl_s,
+            hosts=hosts,
         )
         super().__init__(cluster._caller, made)
 
     @property
     def address(self) -> str:
         """What the gateway listens at, for ``etcdctl --endpoints``; empty until it does."""
-        return self._own.address
+        return self._fresh().address

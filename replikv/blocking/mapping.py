@@ -6,6 +6,7 @@ from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, M
 from typing import Any, Generic, TypeVar, cast
 
 from replikv.blocking.base import Face
+from replikv.store.hints import Hints
 from replikv.store.leases import HeldLease, Keep
 
 __all__ = ["Items", "Keys", "Map", "Values"]
@@ -15,7 +16,7 @@ T = TypeVar("T")
 V = TypeVar("V")
 
 
-class Map(Face[Own], MutableMapping[str, V], Generic[Own, V]):
+class Map(Face[Own], Hints, MutableMapping[str, V], Generic[Own, V]):
     """The base of ``Store`` and ``TypedStore``: what a dict has, and a map of trio has not.
 
     ``store[key] = value`` and ``del store[key]`` return when a majority has the change on disk.

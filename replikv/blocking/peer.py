@@ -2,33 +2,136 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import inspect
+import os
 import threading
+import weakref
+from collections.abc import AsyncGenerator, Callable
+from concurrent.futures import ThreadPoolExecutor
 from types import TracebackType
-from typing import TYPE_CHECKING, Never, Self
+from typing import TYPE_CHECKING, Any, Final, Never, Self, TypeVar, cast
 
 import replikv
-from replikv.blocking.base import Face
+from replikv.blocking.base import SharedBlock
 from replikv.blocking.calls import Caller, ThreadBlock
 from replikv.blocking.store import Store
-from replikv.errors import ClusterClosedError
+from replikv.blocking.waiting import ClusterLost
+from replikv.bridge.runs import SharedRun, shut_down_all
+from replikv.errors import ClusterClosedError, ConfigurationError, ReplikvError
+from replikv.leadership import Term
+from replikv.logs import get_logger
+
+if TYPE_CHECKING:
+    from replikv.blocking.cluster import Cluster, Leadership
+    from replikv.blocking.recipes import Lock
 
 __all__ = ["Peer"]
 
+T = TypeVar("T")
 
-class Peer(Face[replikv.Cluster]):
+AFTER_FORK_S: Final = 0.2
+"""How long a forked child is left alone: it may be about to close all its files, or to run another program."""
+
+_of_environment: Final[weakref.WeakSet[Peer]] = weakref.WeakSet()
+"""The clusters of ``from_env``, which start at their first use in each process."""
+
+_inherited: Final[list[object]] = []
+"""In a forked child: what runs in the parent. Its finalizers must not run here."""
+
+
+class _Use(ThreadBlock[object]):
+    """One block or start of a cluster. It may be left more than once: ``close`` ends all of them."""
+
+    def __init__(self, peer: Peer, timeout_s: float | None) -> None:
+        caller, run = peer._caller, peer._run
+        super().__init__(caller, timeout_s, lambda: run.use(caller.peers), lambda *_: peer, lost=peer.lost)
+        self._once = threading.Lock()
+        if run.has_ended:
+            peer.lost.clear()
+
+    def __enter__(self) -> object:
+        self._caller.open(self)
+        try:
+            self._caller.starting.now = True
+            peer = super().__enter__()
+        finally:
+            self._caller.starting.now = False
+        self._caller.first_use = None
+        return peer
+
+    def abandon(self) -> None:
+        try:
+            super().abandon()
+        finally:
+            self._caller.close(self)
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> bool:
+        if self._caller.peers.exiting or not self._once.acquire(blocking=False):
+            return False
+        try:
+            return super().__exit__(kind, error, traceback)
+        finally:
+            self._caller.close(self)
+
+
+class Peer(SharedBlock[replikv.Cluster, Any]):
     """The base of ``Cluster``: the peer runs in a thread of its own."""
 
-    __slots__ = ("_entered", "_lost")
+    __slots__ = ("_lost", "_run", "_starts")
 
-    def __init__(self, own: replikv.Cluster) -> None:
-        super().__init__(Caller(), own)
-        self._entered: ThreadBlock[replikv.Cluster] | None = None
-        self._lost = threading.Event()
+    def __init__(self, own: replikv.Cluster, caller: Caller | None = None) -> None:
+        super().__init__(caller or Caller(own._settings), own)
+        run = self._run = SharedRun(own, "Cluster.shutdown_all()")
+        self._lost = ClusterLost(lambda: run.has_ended)
+        self._starts: list[_Use] = []
+
+    @classmethod
+    def _of(cls, own: replikv.Cluster, caller: Caller | None = None) -> Self:
+        """The face of a cluster that exists: the constructor would make a new one."""
+        face = cls.__new__(cls)
+        Peer.__init__(face, own, caller)
+        return face
+
+    @classmethod
+    def _from_env(cls, own: replikv.Cluster) -> Self:
+        face = cls._of(own)
+        face._caller.first_use = face.start
+        _of_environment.add(face)
+        return face
+
+    def _continue_in_child(self) -> None:
+        """This process is a forked child, and becomes a worker of its own."""
+        if not self._own._running and not (self._caller.is_child and self._caller.first_use):
+            return
+        _inherited.append((vars(self._own).copy(), self._run, self._starts, self._blocks))
+        self._own._forget_run()
+        self._caller.forget_parent()
+        Peer.__init__(self, self._own, self._caller)
+        self._caller.first_use = self.start
+        if self._own._bindings:  # a read of a setting is no use that could be noticed
+            timer = threading.Timer(AFTER_FORK_S, self._start_in_background)
+            timer.daemon = True
+            timer.start()
+
+    def _start_in_background(self) -> None:
+        try:
+            self._caller.use()
+        except ReplikvError as exc:
+            get_logger("cluster").error("the peer has failed", reason=str(exc))
+
+    def _fresh(self) -> replikv.Cluster:
+        if self._caller.is_child:  # the application has started the cluster, in the parent
+            self._caller.use()
+        return super()._fresh()
 
     @property
     def store(self) -> Store:
         """The replicated map. Raises ClusterClosedError before the block begins."""
+        self._caller.use()
         return Store(self._caller, self._own.store)
 
     @property
@@ -36,9 +139,49 @@ class Peer(Face[replikv.Cluster]):
         """Set when the peer has failed, for example by its disk.
 
         A program that waits for something else would run on without the cluster. The end of the block, or
-        :meth:`close`, raises the peer's error.
+        :meth:`close`, raises the peer's error. After a clean end, ``wait()`` returns in all threads but daemons.
         """
         return self._lost
+
+    def lock(self, name: str, *, ttl_s: float = 10.0, owner: Any = None, timeout_s: float | None = None) -> Lock:
+        """The lock with this name, for ``with``: the same as ``Lock(cluster.store, name)`` of the recipes."""
+        from replikv.blocking.recipes import Lock  # noqa: PLC0415  # the recipes import this class
+
+        self._caller.use(timeout_s)
+        return Lock(self.store, name, ttl_s=ttl_s, owner=owner, timeout_s=timeout_s)
+
+    def lead(self, name: str, function: Callable[[Leadership], T] | Callable[[], T], *, ttl_s: float = 10.0) -> T:
+        """Run a function whenever this process holds the leadership with this name, also again after each loss.
+
+        A thread cannot be cancelled: the function takes the Leadership, and returns when its ``lost`` is set.
+        """
+        if inspect.iscoroutinefunction(function):
+            raise ConfigurationError(f"on threads, lead needs a plain function, not {function!r:.100}")
+        while True:
+            with (
+                Term(name, function) as term,
+                cast("Cluster", self).leading(name, ttl_s=ttl_s) as leadership,
+                term.running(leadership) as call,
+            ):
+                return call()
+
+    @contextlib.asynccontextmanager
+    async def lifespan(self, app: object = None) -> AsyncGenerator[None]:  # noqa: ARG002
+        """Run the cluster as long as an ASGI application on asyncio: ``FastAPI(lifespan=cluster.lifespan)``.
+
+        If the peer fails, the server gets SIGTERM: it would serve on without the cluster.
+        """
+        use = self._enter()
+        try:
+            await asyncio.to_thread(use.__enter__)
+        except BaseException:
+            use.abandon()
+            raise
+        try:
+            self._own._stops_server = True
+            yield
+        finally:
+            await asyncio.to_thread(use.__exit__, None, None, None)
 
     if not TYPE_CHECKING:  # type checkers report an ``async with`` themselves
 
@@ -50,63 +193,92 @@ class Peer(Face[replikv.Cluster]):
 
         async def __aexit__(self, *_: object) -> None: ...
 
-    def __enter__(self) -> Self:
-        try:
-            self.start()
-        except BaseException:  # a signal handler may raise just after the start
-            self.close()
-            raise
-        return self
+    else:
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> bool | None:
-        if self._entered is None or self._caller.peers.exiting:
-            return None
-        self._caller.check_thread()
-        entered, self._entered = self._entered, None
-        if entered is None:  # another thread was faster
-            return None
-        try:
-            return entered.__exit__(kind, error, traceback)
-        finally:
-            self._caller.close()
+        def __enter__(self) -> Self:
+            return self
 
-    def start(self) -> None:
+    def _enter(self) -> _Use:
+        return _Use(self, None)
+
+    def _exit_unentered(self) -> bool:
+        self.close()  # ``ExitStack.push`` after ``start``
+        return False
+
+    def start(self, *, timeout_s: float | None = None) -> None:
         """Open the cluster without a block, for frameworks that call one function at the start and another at the end.
 
-        Returns when a ``with`` block would begin. End the cluster by :meth:`close`. If the peer fails before, every
-        operation raises ClusterClosedError, and ``close`` raises the peer's error.
+        Returns when a ``with`` block would begin, or raises TimeoutError after ``timeout_s``. A second call does
+        nothing. End the cluster by :meth:`close`. If the peer fails before, every operation raises ClusterClosedError,
+        and ``close`` raises the peer's error.
         """
-        self._caller.open()
-        entered: ThreadBlock[replikv.Cluster] = ThreadBlock(self._caller, None, lambda: self._own, lost=self._lost)
+        if self in _of_environment and asyncio._get_running_loop() is not None:
+            with ThreadPoolExecutor(1) as pool:  # an ASGI server imports the application in its loop, before it serves
+                pool.submit(self.start, timeout_s=timeout_s).result()
+            return
+        if self._run.has_ended:
+            with contextlib.suppress(ReplikvError):  # of the last run
+                self._leave([])
+        if self._starts and not self._caller.forked:
+            return
+        use = _Use(self, timeout_s)
         try:
-            entered.__enter__()
-            self._entered = entered
+            use.__enter__()
+            self._starts.append(use)
+            if self in _of_environment:
+                self._own._stops_server = True
         except BaseException:
-            entered.abandon()
-            self._caller.close()
+            use.abandon()
             raise
 
     def close(self) -> None:
         """End the peer, and return when it has ended: all acknowledged writes are on disk.
 
-        A second call does nothing, and neither does a call before the start.
+        A second call does nothing, and neither does a call before the start. The bodies of ``with`` blocks run on
+        without the cluster.
         """
-        self.__exit__(None, None, None)
+        self._caller.first_use = None
+        self._leave([*self._blocks])
+
+    def _leave(self, blocks: list[ThreadBlock[Any]]) -> None:
+        """End these blocks, and all starts."""
+        if blocks or self._starts:
+            self._caller.check_thread()
+        starts, self._starts = self._starts, []
+        with contextlib.ExitStack() as stack:
+            for use in (*starts, *blocks):
+                stack.callback(use.__exit__, None, None, None)
 
     def shutdown(self) -> None:
-        """As :meth:`close`. Also ends :meth:`run`, which another thread has called."""
-        if self._entered is not None:
-            self.close()
-            return
-        with contextlib.suppress(ClusterClosedError):
-            self._caller.call(None, self._own.shutdown)
+        """As :meth:`close`. Also ends :meth:`run`, or a start, which another thread has called."""
+        self.close()
+        if self._caller.has_opened and not self._caller.peers.exiting and not self._run.has_ended:
+            with contextlib.suppress(ClusterClosedError):
+                self._call(None, self._run.shutdown, self._caller.peers)
+
+    @staticmethod
+    def shutdown_all() -> None:
+        """End all peers that this process runs for threads or asyncio, also those that no name refers to any more."""
+        caller = Caller()
+        caller.open()
+        with contextlib.closing(caller):
+            caller.call(None, shut_down_all)
 
     def run(self) -> None:
         """Run the peer in this thread until another one calls :meth:`shutdown`. Raises the error that made it fail."""
-        self._caller.open()
+        user = threading.current_thread()
         try:
-            self._caller.call(None, self._own.run)
+            self._caller.first_use = None
+            self._caller.open(user)
+            self._caller.call(None, self._run.run, (self._caller.peers, lambda: None))
         finally:
-            self._caller.close()
+            self._caller.close(user)
+
+
+def _after_fork_in_child() -> None:
+    for peer in list(_of_environment):
+        peer._continue_in_child()
+
+
+if hasattr(os, "register_at_fork"):  # after the function of forks.py, so that a new thread has no blocked signals
+    os.register_at_fork(after_in_child=_after_fork_in_child)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from typing import Any
 
@@ -10,8 +10,11 @@ import replikv
 from replikv import Compare, Operation, recipes
 from replikv.blocking.base import Entering, Held, Recipe, Stream, Taking, own
 from replikv.blocking.calls import ThreadBlock
+from replikv.blocking.cluster import Cluster
+from replikv.blocking.scheduling import Scheduling
 from replikv.blocking.store import Claim, Store
-from replikv.recipes import DeadItem, Endpoint, Leader, NoEndpointError, Passage, QueueStatistics
+from replikv.recipes import DeadItem, Endpoint, Leader, NoEndpointError, Passage, QueueStatistics, Run
+from replikv.recipes.schedule import CutOff, JobFunction, Missed
 
 __all__ = [
     "Balancer",
@@ -32,6 +35,8 @@ __all__ = [
     "QueueStatistics",
     "ReadWriteLock",
     "Registration",
+    "Run",
+    "Schedule",
     "Semaphore",
     "ServiceRegistry",
 ]
@@ -54,11 +59,11 @@ class Lock(Entering[recipes.Lock, Claim]):
 
     def owners(self) -> list[Any]:
         """The ``owner`` of each holder, as far as this process's replica knows, in the order in which they came."""
-        return self._own.owners()
+        return self._fresh().owners()
 
     def locked(self) -> bool:
         """Whether the lock is held, as far as this process's replica knows. It may change at once."""
-        return self._own.locked()
+        return self._fresh().locked()
 
     def wait_released(self, *, timeout_s: float | None = None) -> None:
         """Wait, without taking the lock, until all present holders and waiting tasks have released it."""
@@ -92,12 +97,12 @@ class Semaphore(Entering[recipes.Semaphore, Claim]):
 
     def owners(self) -> list[Any]:
         """The ``owner`` of each holder, as far as this process's replica knows, in the order in which they came."""
-        return self._own.owners()
+        return self._fresh().owners()
 
     @property
     def limit(self) -> int:
         """The greatest number of holders at a time."""
-        return self._own.limit
+        return self._fresh().limit
 
     def _enter(self) -> ThreadBlock[Claim]:
         return self._block(self._timeout_s, lambda: self._own, Claim)
@@ -143,11 +148,11 @@ class Barrier(Entering[recipes.Barrier, Passage]):
     @property
     def parties(self) -> int:
         """The number of parties that pass together."""
-        return self._own.parties
+        return self._fresh().parties
 
     def waiting(self) -> int:
         """The number of waiting parties, as far as this process's replica knows."""
-        return self._own.waiting()
+        return self._fresh().waiting()
 
     def wait(self, *, timeout_s: float | None = None) -> Passage:
         """Return when all parties have come, this one included."""
@@ -169,7 +174,7 @@ class Counter(Recipe[recipes.Counter]):
     @property
     def key(self) -> str:
         """The key of the number, for transactions and watches. Absent before the first increment."""
-        return self._own.key
+        return self._fresh().key
 
     def increment(self, by: int = 1, *, timeout_s: float | None = None) -> int:
         """Add, and return the sum. EncodingError unless ``by`` is an int."""
@@ -182,7 +187,7 @@ class Counter(Recipe[recipes.Counter]):
     @property
     def local(self) -> int:
         """The number in this process's replica, without a request to other peers."""
-        return self._own.local
+        return self._fresh().local
 
     def reset(self, *, timeout_s: float | None = None) -> int:
         """Set the number to zero, and return the last sum. Later increments may return the same sums again."""
@@ -204,7 +209,7 @@ class Election(Recipe[recipes.Election]):
 
     def observe(self, *, timeout_s: float | None = None) -> Leaders:
         """Iterate over the leaders and their values: the present one, and each change that this replica applies."""
-        return Leaders(self._caller, self._own.observe(), timeout_s)
+        return Leaders(self._caller, self._fresh().observe(), timeout_s)
 
     def leader(self, *, timeout_s: float | None = None) -> Leader | None:
         """The present leader, or None, by a linearizable read."""
@@ -219,12 +224,12 @@ class Elected(Held[recipes.Elected]):
     @property
     def claim(self) -> Claim:
         """The key of this leadership, with its token and its fence."""
-        return Claim(self._caller, self._own.claim, self.lost)
+        return Claim(self._caller, self._fresh().claim, self.lost)
 
     @property
     def token(self) -> int:
         """The fencing token: greater than those of all earlier leaders."""
-        return self._own.token
+        return self._fresh().token
 
     def proclaim(self, value: Any, *, timeout_s: float | None = None) -> int:
         """Replace the published value, and return the revision."""
@@ -272,7 +277,7 @@ class Queue(Taking):
     @property
     def name(self) -> str:
         """As in :class:`replikv.recipes.Queue`."""
-        return self._own.name
+        return self._fresh().name
 
     def put(self, item: Any, *, timeout_s: float | None = None) -> int:
         """Append an item, once, and return its number in the queue."""
@@ -305,23 +310,23 @@ class Queue(Taking):
         """The number of items that are not acknowledged, held ones included, as this process's replica has them.
         O(log n).
         """
-        return self._own.size
+        return self._fresh().size
 
     def statistics(self) -> QueueStatistics:
         """The numbers of items, as this process's replica has them. O(log n), plus O(1) per held or delayed item."""
-        return self._own.statistics()
+        return self._fresh().statistics()
 
     def peek(self, default: Any = None) -> Any:
         """The item that would be delivered next, as this process's replica has it. It stays in the queue."""
-        return self._own.peek(default)
+        return self._fresh().peek(default)
 
     def dead_items(self) -> list[DeadItem]:
         """The items that were set aside, in the order of the queue, as this process's replica has them."""
-        return self._own.dead_items()
+        return self._fresh().dead_items()
 
     def dead_letters(self) -> dict[int, Any]:
         """The dead items by number. :meth:`dead_items` also has their deliveries and errors."""
-        return self._own.dead_letters()
+        return self._fresh().dead_letters()
 
     def revive(self, number: int, *, timeout_s: float | None = None) -> bool:
         """Put a dead item back at its old place, with no deliveries. Returns False if there is no such dead item."""
@@ -340,29 +345,29 @@ class Delivery(Held[recipes.Delivery]):
     @property
     def number(self) -> int:
         """The unique number of the item, which ``put`` returned. Use it to record which items are done."""
-        return self._own.number
+        return self._fresh().number
 
     @property
     def item(self) -> Any:
         """The item that was put: a copy for this consumer."""
-        return self._own.item
+        return self._fresh().item
 
     @property
     def count(self) -> int:
         """The number of deliveries, this one included. Above 1, an earlier consumer may have done the work."""
-        return self._own.count
+        return self._fresh().count
 
     @property
     def fence(self) -> Compare:
         """A comparison that is true while the claim is held: ``store.txn([delivery.fence], [Put(...)])`` does
         nothing after the claim was lost.
         """
-        return self._own.fence
+        return self._fresh().fence
 
     @property
     def acknowledged(self) -> bool:
         """As in :class:`replikv.recipes.Delivery`."""
-        return self._own.acknowledged
+        return self._fresh().acknowledged
 
     def acknowledge(self, *operations: Operation, timeout_s: float | None = None) -> None:
         """Remove the item from the queue, and apply ``operations``, both at one revision or not at all."""
@@ -386,19 +391,19 @@ class ServiceRegistry(Recipe[recipes.ServiceRegistry]):
 
     def resolve(self, service: str) -> list[Endpoint]:
         """The endpoints of a service, by address, as this process's replica has them; empty if there are none. O(n)."""
-        return self._own.resolve(service)
+        return self._fresh().resolve(service)
 
     def services(self) -> list[str]:
         """The names of the services that have endpoints, as this process's replica has them."""
-        return self._own.services()
+        return self._fresh().services()
 
     def watch(self, service: str, *, timeout_s: float | None = None) -> EndpointWatch:
         """Iterate over the lists of endpoints: first the present list, then a new one after each change."""
-        return EndpointWatch(self._caller, self._own.watch(service), timeout_s)
+        return EndpointWatch(self._caller, self._fresh().watch(service), timeout_s)
 
     def balancer(self, service: str, *, retry_after_s: float = 5.0) -> Balancer:
         """A :class:`Balancer`, which picks the endpoints in turn and avoids those that have just failed."""
-        return Balancer(self._caller, self._own.balancer(service, retry_after_s=retry_after_s))
+        return Balancer(self._caller, self._fresh().balancer(service, retry_after_s=retry_after_s))
 
 
 class Registration(Held[recipes.Registration]):
@@ -409,17 +414,17 @@ class Registration(Held[recipes.Registration]):
     @property
     def service(self) -> str:
         """As in :class:`replikv.recipes.Registration`."""
-        return self._own.service
+        return self._fresh().service
 
     @property
     def address(self) -> str:
         """As in :class:`replikv.recipes.Registration`."""
-        return self._own.address
+        return self._fresh().address
 
     @property
     def metadata(self) -> dict[str, Any]:
         """The metadata that was given last."""
-        return self._own.metadata
+        return self._fresh().metadata
 
     def update(self, metadata: dict[str, Any], *, timeout_s: float | None = None) -> None:
         """Replace the metadata. Watches receive the change."""
@@ -455,3 +460,41 @@ class Balancer(Recipe[recipes.Balancer]):
     def endpoint(self, *, timeout_s: float | None = None) -> AbstractContextManager[Endpoint]:
         """The next endpoint, for a call. Waits while there is none."""
         return self._block(timeout_s, self._own.endpoint)
+
+
+class Schedule(Scheduling):
+    """Jobs that run in one process of the cluster, for as long as the cluster runs."""
+
+    __slots__ = ()
+
+    def __init__(self, cluster: Cluster, *, ttl_s: float = 5.0) -> None:
+        made = recipes.Schedule(own(cluster, replikv.Cluster), ttl_s=ttl_s)
+        super().__init__(cluster._caller, made)
+
+    def every(
+        self,
+        *,
+        days: float = 0,
+        hours: float = 0,
+        minutes: float = 0,
+        seconds: float = 0,
+        name: str | None = None,
+        missed: Missed = "once",
+        cut_off: CutOff = "skip",
+    ) -> Callable[[JobFunction], JobFunction]:
+        """A decorator: run the function at this distance. A job that the cluster does not know yet runs at once."""
+        return self._fresh().every(
+            days=days, hours=hours, minutes=minutes, seconds=seconds, name=name, missed=missed, cut_off=cut_off
+        )
+
+    def cron(
+        self,
+        line: str,
+        *,
+        zone: str = "UTC",
+        name: str | None = None,
+        missed: Missed = "once",
+        cut_off: CutOff = "skip",
+    ) -> Callable[[JobFunction], JobFunction]:
+        """A decorator: run the function at the times of a cron line, such as ``"0 3 * * *"``, in a time zone."""
+        return self._fresh().cron(line, zone=zone, name=name, missed=missed, cut_off=cut_off)

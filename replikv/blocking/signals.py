@@ -11,8 +11,8 @@ from replikv.signals import Handlers
 __all__ = ["stop_on_signal"]
 
 
-class _Stopped(BaseException):
-    """Ends the main thread's block."""
+class _Stopped(SystemExit):
+    """Ends the main thread's block. Loops that catch everything else let a SystemExit through."""
 
 
 @contextlib.contextmanager
@@ -24,7 +24,7 @@ def stop_on_signal(*signals: int) -> Iterator[None]:
         with stop_on_signal(), Cluster("a", members=members, data_dir="state/a") as cluster:
             ...
 
-    The signal ends the block by an exception in the main thread, which does not leave the block. So a ``Cluster``
+    The signal ends the block by a SystemExit in the main thread, which does not leave the block. So a ``Cluster``
     inside stops in good order: its leases end at once, and leadership is handed over. Further signals have no effect
     meanwhile. If the body catches the exception and goes on, the next signal raises it again. After the block, signals
     have their former handlers again. Other threads have to end by themselves.

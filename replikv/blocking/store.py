@@ -6,6 +6,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from functools import partial
+from time import monotonic
 from typing import Any, TypeVar, TypeVarTuple, overload
 
 import replikv
@@ -47,31 +48,33 @@ class Store(Map[replikv.Store, Any]):
 
     def __getitem__(self, key: str) -> Any:
         """The value under a key, the caller's own copy. O(1). Raises KeyError."""
-        return self._own[key]
+        if monotonic() < self._caller.pulse.due:
+            return self._own[key]
+        return self._fresh()[key]
 
     def __contains__(self, key: object) -> bool:
         """Whether the key is there. O(1)."""
-        return key in self._own
+        return key in self._fresh()
 
     def __len__(self) -> int:
         """How many keys there are. O(log n); O(1) without a scope."""
-        return len(self._own)
+        return len(self._fresh())
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._own)
+        return iter(self._fresh())
 
     def __reversed__(self) -> Iterator[str]:
-        return reversed(self._own)
+        return reversed(self._fresh())
 
     def entry(self, key: str) -> Entry:
         """The value with its revisions. O(1). Raises KeyError."""
-        return self._own.entry(key)
+        return self._fresh().entry(key)
 
     def count(
         self, prefix: str = "", *, start: str | None = None, stop: str | None = None, revision: int | None = None
     ) -> int:
         """The number of keys that :meth:`keys` would return, without a step for each. O(log n)."""
-        return self._own.count(prefix, start=start, stop=stop, revision=revision)
+        return self._fresh().count(prefix, start=start, stop=stop, revision=revision)
 
     def keys(
         self,
@@ -86,7 +89,7 @@ class Store(Map[replikv.Store, Any]):
         """The keys in order, as of this call: changes while the iterator is used make no difference."""
         return Keys(
             self,
-            lambda: self._own.keys(prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision),
+            lambda: self._fresh().keys(prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision),
         )
 
     def items(
@@ -102,7 +105,9 @@ class Store(Map[replikv.Store, Any]):
         """As :meth:`keys`, with the values. Each value is decoded when the iterator reaches it."""
         return Items(
             self,
-            lambda: self._own.items(prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision),
+            lambda: self._fresh().items(
+                prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision
+            ),
         )
 
     def values(
@@ -118,7 +123,9 @@ class Store(Map[replikv.Store, Any]):
         """As :meth:`items`, the values only, in the order of their keys."""
         return Values(
             self,
-            lambda: self._own.values(prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision),
+            lambda: self._fresh().values(
+                prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision
+            ),
         )
 
     def entries(
@@ -132,23 +139,23 @@ class Store(Map[replikv.Store, Any]):
         revision: int | None = None,
     ) -> Iterator[Entry]:
         """As :meth:`items`, with the revisions: the :meth:`entry` of each key, all as of one revision of the map."""
-        return self._own.entries(prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision)
+        return self._fresh().entries(prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision)
 
     @property
     def revision(self) -> int:
         """The newest revision that this replica has applied, 0 before the first. Scopes have that of the whole map."""
-        return self._own.revision
+        return self._fresh().revision
 
     @property
     def local(self) -> LocalMap:
         """The same replica as a :class:`collections.abc.Mapping`, for code that takes one. Its ``get`` is
         synchronous.
         """
-        return self._own.local
+        return self._fresh().local
 
     def scoped(self, prefix: str) -> Store:
         """The same interface for the keys under a prefix, relative to it. Takes no time; scopes nest."""
-        return Store(self._caller, self._own.scoped(prefix))
+        return Store(self._caller, self._fresh().scoped(prefix))
 
     def typed(
         self,
@@ -162,14 +169,26 @@ class Store(Map[replikv.Store, Any]):
         """The keys under a prefix, with values of one class instead of plain data."""
         return TypedStore(
             self._caller,
-            self._own.typed(prefix, record_class, version=version, upgrade=upgrade, ignore_unknown=ignore_unknown),
+            self._fresh().typed(prefix, record_class, version=version, upgrade=upgrade, ignore_unknown=ignore_unknown),
         )
 
     def put(
-        self, key: str, value: Any, *, lease: HeldLease | int | Keep | None = None, timeout_s: float | None = None
+        self,
+        key: str,
+        value: Any,
+        *,
+        lease: HeldLease | int | Keep | None = None,
+        ttl_s: float | None = None,
+        timeout_s: float | None = None,
     ) -> int:
         """Set a key, and return the revision of the change."""
-        return self._call(timeout_s, self._own.put, key, value, lease=lease)
+        if lease is None and ttl_s is None:  # for bridge/puts.py
+            patience_s = self._caller.settings.request_timeout_s
+            revision: int = self._caller.call(
+                timeout_s, replikv.Store.put, (self._own, key, value), patience_s=patience_s
+            )
+            return revision
+        return self._call(timeout_s, self._own.put, key, value, lease=lease, ttl_s=ttl_s)
 
     def delete(self, key: str, *, timeout_s: float | None = None) -> bool:
         """Delete a key, and return whether it was there. A delete of nothing takes no revision."""
@@ -332,7 +351,7 @@ class Store(Map[replikv.Store, Any]):
 
     def leases(self) -> list[int]:
         """The ids of all leases, ascending. In scopes, too, those of the whole cluster."""
-        return self._own.leases()
+        return self._fresh().leases()
 
     def attach(self, key: str, lease: HeldLease | int, *, timeout_s: float | None = None) -> bool:
         """Attach a key to this lease instead of its former one, and return whether the key was there. Its value
@@ -352,31 +371,33 @@ class TypedStore(Map[replikv.TypedStore[T], T]):
 
     def __getitem__(self, key: str) -> T:
         """The value under a key, the caller's own copy. Raises KeyError, SchemaError."""
-        return self._own[key]
+        if monotonic() < self._caller.pulse.due:
+            return self._own[key]
+        return self._fresh()[key]
 
     def __contains__(self, key: object) -> bool:
         """Whether the key is there. O(1)."""
-        return key in self._own
+        return key in self._fresh()
 
     def __len__(self) -> int:
         """How many keys there are. O(log n); O(1) without a scope."""
-        return len(self._own)
+        return len(self._fresh())
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._own)
+        return iter(self._fresh())
 
     def __reversed__(self) -> Iterator[str]:
-        return reversed(self._own)
+        return reversed(self._fresh())
 
     def entry(self, key: str) -> TypedEntry[T]:
         """The value with its revisions. Raises KeyError, SchemaError."""
-        return self._own.entry(key)
+        return self._fresh().entry(key)
 
     def count(
         self, prefix: str = "", *, start: str | None = None, stop: str | None = None, revision: int | None = None
     ) -> int:
         """The number of keys that :meth:`keys` would return, without a step for each. O(log n)."""
-        return self._own.count(prefix, start=start, stop=stop, revision=revision)
+        return self._fresh().count(prefix, start=start, stop=stop, revision=revision)
 
     def keys(
         self,
@@ -391,7 +412,7 @@ class TypedStore(Map[replikv.TypedStore[T], T]):
         """The keys in order, as of this call: changes while the iterator is used make no difference."""
         return Keys(
             self,
-            lambda: self._own.keys(prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision),
+            lambda: self._fresh().keys(prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision),
         )
 
     def items(
@@ -408,7 +429,7 @@ class TypedStore(Map[replikv.TypedStore[T], T]):
         """As :meth:`Store.items`. ``limit`` includes values that do not fit."""
         return Items(
             self,
-            lambda: self._own.items(
+            lambda: self._fresh().items(
                 prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision, on_error=on_error
             ),
         )
@@ -427,7 +448,7 @@ class TypedStore(Map[replikv.TypedStore[T], T]):
         """As :meth:`items`, the values only."""
         return Values(
             self,
-            lambda: self._own.values(
+            lambda: self._fresh().values(
                 prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision, on_error=on_error
             ),
         )
@@ -444,36 +465,42 @@ class TypedStore(Map[replikv.TypedStore[T], T]):
         on_error: Callable[[SchemaError], object] | None = None,
     ) -> Iterator[TypedEntry[T]]:
         """As :meth:`items`, with the revisions."""
-        return self._own.entries(
+        return self._fresh().entries(
             prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision, on_error=on_error
         )
 
     @property
     def revision(self) -> int:
         """The newest revision that this replica has applied, 0 before the first. Scopes have that of the whole map."""
-        return self._own.revision
+        return self._fresh().revision
 
     @property
     def local(self) -> LocalMap:
         """The same replica as a :class:`collections.abc.Mapping`, for code that takes one. Its ``get`` is
         synchronous.
         """
-        return self._own.local
+        return self._fresh().local
 
     @property
     def untyped(self) -> Store:
         """The same keys with plain data, as they are stored."""
-        return Store(self._caller, self._own.untyped)
+        return Store(self._caller, self._fresh().untyped)
 
     def scoped(self, prefix: str) -> TypedStore[T]:
         """The same class under a longer prefix."""
-        return TypedStore(self._caller, self._own.scoped(prefix))
+        return TypedStore(self._caller, self._fresh().scoped(prefix))
 
     def put(
-        self, key: str, value: T, *, lease: HeldLease | int | Keep | None = None, timeout_s: float | None = None
+        self,
+        key: str,
+        value: T,
+        *,
+        lease: HeldLease | int | Keep | None = None,
+        ttl_s: float | None = None,
+        timeout_s: float | None = None,
     ) -> int:
         """As :meth:`Store.put`."""
-        return self._call(timeout_s, self._own.put, key, value, lease=lease)
+        return self._call(timeout_s, self._own.put, key, value, lease=lease, ttl_s=ttl_s)
 
     def delete(self, key: str, *, timeout_s: float | None = None) -> bool:
         """As :meth:`Store.delete`. The stored value need not fit."""
@@ -614,17 +641,17 @@ class Lease(LeaseFace):
     @property
     def id(self) -> int:
         """The id, as in ``Entry.lease``. It is never granted again."""
-        return self._own.id
+        return self._fresh().id
 
     @property
     def ttl_s(self) -> float:
         """The time to live in seconds, which each keep-alive grants again."""
-        return self._own.ttl_s
+        return self._fresh().ttl_s
 
     @property
     def remaining_s(self) -> float:
         """How long the holder may rely on the lease without another answer; 0 when it is over. Works in any thread."""
-        return self._own.remaining_s
+        return self._fresh().remaining_s
 
     def revoke(self, *, timeout_s: float | None = None) -> bool:
         """End the lease now, delete its keys, and return whether it was there."""
@@ -639,24 +666,24 @@ class Claim(Held[replikv.Claim]):
     @property
     def key(self) -> str:
         """As in :class:`replikv.Claim`."""
-        return self._own.key
+        return self._fresh().key
 
     @property
     def token(self) -> int:
         """The create revision of the key. Of two holders that exclude each other, the later one has the greater
         token.
         """
-        return self._own.token
+        return self._fresh().token
 
     @property
     def lease(self) -> Lease:
         """The lease of the key. The key stays for at least ``lease.remaining_s``, also if no renewal succeeds."""
-        return Lease(self._caller, self._own.lease, self.lost)
+        return Lease(self._caller, self._fresh().lease, self.lost)
 
     @property
     def fence(self) -> Compare:
         """A comparison that holds as long as the claim does, for transactions that must not come too late."""
-        return self._own.fence
+        return self._fresh().fence
 
 
 class Contenders(Face[replikv.Contenders]):
@@ -671,19 +698,19 @@ class Contenders(Face[replikv.Contenders]):
     @property
     def prefix(self) -> str:
         """The prefix of the keys of all contenders."""
-        return self._own.prefix
+        return self._fresh().prefix
 
     def all(self) -> list[Entry]:
         """All contenders, in the order in which they came. O(n log n)."""
-        return self._own.all()
+        return self._fresh().all()
 
     def ahead_of(self, claim: Claim) -> list[Entry]:
         """The earlier contenders, in order. Raises LeaseExpiredError if the claim is lost."""
-        return self._own.ahead_of(own(claim, replikv.Claim))
+        return self._fresh().ahead_of(own(claim, replikv.Claim))
 
     def entry_of(self, claim: Claim) -> Entry:
         """The entry of a claim's key. Raises LeaseExpiredError if the claim is lost."""
-        return self._own.entry_of(own(claim, replikv.Claim))
+        return self._fresh().entry_of(own(claim, replikv.Claim))
 
     def join(
         self, value: Any = None, *, kind: str = "", timeout_s: float | None = None

@@ -4,23 +4,24 @@ from __future__ import annotations
 
 import contextlib
 import threading
-from collections import deque
+import weakref
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from types import TracebackType
 from typing import Any, Generic, Self, TypeVar, cast
 
 from replikv.blocking.calls import Caller
-from replikv.bridge.blocks import Block, BodyEnd
-from replikv.bridge.changes import Changes, next_changes
-from replikv.errors import SchemaError
+from replikv.bridge.blocks import Block
+from replikv.bridge.changes import Changes, Inbox, next_changes
+from replikv.errors import ReplikvError, SchemaError
+from replikv.forks import ProcessLocal
 
 __all__ = ["Watch"]
 
 C_co = TypeVar("C_co", covariant=True)
 
 
-class Watch(Generic[C_co]):
+class Watch(ProcessLocal, Generic[C_co]):
     """An iterator of changes, made by ``store.watch(...)``.
 
     ::
@@ -34,7 +35,18 @@ class Watch(Generic[C_co]):
     With a ``timeout_s``, a step raises TimeoutError if there is no change in that time. The iteration can continue.
     """
 
-    __slots__ = ("_block", "_caller", "_changes", "_is_open", "_on_error", "_opening", "_timeout_s", "_watch")
+    __slots__ = (
+        "__weakref__",
+        "_block",
+        "_caller",
+        "_changes",
+        "_drop",
+        "_manager",
+        "_on_error",
+        "_opening",
+        "_timeout_s",
+        "_watch",
+    )
 
     def __init__(
         self,
@@ -43,13 +55,15 @@ class Watch(Generic[C_co]):
         manager: Callable[[], AbstractAsyncContextManager[Changes]],
         on_error: Callable[[SchemaError], object] | None = None,
     ) -> None:
-        self._is_open = False
+        self._block: Block | None = None
+        # Leaves the block. Not ``__del__``, which would run after each use, and swallow exceptions of signal handlers.
+        self._drop: Callable[[], object] = lambda: None
         self._caller = caller
         self._timeout_s = timeout_s
         caller.check()
-        self._block = Block(caller.peers, manager, lambda: None)
+        self._manager = manager
         self._on_error = on_error
-        self._changes: deque[Any] = deque()
+        self._changes = Inbox()
         self._watch: Changes | None = None
         self._opening = threading.Lock()
 
@@ -57,20 +71,21 @@ class Watch(Generic[C_co]):
         self._caller.check()  # before the lock: in a forked child it may be held for ever
         with self._opening:
             if self._watch is None:
-                self._is_open = True
+                self._drop()  # of an attempt that was interrupted
+                self._block = Block(self._caller.peers, self._manager, lambda: None)
+                self._drop = finalizer = weakref.finalize(self, self._block.leave)
+                finalizer.atexit = False  # the loop ends it then, without an error in a daemon thread that waits
                 self._watch = self._caller.call(self._timeout_s, self._block.enter)
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        if not self._caller.forked:
-            self._caller.call(None, self._block.leave, (BodyEnd.DONE, None))
-        self._is_open = False
-
-    def __del__(self) -> None:
-        if self._is_open:
-            self._block.drop()
+        block = self._block
+        self._drop()
+        if block is not None and not block.peers.ended and not block.peers.exiting:
+            with contextlib.suppress(ReplikvError):  # it ends all the same
+                self._caller.call(None, block.wait_ended, patience_s=0.0)
 
     def __iter__(self) -> Self:
         return self
@@ -78,14 +93,10 @@ class Watch(Generic[C_co]):
     def __next__(self) -> C_co:
         if self._watch is None or self._caller.peers.forked:
             self.__enter__()
-        changes = self._changes
         while True:
-            change = None
-            with contextlib.suppress(IndexError):  # another thread may take the last one
-                change = changes.popleft()
-            if change is None:
-                changes.extend(self._caller.call(self._timeout_s, next_changes, (self._watch,), late=changes.extend))
-                continue
+            if not self._changes.items:
+                cast("Block", self._block).peers.check_running()  # a later start has another loop
+            change = self._caller.next(self._timeout_s, self._changes, next_changes, self._watch)
             if not isinstance(change, SchemaError):
                 return cast("C_co", change)
             if self._on_error is None:
@@ -99,4 +110,4 @@ class Watch(Generic[C_co]):
         """
         self._caller.check()
         self.__enter__()
-        self._caller.peers.call_sync(cast("Any", self._watch).request_progress)
+        self._caller.peers.call_sync(cast("Any", self._watch).request_progress, self._caller.settings.request_timeout_s)

@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+import contextlib
 import contextvars
 import enum
 import functools
-from collections.abc import Awaitable, Callable, Mapping
+import math
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager
+from types import TracebackType
 from typing import Any, ParamSpec, TypeVar
 
 import trio
 
+from replikv.bridge.entries import Entry
 from replikv.bridge.loop import PeerLoop
+from replikv.errors import ClusterClosedError, OutcomeUnknownError, ReplikvError, UnavailableError
 from replikv.recipes.acquiring import current_user
+from replikv.store.leases import Lease, held_leases
 
 __all__ = ["Block", "BodyEnd", "in_context", "run_as"]
 
@@ -32,7 +38,7 @@ def in_context(function: Callable[P, T]) -> Callable[P, T]:
 
 
 async def run_as(
-    user: object, function: Callable[..., Awaitable[T]], args: tuple[Any, ...], kwargs: Mapping[str, Any]
+    user: Entry, function: Callable[..., Awaitable[T]], args: tuple[Any, ...], kwargs: Mapping[str, Any]
 ) -> T:
     """Call a function of a recipe for a task or thread."""
     token = current_user.set(user)
@@ -59,7 +65,8 @@ class Block:
     """One use of an async context manager of trio.
 
     When trio would cancel the body, the block calls ``lose()`` in the peers' loop, once. Like a body in trio, the other
-    one may then clean up first: the block waits for its end.
+    one may then clean up first: the block waits for its end. That loop may get no turn, so the body's own thread also
+    judges the leases of the block, by :meth:`left_s`.
     """
 
     def __init__(
@@ -68,9 +75,9 @@ class Block:
         manager: Callable[[], AbstractAsyncContextManager[Any]],
         lose: Callable[[], None],
     ) -> None:
-        self._peers = peers
+        self.peers = peers
         self._manager = manager
-        self._lose = lose
+        self.lose = lose
         self._scope = trio.CancelScope()
         self._running = False
         # Set when the block is entered or has failed, when its body has ended, and when the block has.
@@ -78,17 +85,18 @@ class Block:
         self._left = trio.Event()
         self._ended = trio.Event()
         self._value: Any = None
+        self._leases: tuple[Lease, ...] = ()
         self._error: BaseException | None = None
-        self._end = BodyEnd.DONE
+        self._end: BodyEnd | None = None
         self._body_error: BaseException | None = None
 
-    async def enter(self, user: object = None) -> Any:
+    async def enter(self, user: Entry | None = None) -> Any:
         """Enter the block for a task or thread, and return the block's value.
 
         If this raises or is cancelled, there is nothing to leave.
         """
         self._running = True
-        self._peers.nursery.start_soon(self._run, user)
+        self.peers.nursery.start_soon(self._run, user)
         try:
             await self._begun.wait()
         except trio.Cancelled:
@@ -98,40 +106,92 @@ class Block:
             raise self._error
         return self._value
 
-    async def leave(self, end: BodyEnd, error: BaseException | None) -> bool:
-        """Leave the block, and return whether it has ended without an exception, although the body may have had one.
+    @property
+    def is_entered(self) -> bool:
+        """Whether the body may run, or the block is still ending. From any thread."""
+        return self._begun.is_set() and not self._ended.is_set()
+
+    def left_s(self) -> float:
+        """The time until the body has to end, unless a lease is renewed; infinite without one. From any thread."""
+        if self.peers.forked or self.peers.exiting:  # only the parent holds them, or they are being revoked
+            return 0.0 if self._leases else math.inf
+        self.peers.give_turn()
+        left_s = math.inf
+        for lease in self._leases:
+            left_s = min(left_s, lease._left_s())
+        return left_s
+
+    def expiry(self) -> ReplikvError | None:
+        """The error of a lease whose time is up. From any thread."""
+        return next((lease._reason() for lease in self._leases if not lease._left_s() and lease._overdue), None)
+
+    def leave(self, end: BodyEnd = BodyEnd.DONE, error: BaseException | None = None) -> None:
+        """The body has ended. From any thread. This cannot fail: the block ends even if nobody waits for that."""
+        if self._end is None:
+            self._end, self._body_error, self._leases = end, error, ()
+        self.peers.call_soon(self._left.set)
+
+    @contextlib.contextmanager
+    def leaving(
+        self, error: BaseException | None, traceback: TracebackType | None, *, lost: bool = False
+    ) -> Iterator[bool]:
+        """Leave the block after a body with this error. In the ``with``, the caller waits for :meth:`wait_ended`.
+
+        ``lost``: whether the error is the cancellation that this block has asked for. The value is whether the result
+        depends on the peers' loop. If not, a stalled loop is not worth waiting for, and its error is replaced.
+        """
+        expiry = self.expiry() if error is None or lost else None
+        if lost or expiry is not None:
+            self.leave(BodyEnd.LOST)
+        elif isinstance(error, Exception):
+            self.leave(BodyEnd.FAILED, error)
+        else:
+            self.leave(BodyEnd.DONE if error is None else BodyEnd.CANCELLED)
+        patient = expiry is None and (error is None or lost)
+        try:
+            yield patient
+        except (UnavailableError, OutcomeUnknownError, ClusterClosedError) as exc:
+            if exc is self._error or (patient and not isinstance(exc, UnavailableError)):
+                raise
+            if patient:  # only the wait was not begun
+                stall = self.peers.pulse.stall(math.inf)
+                raise OutcomeUnknownError(f"the block was left, and has not ended yet: {stall}", (0, 0)) from None
+            if expiry is not None:
+                raise expiry from None
+        finally:
+            if error is not None:
+                error.__traceback__ = traceback  # without the frames of the peers' loop
+
+    async def wait_ended(self) -> bool:
+        """After :meth:`leave`: return whether the block has ended without an exception, also if the body had one.
 
         Raises the exception of the block, unless it is that of the body.
         """
-        self._end, self._body_error = end, error
-        self._left.set()
         try:
             await self._ended.wait()
         except trio.Cancelled:
             await self.abandon()
             raise
-        if self._error is not None and self._error is not error:
+        if self._error is not None and self._error is not self._body_error:
             raise self._error
         return self._error is None and not self._scope.cancelled_caught
-
-    def drop(self) -> None:
-        """Leave the block without waiting for its end. From any thread."""
-        self._peers.call_soon(self._left.set)
 
     async def abandon(self) -> None:
         """Cancel the block if it was entered, and return when it has ended."""
         if not self._running:
             return
+        self._end = self._end or BodyEnd.CANCELLED
         self._left.set()
         self._scope.cancel()
         with trio.CancelScope(shield=True):
             await self._ended.wait()
 
-    async def _run(self, user: object) -> None:
+    async def _run(self, user: Entry | None) -> None:
         current_user.set(user)
         try:
             with self._scope:
                 async with self._manager() as self._value:
+                    self._leases = tuple(held_leases().get(trio.lowlevel.current_task(), ()))
                     self._begun.set()
                     await self._run_body()
         except trio.Cancelled:  # the process ends
@@ -147,14 +207,16 @@ class Block:
         try:
             await self._left.wait()
         except trio.Cancelled:
-            if not self._peers.exiting:
-                self._lose()
-                self._peers.awaited_bodies.add(self._left)
+            if not self.peers.exiting:
+                self.lose()
+                self.peers.awaited_bodies.add(self._left)
                 with trio.CancelScope(shield=True):
                     await self._left.wait()
-                self._peers.awaited_bodies.remove(self._left)
-            if self._end is BodyEnd.LOST or self._peers.exiting:
+                self.peers.awaited_bodies.remove(self._left)
+            if self._end is BodyEnd.LOST or self.peers.exiting:
                 raise
+        if self._end is BodyEnd.LOST:
+            await trio.sleep_forever()  # the body has seen the end of a lease first: its cancellation is on the way
         if self._end is BodyEnd.CANCELLED:
             self._scope.cancel()
             await trio.lowlevel.checkpoint()

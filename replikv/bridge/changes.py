@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import contextlib
+from collections import deque
+from collections.abc import Awaitable, Callable
 from typing import Any, Final, Protocol
 
 import trio
 
 from replikv.errors import SchemaError
 
-__all__ = ["BATCH_S", "Changes", "next_changes"]
+__all__ = ["BATCH_S", "Changes", "Inbox", "next_changes", "next_item"]
 
 BATCH_S: Final = 0.001
 """How long the peers' loop converts changes without a pause."""
@@ -25,6 +27,31 @@ class Changes(Protocol):
     def take_nowait(self) -> Any:
         """A waiting change, or trio.WouldBlock."""
         ...
+
+
+class Inbox:
+    """What an iterator of trio has yielded, until a caller takes it. So a caller that stops waiting loses nothing."""
+
+    def __init__(self) -> None:
+        self.items: deque[Any] = deque()
+        self._filling = trio.Lock()
+
+    async def fill(self, next_items: Callable[[Any], Awaitable[list[Any]]], source: Any) -> None:
+        """Return when there are items. In the peers' loop."""
+        try:
+            self._filling.acquire_nowait()  # saves a turn of the loop
+        except trio.WouldBlock:
+            await self._filling.acquire()
+        try:
+            if not self.items:
+                self.items.extend(await next_items(source))
+        finally:
+            self._filling.release()
+
+
+async def next_item(step: Callable[[], Awaitable[Any]]) -> list[Any]:
+    """One step of an iterator."""
+    return [await step()]
 
 
 async def next_changes(watch: Changes) -> list[Any]:

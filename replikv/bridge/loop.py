@@ -5,29 +5,37 @@ with the first of them and ends with the last. So an application that blocks its
 
 Calls and answers are handed over in bulk. To wake a loop costs more than a call does, so only the first of several
 waiting calls wakes it. A call runs in a task that has ended an earlier call, if there is one.
+
+No caller relies on this loop for a time limit. A caller whose time is up while the loop is stalled abandons its call.
 """
 
 from __future__ import annotations
 
 import atexit
 import contextlib
+import math
 import multiprocessing
 import os
 import select
 import sys
 import threading
+import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, Final, TypeVar, cast
+from collections.abc import Callable, Mapping
+from typing import Any, Final, Protocol, TypeVar, cast
 
-import outcome
 import trio
 
-from replikv.errors import ClusterClosedError, ConfigurationError
+from replikv.bridge.puts import begin_put
+from replikv.bridge.switching import LATE_S, Switching
+from replikv.errors import ClusterClosedError, ConfigurationError, OutcomeUnknownError, ReplikvError, UnavailableError
 from replikv.forks import register_at_fork
 from replikv.peer.forked import forked_error
+from replikv.peer.pulse import STALL_S, Pulse, current_pulse
+from replikv.results import Result, Returned, capture, resume
+from replikv.store.store import Store
 
-__all__ = ["NO_ARGUMENTS", "Call", "CallCancelledError", "PeerLoop"]
+__all__ = ["LOOK_S", "NO_ARGUMENTS", "Call", "CallCancelledError", "PeerLoop"]
 
 T = TypeVar("T")
 
@@ -40,55 +48,74 @@ IDLE_MAX: Final = 1024
 EXIT_S: Final = 30.0
 """How long the end of the process waits for clusters that were not closed."""
 
+LOOK_S: Final = 0.1
+"""How often a caller whose time is up looks whether the loop is stalled."""
+
+TURN_S: Final = 0.002
+"""How long a thread of the application pauses for a loop that is late: once in each ``LATE_S`` at most."""
+
 
 class CallCancelledError(Exception):
     """The answer of a call that was cancelled."""
 
 
+class Cancellable(Protocol):
+    """A call that is under way."""
+
+    def cancel(self) -> None:
+        """End it early."""
+
+
 class Call:
     """A call of an async function in the peers' loop. Subclasses hand the answer over to the caller."""
 
-    __slots__ = ("args", "cancelled", "function", "kwargs", "scope", "taken")
+    __slots__ = ("_stalls", "abandoned", "args", "cancelled", "deadline", "function", "kwargs", "scope", "taken")
 
     def __init__(
-        self, function: Callable[..., Awaitable[Any]], args: tuple[Any, ...], kwargs: Mapping[str, Any]
+        self, function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any], patience_s: float
     ) -> None:
         self.function = function
         self.args = args
         self.kwargs = kwargs
         self.cancelled = False
+        self.deadline = time.monotonic() + patience_s
+        """From this time on, the caller does not wait for a stalled loop."""
+        self.abandoned = False
+        self._stalls = 0
         # Whether the loop has it.
         self.taken = False
         # Of the task that runs the call, while it does.
-        self.scope: trio.CancelScope | None = None
+        self.scope: Cancellable | None = None
 
     def answer(self, value: Any, error: BaseException | None) -> None:
         """The call has ended: hand over its value or its error. Must not raise."""
         raise NotImplementedError
 
 
-class _SyncCall:
+class _SyncCall(Call):
     """A call of a plain function. ``ended`` is locked until it has its result."""
 
-    def __init__(self, function: Callable[[], Any]) -> None:
-        self._function = function
+    def __init__(self, function: Callable[[], Any], patience_s: float) -> None:
+        super().__init__(function, (), NO_ARGUMENTS, patience_s)
         self.ended = threading.Lock()
         self.ended.acquire()
-        self.result: outcome.Outcome[Any]
+        self.result: Result[Any]
 
     def run(self) -> None:
-        self.result = outcome.capture(self._function)
-        self.ended.release()
+        self.taken = True
+        if not self.abandoned:
+            self.result = capture(self.function)
+            self.ended.release()
 
 
 class PeerLoop:
-    """A trio loop in a thread of its own. It ends when :meth:`release` was called as often as :meth:`acquire`."""
+    """A trio loop in a thread of its own. It ends when its last user has released it."""
 
     _shared: PeerLoop | None = None
     _sharing = threading.Lock()
 
     def __init__(self) -> None:
-        self._users = 0
+        self._users: set[object] = set()
         self._calls: deque[Call] = deque()
         self._idle: list[trio.lowlevel.Task] = []
         # The callers' loops to wake, and the task that does so while it sleeps.
@@ -111,6 +138,9 @@ class PeerLoop:
         self._token: trio.lowlevel.TrioToken
         self.nursery: trio.Nursery
         """For tasks that last longer than one call."""
+        self.pulse: Pulse
+        self.switching: Switching
+        self._next_turn = 0.0
         _check_select()
         register_at_fork(self)
         self._thread = threading.Thread(target=self._run, name="replikv peers", daemon=True)
@@ -123,24 +153,31 @@ class PeerLoop:
     # -- the shared loop -----------------------------------------------------------------------------------------------
 
     @classmethod
-    def acquire(cls) -> PeerLoop:
+    def acquire(cls, user: object) -> PeerLoop:
         """The loop of this process. It is started if there is none, which takes a millisecond."""
         with cls._sharing:
             loop = cls._shared
             if loop is None:
                 loop = cls._shared = cls()
                 loop._exiting = _call_at_exit(loop._exit)
-            loop._users += 1
+            loop._users.add(user)
             return loop
 
-    def release(self) -> None:
-        """The reverse of :meth:`acquire`. Does not wait for the end of the thread."""
+    def retain(self, user: object) -> None:
+        """As :meth:`acquire`, for this loop."""
         with self._sharing:
-            self._users -= 1
-            if self._users or PeerLoop._shared is not self:
+            self._users.add(user)
+
+    @classmethod
+    def release(cls, user: object) -> None:
+        """The reverse of :meth:`acquire`. May be repeated. Does not wait for the end of the thread."""
+        with cls._sharing:
+            if (loop := cls._shared) is None:
                 return
-            PeerLoop._shared = None
-        self.call_soon(self.nursery.cancel_scope.cancel)
+            loop._users.discard(user)
+            if not loop._users:
+                loop.call_soon(loop.nursery.cancel_scope.cancel)
+                cls._shared = None
 
     def _exit(self) -> None:
         """The process ends. Wait for the thread: Python would stop it anywhere, perhaps while it holds a lock.
@@ -162,6 +199,7 @@ class PeerLoop:
         self.forked = not self._ended
         self._ended = True
         self._calls.clear()
+        self._next_turn = math.inf
 
     # -- called in any thread ------------------------------------------------------------------------------------------
 
@@ -186,6 +224,7 @@ class PeerLoop:
         at the calls now, and does not have this one if it was not handed over.
         """
         call.cancelled = True
+        call.deadline = -math.inf
 
         def cancel() -> None:
             self._take()
@@ -197,22 +236,49 @@ class PeerLoop:
 
         self.call_soon(cancel)
 
+    def abandon_if_stalled(self, call: Call) -> ReplikvError | None:
+        """Give up a call whose time is up while the loop is stalled, and return its error. Call this every ``LOOK_S``.
+
+        It takes two looks in a row: after the whole process was stopped, the loop gives a more exact answer itself.
+        """
+        stalled = time.monotonic() >= call.deadline and self.pulse.late_s > STALL_S
+        call._stalls = call._stalls + 1 if stalled else 0
+        if call._stalls < 2:
+            return None
+        call.abandoned = True  # before the look at ``taken``, which the loop sets before it looks at this
+        taken, stall = call.taken, self.pulse.stall(math.inf)
+        self.cancel(call)
+        if taken:
+            return OutcomeUnknownError(f"no answer, and a change may take effect all the same: {stall}", (0, 0))
+        return UnavailableError(f"no answer: {stall}; nothing was changed, so it is safe to try again")
+
+    def give_turn(self) -> None:
+        """Pause for a moment if the loop is late: it may be waiting for the interpreter lock (``switching.py``)."""
+        now = time.monotonic()
+        if now > self.pulse.due + LATE_S and now > self._next_turn and threading.get_ident() != self._thread.ident:
+            self._next_turn = now + LATE_S
+            time.sleep(TURN_S)
+
     def call_soon(self, function: Callable[[], object]) -> None:
         """Call a function in the loop. It must not raise. Does nothing if the loop has ended."""
         if self._ended:  # in a forked child, trio's lock may be held by a thread of the parent
             return
+        # A loop that may sleep for long is due now, since this wakes it.
+        self.pulse.due = min(self.pulse.due, time.monotonic())
         with contextlib.suppress(trio.RunFinishedError):
             self._token.run_sync_soon(function)
 
-    def call_sync(self, function: Callable[[], T]) -> T:
+    def call_sync(self, function: Callable[[], T], patience_s: float = math.inf) -> T:
         """Call a plain function in the loop, and return what it returns. The caller's thread waits."""
         self.check_running()
         if threading.get_ident() == self._thread.ident:
             return function()
-        call = _SyncCall(function)
+        call = _SyncCall(function, patience_s)
         self.call_soon(call.run)
-        while not call.ended.acquire(timeout=1.0):
+        while not call.ended.acquire(timeout=LOOK_S):
             self.check_running()
+            if (error := self.abandon_if_stalled(call)) is not None:
+                raise error
         return cast("T", call.result.unwrap())
 
     def check_running(self) -> None:
@@ -258,11 +324,18 @@ class PeerLoop:
 
     async def _main(self) -> None:
         self._token = trio.lowlevel.current_trio_token()
-        async with trio.open_nursery() as self.nursery:
-            self._begun.set()
-            while True:
-                await self._sleep()
-                self._wake_callers()
+        self.pulse, self.switching = current_pulse(), Switching()
+        trio.lowlevel.add_instrument(self.switching)
+        try:
+            with self.pulse.watched():
+                async with trio.open_nursery() as self.nursery:
+                    self._begun.set()
+                    while True:
+                        await self._sleep()
+                        self._wake_callers()
+        finally:
+            trio.lowlevel.remove_instrument(self.switching)
+            self.switching.put_back()
 
     async def _sleep(self) -> None:
         """Return when callers are to be woken."""
@@ -291,17 +364,27 @@ class PeerLoop:
     def _take(self) -> None:
         """Start the waiting calls."""
         self._woken = False  # before the look at the calls: a later one wakes the loop again
-        calls, idle = self._calls, self._idle
+        calls, idle, end = self._calls, self._idle, self._end_put
         while calls:
             call = calls.popleft()
             call.taken = True
+            self.switching.calls += 1
+            if call.function is Store.put and not (call.cancelled or call.abandoned) and begin_put(call, end):
+                continue
             if idle:
-                trio.lowlevel.reschedule(idle.pop(), outcome.Value(call))
+                resume(idle.pop(), Returned(call))
                 continue
             try:
                 self.nursery.start_soon(self._work, call)
             except RuntimeError:  # the nursery has closed, since the loop is ending
                 self._answer(call, None, self._closed_error())
+
+    def _end_put(self, call: Call, revision: int | None, error: BaseException | None) -> None:
+        call.scope = None
+        if revision is None:
+            self._answer(call, None, error or CallCancelledError())
+        else:
+            call.answer(revision, None)
 
     async def _work(self, call: Call) -> None:
         """Run one call after the other, until one is cancelled."""
@@ -310,13 +393,16 @@ class PeerLoop:
                 await self._run_call(call, scope)
                 if scope.cancel_called or len(self._idle) >= IDLE_MAX:
                     return
-                if self._calls:
+                if self._calls and self._calls[0].function is not Store.put:
+                    self.switching.calls += 1
                     call = self._calls.popleft()
                     call.taken = True
                 else:
                     call = await self._next_call()
 
     async def _run_call(self, call: Call, scope: trio.CancelScope) -> None:
+        if call.abandoned:
+            return
         value: Any = None
         error: BaseException | None = None
         call.scope = scope

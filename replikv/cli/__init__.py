@@ -13,7 +13,7 @@ import os
 import sys
 from collections.abc import Sequence
 
-from replikv.cli.escapes import discard_output
+from replikv.cli.escapes import discard_output, escape_unknown_characters
 from replikv.cli.suggestions import SHELL, suggestion
 
 __all__ = ["main"]
@@ -21,8 +21,11 @@ __all__ = ["main"]
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run one command. Returns the exit code of the process."""
+    if arguments is None:
+        _leave_ascii()
     if sys.stdout is None:  # it was closed, as by ">&-" in a shell
         sys.stdout = open(os.devnull, "w", encoding="utf-8")  # noqa: SIM115 - until the end of the process
+    escape_unknown_characters()
     try:
         code = _run(list(sys.argv[1:] if arguments is None else arguments))
         sys.stdout.flush()
@@ -34,7 +37,23 @@ def main(arguments: Sequence[str] | None = None) -> int:
         about = f"{exc.filename}: " if exc.filename else ""
         print(f"replikv: {about}{exc.strerror or exc}", file=sys.stderr)
         return 1
+    except UnicodeEncodeError as exc:  # of a name that the locale does not have, or bytes that are no text in it
+        print(
+            f"replikv: {exc.object!a:.200} is no text in {exc.encoding}: use a locale that fits it (LC_ALL)",
+            file=sys.stderr,
+        )
+        return 1
     return code
+
+
+def _leave_ascii() -> None:
+    """In an ASCII locale, begin again in Python's UTF-8 mode, as Python itself does in the locale C by default.
+
+    Otherwise a word such as "Zoë" is either a valid key or a valid file name, and never both. The mode can be chosen
+    only at the start of Python. The environment stays as it is, for the programs that a command runs.
+    """
+    if sys.getfilesystemencoding() == "ascii" and sys.executable and sys.orig_argv[1:2] != ["-Xutf8"]:
+        os.execv(sys.executable, [sys.executable, "-Xutf8", *sys.orig_argv[1:]])  # noqa: S606 - this very command
 
 
 def _run(words: list[str]) -> int:

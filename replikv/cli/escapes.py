@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import io
 import os
 import sys
 
-__all__ = ["discard_output", "printable"]
+__all__ = ["discard_output", "escape_unknown_characters", "printable"]
 
 
 def discard_output() -> None:
@@ -14,6 +15,12 @@ def discard_output() -> None:
     Python would try to write it again at the end of the process, and report another error.
     """
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+
+
+def escape_unknown_characters() -> None:
+    """Let standard output write escapes for the characters that its encoding does not have, as standard error does."""
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(errors="backslashreplace")
 
 
 def printable(text: str, keep: str = "") -> str:

@@ -11,6 +11,7 @@ import socket
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from replikv.control.protocol import default_data_dir
 from replikv.errors import AddressError, ConfigurationError
 
 if TYPE_CHECKING:
@@ -28,8 +29,9 @@ DESCRIPTION: Final = """\
 Show a running cluster in a browser, live: members, load, keys, locks, and what is wrong. The page is served on
 127.0.0.1, from a process of its own, until Ctrl-C. It may begin before the peer.
 
-Every user of this machine can read it, and so the whole map. With --write, whoever opens the link that the command
-prints can also put and delete keys: its token is that of the environment variable REPLIKV_PAGE_TOKEN, or a new one.
+Every user of this machine can read it, and so the whole map. With --private, only those can who open the link that the
+command prints. With --write, they can also change keys and jobs. The token in the link is that of the environment
+variable REPLIKV_PAGE_TOKEN, or a new one.
 
 To see the page of another machine, forward the port: ssh -L 7080:127.0.0.1:7080 HOST
 """
@@ -47,11 +49,12 @@ def add_page(commands: Commands) -> None:
         "--data-dir",
         type=Path,
         metavar="DIR",
-        default=os.environ.get("REPLIKV_DATA_DIR"),
-        help="the data_dir of the running peer, or its socket; by default REPLIKV_DATA_DIR",
+        default=default_data_dir(),
+        help="the data_dir of the running peer, or its socket; by default REPLIKV_DATA_DIR, or in .replikv",
     )
     parser.add_argument("--port", type=int, default=PORT, help=f"by default {PORT}; 0 takes a free one")
-    parser.add_argument("--write", action="store_true", help="let those who have the token change keys")
+    parser.add_argument("--write", action="store_true", help="let those who have the token change keys and jobs")
+    parser.add_argument("--private", action="store_true", help="require the token for reading, too")
     parser.set_defaults(run=_serve)
 
 
@@ -67,8 +70,8 @@ def _serve(options: argparse.Namespace) -> int:
         if exc.name not in {"starlette", "uvicorn"}:
             raise
         raise ConfigurationError(f"the page needs the package {exc.name}: pip install 'replikv[web]'") from exc
-    token = (os.environ.get(TOKEN) or secrets.token_urlsafe()) if options.write else None
-    page = status_page(options.data_dir, token=token)
+    token = (os.environ.get(TOKEN) or secrets.token_urlsafe()) if options.write or options.private else None
+    page = status_page(options.data_dir, token=token, private=options.private, read_only=not options.write)
     with _listen(options.port) as listener:
         address = f"http://{HOST}:{listener.getsockname()[1]}/"
         print(f"The page is at {address}{f'#token={token}' if token else ''}", flush=True)

@@ -6,8 +6,9 @@ import argparse
 import contextlib
 import dataclasses
 import functools
+import ssl
 import tomllib
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -34,7 +35,7 @@ Run a peer until SIGTERM or Ctrl-C. With --etcd, it serves etcd's clients.
 
 To begin with one member, --data-dir is enough. To begin with several, start each with the same --members. To add a
 member later, start it with --node-id, --address and --join. The directory keeps all this for the next start, but not
---etcd, --json and --set. Peers read their secret from the environment variable REPLIKV_SECRET.
+the other arguments. Peers read their secret from the environment variable REPLIKV_SECRET.
 
 --config reads these arguments from a TOML file. An argument on the command line takes the place of that in the file:
 
@@ -42,6 +43,11 @@ member later, start it with --node-id, --address and --join. The directory keeps
   etcd = "127.0.0.1:2379"
   members = { a = "10.0.0.1:7001", b = "10.0.0.2:7001", c = "10.0.0.3:7001" }
   set = { history_revisions = 100000 }
+
+Only the file has users. With them, etcd's clients need a name and a password:
+
+  [users]
+  patroni = { password = "...", write = ["/service/"], read = ["config/"] }
 """
 
 
@@ -63,6 +69,21 @@ def add_run(commands: Commands) -> None:
         metavar="PREFIX",
         help="prefixes below which all values are JSON for etcd's clients; the same ones on every peer",
     )
+    parser.add_argument(
+        "--etcd-cert", type=Path, metavar="FILE", help="serve etcd's clients by TLS, with this certificate"
+    )
+    parser.add_argument(
+        "--etcd-key", type=Path, metavar="FILE", help="its private key, unless that is in the same file"
+    )
+    parser.add_argument(
+        "--etcd-client-ca", type=Path, metavar="FILE", help="etcd's clients need a certificate of this authority"
+    )
+    parser.add_argument(
+        "--etcd-hosts", nargs="+", action="extend", metavar="NAME", help="further host names of the JSON API"
+    )
+    parser.add_argument(
+        "--etcd-token-ttl-s", type=float, metavar="SECONDS", help="how long an idle user stays logged in; 300"
+    )
     parser.add_argument("--node-id", metavar="ID", help=f"the node id of the peer; {FIRST_NODE_ID!r} for a single one")
     parser.add_argument("--address", metavar="HOST:PORT", help="the address that other members dial")
     parser.add_argument("--listen", metavar="HOST:PORT", help="the address to bind, if it is another one")
@@ -77,14 +98,16 @@ def add_run(commands: Commands) -> None:
         metavar="NAME=VALUE",
         help="settings, as in history_revisions=100000; the same ones on every peer",
     )
-    parser.set_defaults(run=functools.partial(_run_configured, parser))
+    parser.set_defaults(run=functools.partial(_run_configured, parser), users=None)
 
 
 def _run_configured(parser: argparse.ArgumentParser, options: argparse.Namespace) -> int:
     """Run the peer, with the arguments of the file that the command line does not have."""
     if options.config is not None:
         known = sorted(vars(options).keys() - {"command", "config", "run"})
-        from_file = parser.parse_args(_words(options.config, known))
+        found = _read(options.config)
+        options.users = found.pop("users", None)
+        from_file = parser.parse_args(_words(options.config, found, known))
         for name in known:
             if getattr(options, name) is None:
                 setattr(options, name, getattr(from_file, name))
@@ -93,14 +116,17 @@ def _run_configured(parser: argparse.ArgumentParser, options: argparse.Namespace
     return run_peer(options)
 
 
-def _words(file: Path, known: Sequence[str]) -> list[str]:
-    """The arguments in a file, as they would be on the command line. Raises ConfigurationError."""
+def _read(file: Path) -> dict[str, Any]:
     try:
-        found = tomllib.loads(file.read_text("utf-8-sig"))
+        return tomllib.loads(file.read_text("utf-8-sig"))
     except OSError as exc:
         raise ConfigurationError(f"cannot read {file}: {exc.strerror}") from exc
     except ValueError as exc:  # no UTF-8, or no TOML
         raise ConfigurationError(f"{file} is not TOML: {exc}") from exc
+
+
+def _words(file: Path, found: Mapping[str, Any], known: Sequence[str]) -> list[str]:
+    """The arguments in a file, as they would be on the command line. Raises ConfigurationError."""
     words = []
     for name, value in found.items():
         if name.replace("-", "_") not in known:
@@ -131,7 +157,7 @@ def run_peer(options: argparse.Namespace) -> int:
         data_dir=options.data_dir,
         settings=_settings(options.set or ()),
     )
-    trio.run(_run, cluster, _gateway(cluster, options.etcd, options.json or ()) if options.etcd else None)
+    trio.run(_run, cluster, _gateway(cluster, options) if options.etcd else None)
     return 0
 
 
@@ -167,9 +193,39 @@ def _settings(words: Iterable[str]) -> Settings:
     return Settings(**chosen)
 
 
-def _gateway(cluster: Cluster, listen: str, json: Sequence[str]) -> EtcdGateway:
+def _gateway(cluster: Cluster, options: argparse.Namespace) -> EtcdGateway:
     try:
         from replikv.etcd import EtcdGateway  # noqa: PLC0415 - its dependency is optional
     except ImportError as exc:
         raise ConfigurationError(str(exc)) from exc
-    return EtcdGateway(cluster, listen, json=json)
+    given = {
+        "json": options.json,
+        "users": options.users,
+        "hosts": options.etcd_hosts,
+        "token_ttl_s": options.etcd_token_ttl_s,
+    }
+    tls = _tls(options.etcd_cert, options.etcd_key, options.etcd_client_ca)
+    return EtcdGateway(
+        cluster, options.etcd, tls=tls, **{name: value for name, value in given.items() if value is not None}
+    )
+
+
+def _tls(certificate: Path | None, key: Path | None, authority: Path | None) -> ssl.SSLContext | None:
+    if certificate is None:
+        if key or authority:
+            raise ConfigurationError("--etcd-key and --etcd-client-ca need --etcd-cert, the gateway's own certificate")
+        return None
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    try:
+        context.load_cert_chain(certificate, key, password="")  # never asks at the terminal
+    except OSError as exc:
+        raise ConfigurationError(
+            f"cannot load the certificate {certificate} with the key {key or certificate}: {exc}"
+        ) from exc
+    if authority is not None:
+        try:
+            context.load_verify_locations(authority)
+        except OSError as exc:
+            raise ConfigurationError(f"cannot load the authority {authority}: {exc}") from exc
+        context.verify_mode = ssl.CERT_REQUIRED
+    return context

@@ -16,6 +16,7 @@ SHELL: Final = {
     "watch": "print changes as they come",
     "lock": "run a command while holding a lock",
     "lead": "run a command while holding a leadership",
+    "jobs": "list the scheduled jobs; run, pause or resume one",
     "status": "show the peer and its cluster",
     "members": "list the members",
     "doctor": "tell what is wrong, in words",

@@ -28,6 +28,11 @@ TORN: Final = (
     " happens only after the sync. The next start removes it. There is nothing to do."
 )
 
+META_LOST: Final = (
+    "The file meta is missing. No data is lost: the next start writes it again from the log. Give that start listen=,"
+    " if it differs from the address. Find out what has deleted the file, such as a cleaner of old files."
+)
+
 DAMAGED: Final = """\
 Bytes that were synced have changed since: a disk, a controller or memory has failed, or the files were edited.
 An interrupted write looks different, and is not the cause.
@@ -79,6 +84,8 @@ def _told(found: Verification) -> str:
     if found.unfinished:
         names = (f"    {path.relative_to(found.directory)}" for path in found.unfinished)
         parts.append("UNFINISHED, removed by the next start\n" + "\n".join(names))
+    if found.meta_lost:
+        parts.append("MISSING\n" + listed([META_LOST]))
     if found.torn is not None:
         torn = found.torn
         where = f"{torn.path}, from byte {torn.offset} on, at most {torn.bytes} bytes."

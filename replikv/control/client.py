@@ -13,6 +13,7 @@ from typing import Any, Final, Self
 import replikv.errors
 from replikv.control.protocol import VERSION, short_path
 from replikv.errors import ConfigurationError, ReplikvError, UnavailableError
+from replikv.sigpipe import NO_SIGNAL
 
 __all__ = ["ControlClient", "HeldError", "NoPeerError", "socket_of"]
 
@@ -103,7 +104,7 @@ class ControlClient:
         self._id += 1
         request = {"id": self._id, "call": name, "arguments": arguments}
         with contextlib.suppress(ConnectionError):  # the peer has ended the connection: the answer says why
-            self._socket.sendall(json.dumps(request, ensure_ascii=False).encode(errors="surrogatepass") + b"\n")
+            self._send(request)
         return self._answers(self._id)
 
     def end(self) -> None:
@@ -112,7 +113,10 @@ class ControlClient:
             self._cancel(self._id)
 
     def _cancel(self, number: int) -> None:
-        self._socket.sendall(json.dumps({"id": number, "cancel": True}).encode() + b"\n")
+        self._send({"id": number, "cancel": True})
+
+    def _send(self, request: dict[str, Any]) -> None:
+        self._socket.sendall(json.dumps(request, ensure_ascii=False).encode(errors="surrogatepass") + b"\n", NO_SIGNAL)
 
     def _answers(self, number: int) -> Generator[Any, None, Any]:
         ended = False

@@ -49,7 +49,8 @@ def shown(key: str, record: Record) -> dict[str, Any]:
     """A record for people: without its value if that is large."""
     value, created, modified, version, lease = unpack_record(record)
     if value is None:
-        return {"key": key, "kind": "expire" if lease else "delete", "revision": modified}
+        gone = {"key": key, "kind": "expire" if lease else "delete", "revision": modified}
+        return gone | ({"released": True} if lease and key.startswith(tuple(KINDS.values())) else {})
     found = {"key": key, "kind": "put", "revision": modified, "created": created == modified, "version": version}
     found |= {"lease": lease or None, "bytes": len(value)}
     return found | ({"value": to_json(decode_value(value))} if len(value) <= SHOWN_BYTES else {})

@@ -6,6 +6,7 @@ that begins with a dollar sign.
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import dataclasses
 import glob
@@ -20,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Final
 import trio
 
 from replikv.control.inspection import holders, search, shown
+from replikv.control.jobs import describe_jobs, steer_job
 from replikv.errors import (
     ConfigurationError,
     LeaseExpiredError,
@@ -30,6 +32,7 @@ from replikv.errors import (
 from replikv.leadership import candidates
 from replikv.machine.json_values import from_json, to_json
 from replikv.storage.filesystem import TEMPORARY_SUFFIX
+from replikv.store.bound.binding import HIDDEN
 from replikv.store.change import Change, Kind
 from replikv.store.contenders import Contenders
 from replikv.store.entry import Entry
@@ -68,7 +71,7 @@ class Operations:
         elif not local:
             await store.barrier()
         found = store.entries(key, stop=key + "\0", limit=1, revision=revision)
-        return next((_entry(entry) for entry in found), None)
+        return next((self._masked(_entry(entry)) for entry in found), None)
 
     async def put(
         self,
@@ -129,7 +132,7 @@ class Operations:
         page: list[dict[str, Any]] = []
         until = time.perf_counter() + PAGE_S
         for entry in entries:
-            page.append(_entry(entry) if values else {"key": entry.key})
+            page.append(self._masked(_entry(entry)) if values else {"key": entry.key})
             if time.perf_counter() >= until:
                 await self._send(page)
                 page = []
@@ -151,7 +154,7 @@ class Operations:
         async with watching as changes:
             await self._send(None)  # no later change is missed
             async for change in changes:
-                await self._send(_change(change))
+                await self._send(self._masked(_change(change)))
 
     # -- the map, for people who look at it ----------------------------------------------------------------------------
 
@@ -161,15 +164,16 @@ class Operations:
         The result has the keys as ``found``, and the ``start`` of the next call as ``next``, which is null at the end.
         There may be more although fewer than ``limit`` were found: a search of a large map takes several calls.
         """
-        return await search(self._cluster.store, text, start, limit)
+        result = await search(self._cluster.store, text, start, limit)
+        return result | {"found": [self._masked(each) for each in result["found"]]}
 
     async def changes(self, limit: int = 50) -> Sequence[dict[str, Any]]:
         """The newest changes, the newest first, as far as this peer retains them."""
-        return [shown(key, record) for key, record in newest_changes(self._cluster.store, limit)]
+        return [self._masked(shown(key, record)) for key, record in newest_changes(self._cluster.store, limit)]
 
     async def history(self, key: str, limit: int = 50) -> Sequence[dict[str, Any]]:
         """The newest changes of one key, the newest first, as far as this peer retains them."""
-        return [shown(key, record) for record in versions(self._cluster.store, key, limit)]
+        return [self._masked(shown(key, record)) for record in versions(self._cluster.store, key, limit)]
 
     async def holders(self) -> Sequence[dict[str, Any]]:
         """The leaderships, elections, locks and semaphores that are held, with their holders, as this peer knows them.
@@ -177,6 +181,38 @@ class Operations:
         Those in a scope of the store (``store.scoped``) are not among them.
         """
         return await holders(self._cluster.store)
+
+    # -- bound settings ------------------------------------------------------------------------------------------------
+
+    async def bindings(self) -> Sequence[dict[str, Any]]:
+        """The settings objects of this process: prefix, keys, the keys of secrets, and other spellings of keys."""
+        return self._cluster._bindings.describe()
+
+    async def check(self, values: dict[str, Any]) -> None:
+        """Raise the SchemaError that an ``update`` of bound settings would raise. Changes nothing."""
+        store = self._cluster.store
+        self._cluster._bindings.check({key: store._value(key, from_json(value)) for key, value in values.items()})
+
+    def _masked(self, found: dict[str, Any]) -> dict[str, Any]:
+        """An entry or a change, without its values and their size if they are secrets."""
+        if not self._cluster._bindings.hides(found["key"]):
+            return found
+        if found.get("kind", "put") == "put":
+            found["value"] = HIDDEN
+        if found.get("previous") is not None:
+            found["previous"] = HIDDEN
+        found.pop("bytes", None)
+        return found | {"secret": True}
+
+    # -- jobs ----------------------------------------------------------------------------------------------------------
+
+    async def jobs(self) -> Sequence[dict[str, Any]]:
+        """The scheduled jobs with their last and next runs, as this peer knows them."""
+        return await describe_jobs(self._cluster.store)
+
+    async def steer_job(self, name: str, action: str) -> None:
+        """Have a job "run" now, "pause" or "resume"."""
+        await steer_job(self._cluster.store, name, action)
 
     # -- holding -------------------------------------------------------------------------------------------------------
 
@@ -269,6 +305,19 @@ class Operations:
     async def snapshot(self) -> None:
         """As ``Cluster.snapshot``."""
         await self._cluster.snapshot()
+
+    async def stranded_state(self) -> dict[str, Any] | None:
+        """For a worker that cannot join: the chunks of a snapshot of this replica, in Base64, and then the status.
+
+        None, without items, if this peer has no data, or reaches a majority.
+        """
+        status, replica = await self.status(), self._cluster._open_peer().replica
+        reached = [member["reachable"] for member in status["members"].values() if member["role"] == "voter"]
+        if 2 * sum(reached) > len(reached) or not replica.position:
+            return None
+        for chunk in replica.snapshot():
+            await self._send(base64.b64encode(chunk).decode())
+        return status
 
     async def backup(self, path: str) -> dict[str, Any]:
         """Write a backup to an absolute path on this machine, and return its description.

@@ -15,11 +15,11 @@ from __future__ import annotations
 import os
 import socket
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-__all__ = ["LINE_BYTES_MAX", "VERSION", "control_path", "short_path"]
+__all__ = ["LINE_BYTES_MAX", "LOCAL", "STATE", "VERSION", "control_path", "default_data_dir", "short_path"]
 
 VERSION: Final = 1
 
@@ -28,6 +28,33 @@ LINE_BYTES_MAX: Final = 8 * 1024 * 1024
 
 PATH_BYTES_MAX: Final = 107
 """Of the address of a Unix socket. Linux: 108 with the zero at its end. macOS has 104."""
+
+STATE: Final = ".replikv"
+LOCAL: Final = "local"
+"""The default ``data_dir`` of ``Cluster.from_env()`` is in STATE: the node id, or LOCAL without any address."""
+
+
+def default_data_dir() -> Path | None:
+    """Where commands find the peer: REPLIKV_DATA_DIR, else the default of ``from_env`` in this directory or above it.
+
+    Above it, only directories with the same owner count: anybody may put one into /tmp.
+    """
+    if named := os.environ.get("REPLIKV_DATA_DIR"):
+        return Path(os.path.expanduser(named))
+    with suppress(OSError):
+        here, node = Path.cwd(), os.environ.get("REPLIKV_NODE")
+        for state in (directory / STATE for directory in (here, *here.parents)):
+            if state.is_dir() and (state.parent == here or state.stat().st_uid == here.stat().st_uid):
+                found = [path for path in sorted(state.iterdir()) if path.is_dir()]
+                return max(found, key=lambda path: (path.name == node, _started_at(path)), default=None)
+    return None
+
+
+def _started_at(data_dir: Path) -> float:
+    try:
+        return (data_dir / "control.sock").stat().st_mtime
+    except OSError:
+        return 0.0
 
 
 @contextmanager

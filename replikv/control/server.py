@@ -26,6 +26,7 @@ from replikv.transport.connection import close_inherited
 
 if TYPE_CHECKING:
     from replikv.cluster import Cluster
+from replikv.transport.sending import QuietStream
 
 __all__ = ["serve_control"]
 
@@ -156,7 +157,7 @@ class Client:
 
     def __init__(self, cluster: Cluster, stream: trio.SocketStream) -> None:
         self._cluster = cluster
-        self._stream = stream
+        self._stream = QuietStream(stream)
         self._requests = _Lines(stream)
         self._sending = trio.Lock()
         self._free = trio.Semaphore(CALLS_MAX)

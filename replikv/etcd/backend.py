@@ -26,22 +26,31 @@ from replikv import (
     UnavailableError,
     ValueTooLargeError,
 )
-from replikv.etcd.grpc import Context, GrpcError, Method, Send, Status, bidirectional, server_streaming, unary
-from replikv.etcd.keys import AFTER_RESERVED, RESERVED, Keys
+from replikv.etcd.grpc import Context, GrpcError, Method, Parts, Send, Status, bidirectional, server_streaming, unary
+from replikv.etcd.keys import AFTER_RESERVED, RESERVED, Keys, encode_key, encode_lease
 from replikv.etcd.messages import Message
-from replikv.etcd.rpc import KeyValue, ResponseHeader
+from replikv.etcd.rpc import KeyValue, MemberListRequest, ResponseHeader, StatusRequest
+from replikv.etcd.turns import Turn
+from replikv.etcd.users import Users
 from replikv.etcd.values import Values
 
-__all__ = ["COMPACTED", "FUTURE", "NO_LEADER", "NO_LEASE", "Backend", "number_of"]
+__all__ = ["COMPACTED", "FIRST_CHANGE", "FUTURE", "NO_LEADER", "NO_LEASE", "Backend", "number_of"]
 
 TERM_MAX_AGE_S: Final = 0.1
 """How old the term in a header may be. ``cluster.status()`` takes 20 µs, as much as a small response."""
+
+TURN_OPERATIONS: Final = 200
+"""A generous estimate of a turn with the calls that it begins, in operations of the peer (``peer/placement.py``)."""
 
 SLICE_KEYS: Final = 256
 """Keys that are read in one turn: less than a millisecond."""
 
 FIRST_CHANGE: Final = RESERVED + "first-change"
-"""A key that is there during the first call to an empty map."""
+"""A key that brings a new map to revision 1, where etcd begins: to clients, 0 means no revision. To delete it would
+take another revision, so it goes with the first put of a client."""
+
+NO_LEADER_S: Final = 3.0
+"""A stream whose client requires a leader ends after this time without a leader. etcd: three election timeouts."""
 
 COMPACTED: Final = "etcdserver: mvcc: required revision has been compacted"
 FUTURE: Final = "etcdserver: mvcc: required revision is a future revision"
@@ -75,19 +84,37 @@ def number_of(name: str) -> int:
 class Backend:
     """One peer, as etcd's services see it."""
 
-    def __init__(self, cluster: Cluster, *, prefix: str, read_only: bool, json: tuple[str, ...]) -> None:
+    def __init__(
+        self,
+        cluster: Cluster,
+        nursery: trio.Nursery,
+        *,
+        prefix: str,
+        read_only: bool,
+        json: tuple[str, ...],
+        users: Users,
+    ) -> None:
         self.cluster = cluster
+        self.peer = cluster._open_peer()
+        """For what applications have no use for: announcements, negative ids of leases, the bounds of history."""
+        self.nursery = nursery
+        """For tasks that several calls share."""
+        self.users = users
         self.store = cluster.store.scoped(prefix)
         self.prefix = prefix
         self.read_only = read_only
         self.values = Values(self.store, json)
-        self.turn = trio.Lock()
+        self.turn = Turn(self.count_work)
         """Held for each slice of a large read: see :meth:`slices`."""
         status = cluster.status()
         self.member_id = number_of(status.node_id)
         self._cluster_id = number_of(status.cluster_id)
         self._term = status.term
         self._term_expires = 0.0
+
+    def count_work(self) -> None:
+        """Count a turn as the peer's own work. As work of the application, it would make a leader hand over."""
+        self.peer._driver.placement.operations += TURN_OPERATIONS
 
     # -- responses -----------------------------------------------------------------------------------------------------
 
@@ -97,20 +124,22 @@ class Backend:
         if now >= self._term_expires:
             self._term, self._term_expires = self.cluster.status().term, now + TERM_MAX_AGE_S
         newest = self.store.revision if revision is None else revision
-        return ResponseHeader(self._cluster_id, self.member_id, newest, max(self._term, 1))
+        return ResponseHeader(
+            cluster_id=self._cluster_id, member_id=self.member_id, revision=newest, raft_term=max(self._term, 1)
+        )
 
     def key_value(self, entry: Entry, *, keys_only: bool = False) -> KeyValue:
         """An entry of the map."""
         return KeyValue(
-            entry.key.encode(),
-            entry.create_revision,
-            entry.mod_revision,
-            entry.version,
-            b"" if keys_only else self.values.read(entry),
-            entry.lease or 0,
+            key=encode_key(entry.key),
+            create_revision=entry.create_revision,
+            mod_revision=entry.mod_revision,
+            version=entry.version,
+            value=b"" if keys_only else self.values.read(entry),
+            lease=encode_lease(entry.lease),
         )
 
-    async def slices(self, entries: Iterable[Entry]) -> AsyncGenerator[list[Entry]]:
+    async def slices(self, entries: Iterable[T]) -> AsyncGenerator[list[T]]:
         """The entries in parts. Many clients read one part at a time, and all other tasks run between two."""
         left = iter(entries)
         is_complete = False
@@ -119,6 +148,24 @@ class Backend:
                 part = list(itertools.islice(left, SLICE_KEYS))
             is_complete = len(part) < SLICE_KEYS
             yield part  # the caller's work belongs to the turn: no other task runs before it
+
+    @property
+    def compacted(self) -> int:
+        """The revision of the last compaction, as etcd counts; 0 without one.
+
+        etcd can be read at that revision, and watched from it. Such a watch begins with the changes of the revision
+        itself. So the history of the map begins one revision earlier.
+        """
+        floor = self.peer.replica.keyspace.floor
+        return floor + 1 if floor else 0
+
+    def check_retained(self, revision: int) -> None:
+        """Raise GrpcError for the revision before a compaction, which the map can read, and etcd cannot.
+
+        Gateways without announcements compact the map to the revision that the client names, which must stay readable.
+        """
+        if 0 < revision < min(self.compacted, self.store.revision) and self.peer.announcements.are_read_by_all():
+            raise GrpcError(Status.OUT_OF_RANGE, COMPACTED)
 
     # -- access --------------------------------------------------------------------------------------------------------
 
@@ -150,11 +197,14 @@ class Backend:
     # -- methods -------------------------------------------------------------------------------------------------------
 
     def unary(
-        self, request: type[Request], response: type[Response], handler: Callable[[Request], Awaitable[Response]]
+        self,
+        request: type[Request],
+        response: type[Response],
+        handler: Callable[[Request], Awaitable[Response | Parts]],
     ) -> Method:
         """A method with one request and one response, whose errors are etcd's."""
 
-        async def handle(message: Request, context: Context) -> Response:
+        async def handle(message: Request, context: Context) -> Response | Parts:
             return await self._call(context, handler, message)
 
         return unary(request, response, handle)
@@ -168,7 +218,7 @@ class Backend:
         """A method with one request and many responses, likewise."""
 
         async def handle(message: Request, send: Send[Response], context: Context) -> None:
-            await self._call(context, handler, message, send)
+            await self._stream(context, handler, message, send)
 
         return server_streaming(request, response, handle)
 
@@ -178,33 +228,70 @@ class Backend:
         response: type[Response],
         handler: Callable[[AsyncIterator[Request], Send[Response], Context], Awaitable[None]],
     ) -> Method:
-        """A method with many requests and responses, likewise."""
+        """A method with many requests and responses, likewise. Its handler checks what the user may do."""
 
         async def handle(requests: AsyncIterator[Request], send: Send[Response], context: Context) -> None:
-            await self._call(context, handler, requests, send, context)
+            await self._stream(context, handler, requests, send, context)
 
         return bidirectional(request, response, handle)
 
-    async def _call(self, context: Context, handler: Callable[..., Awaitable[T]], *arguments: Any) -> T:
-        """Call the handler. An error of replikv becomes one of etcd's."""
-        if wants_leader(context) and self.cluster.status().leader is None:
-            raise GrpcError(Status.UNAVAILABLE, NO_LEADER)
+    async def _stream(self, context: Context, handler: Callable[..., Awaitable[None]], *arguments: Any) -> None:
+        """As :meth:`_call`. If the client requires a leader, the call ends when that is lost."""
+        async with trio.open_nursery() as nursery:
+            if wants_leader(context):
+                nursery.start_soon(self._require_leader)
+            await self._call(context, handler, *arguments)
+            nursery.cancel_scope.cancel()
+
+    async def _require_leader(self) -> None:
+        """Raise GrpcError after ``NO_LEADER_S`` without a leader."""
+        while True:
+            await trio.sleep(NO_LEADER_S / 10)
+            try:
+                status = self.cluster.status()
+            except ClusterClosedError as exc:
+                raise translate(exc) from exc
+            if status.leader is None and status.leader_for_s >= NO_LEADER_S:
+                raise GrpcError(Status.UNAVAILABLE, NO_LEADER)
+
+    def _has_leader(self) -> bool:
+        """False also on a leader without a connection to any other voter, which is about to step down."""
+        status = self.cluster.status()
+        others = [
+            node_id
+            for node_id in status.progress
+            if node_id in status.members and status.members[node_id].role == "voter"
+        ]
+        return status.leader is not None and (not others or any(map(self.peer._alive.address_book.connected, others)))
+
+    async def _call(self, context: Context, handler: Callable[..., Awaitable[T]], request: Any, *arguments: Any) -> T:
+        """Call the handler, if the user may. An error of replikv becomes one of etcd's."""
         try:
+            if wants_leader(context) and not self._has_leader():
+                raise GrpcError(Status.UNAVAILABLE, NO_LEADER)
+            if self.users.enabled and not isinstance(request, AsyncIterator):
+                await self.users.check(context, request, self.store)
             if not self.store.revision:
-                await self._make_revision()
-            return await handler(*arguments)
+                await self._make_revision(request)
+            return await handler(request, *arguments)
         except (ReplikvError, ExceptionGroup) as exc:
             error: Exception = exc
-            while isinstance(error, ExceptionGroup) and len(error.exceptions) == 1:
+            while isinstance(error, ExceptionGroup) and (
+                len(error.exceptions) == 1 or not error.split(ReplikvError)[1]
+            ):
                 error = error.exceptions[0]
             if isinstance(error, ReplikvError):
                 raise translate(error) from exc
             raise
 
-    async def _make_revision(self) -> None:
-        """Put a key that ends with its lease. An empty map is at revision 0, and to clients 0 means no revision."""
-        async with self.store.lease() as lease:
-            await self.store.put(FIRST_CHANGE, None, lease=lease)
+    async def _make_revision(self, request: object) -> None:
+        """Bring a new map to revision 1."""
+        is_local = isinstance(request, StatusRequest | MemberListRequest) or getattr(request, "serializable", False)
+        if is_local and self.cluster.status().leader is None:
+            return  # these are answered without a quorum
+        await self.store.barrier()
+        if not self.store.revision:
+            await self.store.setdefault(FIRST_CHANGE, None)
 
 
 def wants_leader(context: Context) -> bool:

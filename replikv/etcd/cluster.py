@@ -4,52 +4,64 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Mapping
-from dataclasses import dataclass
 from typing import Final, NoReturn
 
-from replikv import CompactedError
 from replikv.etcd.backend import NO_LEADER, Backend, number_of
-from replikv.etcd.grpc import GrpcError, Method, Status
-from replikv.etcd.keys import RESERVED
-from replikv.etcd.messages import Message
+from replikv.etcd.grpc import Context, GrpcError, Method, Status, unary
 from replikv.etcd.rpc import (
     AlarmRequest,
     AlarmResponse,
+    AuthenticateRequest,
+    AuthenticateResponse,
+    AuthStatusRequest,
+    AuthStatusResponse,
     DefragmentRequest,
     DefragmentResponse,
     HashKVRequest,
     HashKVResponse,
+    HashRequest,
+    HashResponse,
+    HealthCheckRequest,
+    HealthCheckResponse,
     Member,
-    MemberAddRequest,
-    MemberAddResponse,
     MemberListRequest,
     MemberListResponse,
-    MemberPromoteRequest,
-    MemberPromoteResponse,
-    MemberRemoveRequest,
-    MemberRemoveResponse,
-    MemberUpdateRequest,
-    MemberUpdateResponse,
-    SnapshotRequest,
-    SnapshotResponse,
     StatusRequest,
     StatusResponse,
+    Unread,
 )
+from replikv.etcd.urls import urls_of
 
-__all__ = ["Maintenance", "Members", "Users", "url_key"]
-
-GATEWAYS: Final = RESERVED + "gateways/"
-"""What the keys begin with that hold the URLs of gateways; the id of the member follows, and the URL. A client may
-exchange a gateway for another one of the list, so it only has those that show the same keys in the same way."""
+__all__ = ["HEALTH", "VERSION", "Auth", "Maintenance", "Members"]
 
 VERSION: Final = "3.4.0"
 """The version of etcd whose API this is. Clients parse it."""
 
 
-def url_key(backend: Backend, url: str = "") -> str:
-    """The key for the URL of a gateway like this one; without a URL, the prefix of those of all members."""
-    kind = "read-only/" if backend.read_only else "read-write/"
-    return GATEWAYS + kind + (f"{backend.member_id:016x}/{url}" if url else "")
+USER_METHODS: Final = (
+    *("AuthEnable", "AuthDisable", "UserAdd", "UserGet", "UserList", "UserDelete", "UserChangePassword"),
+    *("UserGrantRole", "UserRevokeRole", "RoleAdd", "RoleGet", "RoleList", "RoleDelete"),
+    *("RoleGrantPermission", "RoleRevokePermission"),
+)
+
+
+def _refused(advice: str) -> Method:
+    """A method that is left out, and says what to do instead."""
+
+    async def refuse(_request: Unread, _context: Context) -> NoReturn:
+        raise GrpcError(Status.UNIMPLEMENTED, f"replikv: {advice}")
+
+    return unary(Unread, Unread, refuse)
+
+
+async def _check_health(request: HealthCheckRequest, _context: Context) -> HealthCheckResponse:
+    if request.service:
+        raise GrpcError(Status.NOT_FOUND, "unknown service")
+    return HealthCheckResponse(status=1)  # SERVING
+
+
+HEALTH: Final = {"Check": unary(HealthCheckRequest, HealthCheckResponse, _check_health)}
+"""The service ``grpc.health.v1.Health``, for probes. As etcd's, it only tells that the server runs."""
 
 
 class Members:
@@ -60,59 +72,52 @@ class Members:
 
     def methods(self) -> Mapping[str, Method]:
         """Name -> method."""
-        unary = self._backend.unary
+        refused = _refused(
+            "members are processes of the application: start one with join=, and remove one with"
+            " cluster.remove_member()"
+        )
         return {
-            "MemberList": unary(MemberListRequest, MemberListResponse, self._list),
-            "MemberAdd": unary(MemberAddRequest, MemberAddResponse, _refuse_change),
-            "MemberRemove": unary(MemberRemoveRequest, MemberRemoveResponse, _refuse_change),
-            "MemberUpdate": unary(MemberUpdateRequest, MemberUpdateResponse, _refuse_change),
-            "MemberPromote": unary(MemberPromoteRequest, MemberPromoteResponse, _refuse_change),
+            "MemberList": self._backend.unary(MemberListRequest, MemberListResponse, self._list),
+            **dict.fromkeys(("MemberAdd", "MemberRemove", "MemberUpdate", "MemberPromote"), refused),
         }
 
     async def _list(self, request: MemberListRequest) -> MemberListResponse:
         if request.linearizable:
             await self._backend.store.barrier()
-        prefix = url_key(self._backend)
-        urls = [(int(key.removeprefix(prefix)[:16], 16), url) for key, url in self._backend.store.items(prefix)]
         members = [
             Member(
-                number_of(node_id),
-                node_id,
-                [f"http://{member.address}"] if member.address else [],
-                [url for member_id, url in urls if member_id == number_of(node_id)],
-                member.role == "learner",
+                id=number_of(node_id),
+                name=node_id,
+                peer_urls=[f"http://{member.address}"] if member.address else [],
+                client_urls=urls_of(self._backend, node_id),
+                is_learner=member.role == "learner",
             )
             for node_id, member in self._backend.cluster.status().members.items()
         ]
-        return MemberListResponse(self._backend.header(0), members)
+        return MemberListResponse(header=self._backend.header(0), members=members)
 
 
-async def _refuse_change(_: Message) -> NoReturn:
-    raise GrpcError(
-        Status.UNIMPLEMENTED,
-        "replikv: members are processes of the application: start one with join=, and remove one with"
-        " cluster.remove_member()",
-    )
-
-
-@dataclass(slots=True)
-class Credentials(Message):
-    """A name and a password. Nothing reads them."""
-
-
-class Users:
-    """The service ``etcdserverpb.Auth``, without users: clients with a name and a password go on without them."""
+class Auth:
+    """The service ``etcdserverpb.Auth``."""
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
 
     def methods(self) -> Mapping[str, Method]:
         """Name -> method."""
-        return {"Authenticate": self._backend.unary(Credentials, Credentials, _refuse_credentials)}
+        refused = _refused("users are set by the application: give EtcdGateway users=, or replikv run a --config file")
+        return {
+            "Authenticate": self._backend.unary(AuthenticateRequest, AuthenticateResponse, self._authenticate),
+            "AuthStatus": self._backend.unary(AuthStatusRequest, AuthStatusResponse, self._status),
+            **dict.fromkeys(USER_METHODS, refused),
+        }
 
+    async def _authenticate(self, request: AuthenticateRequest) -> AuthenticateResponse:
+        token = self._backend.users.authenticate(request.name, request.password)
+        return AuthenticateResponse(header=self._backend.header(), token=token)
 
-async def _refuse_credentials(_: Credentials) -> NoReturn:
-    raise GrpcError(Status.FAILED_PRECONDITION, "etcdserver: authentication is not enabled")
+    async def _status(self, _: AuthStatusRequest) -> AuthStatusResponse:
+        return AuthStatusResponse(header=self._backend.header(), enabled=self._backend.users.enabled)
 
 
 class Maintenance:
@@ -129,15 +134,23 @@ class Maintenance:
             "Status": unary(StatusRequest, StatusResponse, self._status),
             "Alarm": unary(AlarmRequest, AlarmResponse, self._alarm),
             "Defragment": unary(DefragmentRequest, DefragmentResponse, self._defragment),
-            "HashKV": unary(HashKVRequest, HashKVResponse, self._hash),
-            "Snapshot": unary(SnapshotRequest, SnapshotResponse, _refuse_snapshot),
+            "HashKV": unary(HashKVRequest, HashKVResponse, self._hash_kv),
+            "Hash": unary(HashRequest, HashResponse, self._hash),
+            "Snapshot": _refused(
+                "etcd cannot read this cluster's state: the application writes a backup with cluster.backup()"
+            ),
+            "MoveLeader": _refused("the application moves the leadership, with cluster.transfer_leadership()"),
         }
 
     async def _status(self, _: StatusRequest) -> StatusResponse:
         status = self._backend.cluster.status()
+        keyspace = self._backend.peer.replica.keyspace
+        size = keyspace.state_bytes + keyspace.history_bytes
         return StatusResponse(
-            self._backend.header(),
-            VERSION,
+            header=self._backend.header(),
+            version=VERSION,
+            db_size=size,
+            db_size_in_use=size,
             leader=0 if status.leader is None else number_of(status.leader),
             raft_index=status.commit_index,
             raft_term=status.term,
@@ -148,28 +161,25 @@ class Maintenance:
 
     async def _alarm(self, _: AlarmRequest) -> AlarmResponse:
         """There are no alarms: what a limit of the map forbids is refused where it is put."""
-        return AlarmResponse(self._backend.header())
+        return AlarmResponse(header=self._backend.header())
 
     async def _defragment(self, _: DefragmentRequest) -> DefragmentResponse:
         """There is nothing to do: no file holds the map as etcd's does."""
-        return DefragmentResponse(self._backend.header())
+        return DefragmentResponse(header=self._backend.header())
 
-    async def _hash(self, request: HashKVRequest) -> HashKVResponse:
+    async def _hash(self, _: HashRequest) -> HashResponse:
+        found = await self._hash_kv(HashKVRequest())
+        return HashResponse(header=found.header, hash=found.hash)
+
+    async def _hash_kv(self, request: HashKVRequest) -> HashKVResponse:
         """A checksum of the keys and values at a revision: equal on all peers, or one of them is damaged."""
+        backend = self._backend
         revision = request.revision or self._store.revision
-        response = HashKVResponse(self._backend.header(), hash_revision=revision)
-        async for part in self._backend.slices(self._store.entries(revision=revision)):
+        backend.check_retained(revision)
+        response = HashKVResponse(
+            header=backend.header(), compact_revision=backend.compacted or -1, hash_revision=revision
+        )
+        async for part in backend.slices(self._store.entries(revision=revision)):
             for entry in part:
-                response.hash = zlib.crc32(self._backend.key_value(entry).encode(), response.hash)
-        try:
-            await self._store.get("", revision=0)
-        except CompactedError as exc:
-            response.compact_revision = exc.revision
+                response.hash = zlib.crc32(backend.key_value(entry).SerializeToString(), response.hash)
         return response
-
-
-async def _refuse_snapshot(_: Message) -> NoReturn:
-    raise GrpcError(
-        Status.UNIMPLEMENTED,
-        "replikv: etcd cannot read this cluster's state: the application writes a backup with cluster.backup()",
-    )

@@ -15,7 +15,7 @@ import trio
 from replikv import Compare, Contenders, Delete, Entry, Get, LaggedError, LeaseExpiredError, Put, ReplikvError
 from replikv.etcd.backend import Backend
 from replikv.etcd.grpc import GrpcError, Method, Send, Status
-from replikv.etcd.keys import decode_key
+from replikv.etcd.keys import decode_key, decode_lease, encode_key, encode_lease
 from replikv.etcd.rpc import (
     CampaignRequest,
     CampaignResponse,
@@ -57,13 +57,13 @@ class Locks:
 
     async def _lock(self, request: LockRequest) -> LockResponse:
         entry = await _Line(self._backend, request.name).join(request.lease)
-        return LockResponse(self._backend.header(), entry.key.encode())
+        return LockResponse(header=self._backend.header(), key=encode_key(entry.key))
 
     async def _unlock(self, request: UnlockRequest) -> UnlockResponse:
         key = decode_key(request.key)
         self._backend.check_writable(key)
         await self._backend.store.delete(key)
-        return UnlockResponse(self._backend.header())
+        return UnlockResponse(header=self._backend.header())
 
 
 class Elections:
@@ -87,25 +87,28 @@ class Elections:
     async def _campaign(self, request: CampaignRequest) -> CampaignResponse:
         line = _Line(self._backend, request.name)
         entry = await line.join(request.lease, request.value)
-        leader = LeaderKey(request.name, entry.key.encode(), entry.create_revision, entry.lease or 0)
+        leader = LeaderKey(
+            name=request.name, key=encode_key(entry.key), rev=entry.create_revision, lease=encode_lease(entry.lease)
+        )
         if self._backend.values.read(entry) != request.value:  # the client has campaigned before, with another value
-            await self._proclaim(ProclaimRequest(leader, request.value))
-        return CampaignResponse(self._backend.header(), leader)
+            await self._proclaim(ProclaimRequest(leader=leader, value=request.value))
+        return CampaignResponse(header=self._backend.header(), leader=leader)
 
     async def _proclaim(self, request: ProclaimRequest) -> ProclaimResponse:
-        leader, key = self._key_of(request.leader)
-        puts = self._backend.values.puts(Put(key, request.value, leader.lease or None))
+        leader, key = self._key_of(request)
+        puts = self._backend.values.puts(Put(key, request.value, decode_lease(leader.lease) or None))
         if not await self._store.txn([_is_leader(leader, key)], puts):
             raise GrpcError(Status.UNKNOWN, "election: not leader")
-        return ProclaimResponse(self._backend.header())
+        return ProclaimResponse(header=self._backend.header())
 
     async def _resign(self, request: ResignRequest) -> ResignResponse:
-        leader, key = self._key_of(request.leader)
+        leader, key = self._key_of(request)
         await self._store.txn([_is_leader(leader, key)], [Delete(key)])
-        return ResignResponse(self._backend.header())
+        return ResignResponse(header=self._backend.header())
 
-    def _key_of(self, leader: LeaderKey | None) -> tuple[LeaderKey, str]:
-        if leader is None:
+    def _key_of(self, request: ProclaimRequest | ResignRequest) -> tuple[LeaderKey, str]:
+        leader = request.leader
+        if not request.HasField("leader"):
             raise GrpcError(Status.UNKNOWN, '"leader" field must be provided')
         key = decode_key(leader.key)
         self._backend.check_writable(key)
@@ -117,7 +120,7 @@ class Elections:
         leader = line.first()
         if leader is None:
             raise GrpcError(Status.UNKNOWN, "election: no leader")
-        return LeaderResponse(self._backend.header(), self._backend.key_value(leader))
+        return LeaderResponse(header=self._backend.header(), kv=self._backend.key_value(leader))
 
     async def _observe(self, request: LeaderRequest, send: Send[LeaderResponse]) -> None:
         """Send each leader and what it proclaims. A slow client gets the newest."""
@@ -130,7 +133,9 @@ class Elections:
                         leader = line.first()
                         if leader is not None and leader != sent:
                             sent = leader
-                            await send(LeaderResponse(self._backend.header(), self._backend.key_value(leader)))
+                            await send(
+                                LeaderResponse(header=self._backend.header(), kv=self._backend.key_value(leader))
+                            )
 
 
 def _is_leader(leader: LeaderKey, key: str) -> Compare:
@@ -156,6 +161,7 @@ class _Line:
         if not lease:
             lease = await self._store.grant_lease(ORPHAN_TTL_S)
         key = f"{self.prefix}{lease:x}"
+        lease = decode_lease(lease)
         puts = [Put(key, "", lease)] if value is None else self._backend.values.puts(Put(key, value, lease))
         joined = await self._store.txn([Compare.create_revision(key, "==", 0)], [*puts, Get(key)], [Get(key)])
         entry: Entry = joined.results[-1]

@@ -4,28 +4,33 @@ from __future__ import annotations
 
 import contextlib
 import ipaddress
+import math
+import socket
 import ssl
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 from types import TracebackType
-from typing import Final, Self
+from typing import Any, Final, Self
 
 import trio
 
 from replikv import (
     AddressError,
     Cluster,
-    ClusterClosedError,
     ConfigurationError,
     ReplikvError,
 )
 from replikv.etcd.backend import Backend
-from replikv.etcd.cluster import Maintenance, Members, Users, url_key
+from replikv.etcd.cluster import HEALTH, Auth, Maintenance, Members
 from replikv.etcd.concurrency import Elections, Locks
 from replikv.etcd.grpc import Method, serve_grpc
+from replikv.etcd.json_api import JsonApi
 from replikv.etcd.kv import KV
 from replikv.etcd.leases import Leases
+from replikv.etcd.turns import Turn
+from replikv.etcd.urls import publish_url
+from replikv.etcd.users import Users, parse_users
 from replikv.etcd.watches import Watches
 from replikv.logs import get_logger
 
@@ -33,14 +38,8 @@ __all__ = ["EtcdGateway", "services_of"]
 
 PORT_MAX: Final = 65535
 
-URL_TTL_S: Final = 30.0
-"""How long the member list names the gateway of a process that has died."""
-
 STALE_TEXTS_S: Final = 60.0
 """How often texts of JSON are deleted whose values have changed."""
-
-RETRY_S: Final = 1.0
-"""Before the URL is put again, after that has failed."""
 
 
 class EtcdGateway:
@@ -60,12 +59,17 @@ class EtcdGateway:
     Args:
         cluster: the peer. It must be open when the gateway is entered.
         listen: ``"host:port"``; port 0 is any free one: see ``address``. Only clients on this machine can connect to a
-            loopback address. Every client that can connect reads and writes the map: see ``tls``.
+            loopback address. Every client that can connect reads and writes the map: see ``tls`` and ``users``.
         tls: a context for servers. With ``verify_mode = ssl.CERT_REQUIRED``, clients need a certificate.
         prefix: clients see the keys below it, and no others, without the prefix.
         read_only: clients read and watch, and change nothing.
         json: prefixes, as clients see them, below which all values are JSON for clients: ``etcdctl put
             flags/dark-mode false`` is False in Python. Text that is not JSON is rejected there.
+        users: name -> ``{"password": "...", "read": [prefixes], "write": [prefixes]}``. With users, clients need a name
+            and a password. A user also reads what it may write. Give all gateways of a cluster the same users.
+        token_ttl_s: a client that makes no call for so long must send its password again. etcd: 300.
+        hosts: further host names by which clients of the JSON API call this gateway without TLS. Others are refused,
+            since a page in a browser can make its own name point here. IP addresses are always accepted.
 
     Raises:
         ConfigurationError: arguments that make no sense.
@@ -81,6 +85,9 @@ class EtcdGateway:
         prefix: str = "",
         read_only: bool = False,
         json: Sequence[str] = (),
+        users: Mapping[str, Mapping[str, Any]] | None = None,
+        token_ttl_s: float = 300.0,
+        hosts: Sequence[str] = (),
     ) -> None:
         if not isinstance(cluster, Cluster):
             raise ConfigurationError(
@@ -89,6 +96,13 @@ class EtcdGateway:
             )
         if isinstance(json, str):
             raise ConfigurationError(f"json takes several prefixes: json=({json!r},)")
+        if isinstance(hosts, str):
+            raise ConfigurationError(f"hosts takes several names: hosts=({hosts!r},)")
+        if type(token_ttl_s) not in (int, float) or not 0 < token_ttl_s < math.inf:
+            raise ConfigurationError(f"token_ttl_s must be a number of seconds above 0, not {token_ttl_s!r}")
+        self._users = {} if users is None else parse_users(users)
+        self._token_ttl_s = token_ttl_s
+        self._hosts = tuple(hosts)
         self._cluster = cluster
         self._listen_at = listen
         self._host, self._port = _split(listen)
@@ -140,10 +154,19 @@ class EtcdGateway:
     async def _serve(
         self, listeners: list[trio.SocketListener], *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
-        backend = Backend(self._cluster, prefix=self._prefix, read_only=self._read_only, json=self._json)
         async with trio.open_nursery() as nursery:
-            await nursery.start(partial(serve_grpc, services_of(backend), listeners, tls=self._tls))
-            nursery.start_soon(self._publish_url, backend)
+            users = Users(self._users, self._cluster.status().cluster_id, self._token_ttl_s)
+            backend = Backend(
+                self._cluster, nursery, prefix=self._prefix, read_only=self._read_only, json=self._json, users=users
+            )
+            services = services_of(backend)
+            json_api = JsonApi(backend, services, self._names())
+            await nursery.start(publish_url, backend, self._url())
+            await nursery.start(
+                partial(
+                    serve_grpc, services, listeners, tls=self._tls, turn=Turn(backend.count_work), other=json_api.serve
+                )
+            )
             if self._json and not self._read_only:
                 nursery.start_soon(_delete_stale_texts, backend)
             task_status.started()
@@ -166,6 +189,8 @@ class EtcdGateway:
         log = get_logger("etcd", node=self._cluster.status().node_id)
         if self._tls is not None and self._tls.verify_mode is ssl.CERT_REQUIRED:
             access = "clients with a certificate"
+        elif self._users:
+            access = "clients with a name and a password"
         elif all(ipaddress.ip_address(host).is_loopback for host in hosts):
             access = "every process of this machine"
         else:
@@ -173,27 +198,29 @@ class EtcdGateway:
                 "etcd gateway open to everyone",
                 address=self._address,
                 encrypted=self._tls is not None,
-                advice="give it tls= with verify_mode = ssl.CERT_REQUIRED, or listen at 127.0.0.1",
+                advice="give it users=, or tls= with verify_mode = ssl.CERT_REQUIRED, or listen at 127.0.0.1",
             )
             return
         log.info("etcd gateway started", address=self._address, access=access, encrypted=self._tls is not None)
 
-    async def _publish_url(self, backend: Backend) -> None:
-        """Keep the URL of this gateway in the map, for the member lists of all gateways."""
+    def _url(self) -> str:
+        """For the member lists of all gateways."""
         host, port = _split(self._address)
         if ipaddress.ip_address(host).is_unspecified:  # every address of this machine: take the one that peers dial
-            status = self._cluster.status()
-            host = status.members[status.node_id].address.rpartition(":")[0].strip("[]") or host
-        url = f"{'http' if self._tls is None else 'https'}://{_join(host, port)}"
-        while True:
-            try:
-                async with backend.store.lease(URL_TTL_S) as lease:
-                    await backend.store.put(url_key(backend, url), url, lease=lease)
-                    await trio.sleep_forever()
-            except ClusterClosedError:
-                return
-            except ReplikvError:
-                await trio.sleep(RETRY_S)
+            host = self._member_host() or host
+        return f"{'http' if self._tls is None else 'https'}://{_join(host, port)}"
+
+    def _names(self) -> set[str] | None:
+        """The host names by which clients of the JSON API may call this gateway. With TLS, the client checks."""
+        if self._tls is not None:
+            return None
+        return {self._host, self._member_host(), socket.gethostname(), *self._hosts}
+
+    def _member_host(self) -> str:
+        """The host that peers dial; empty without one."""
+        status = self._cluster.status()
+        member = status.members.get(status.node_id)
+        return member.address.rpartition(":")[0].strip("[]") if member else ""
 
 
 async def _delete_stale_texts(backend: Backend) -> None:
@@ -211,7 +238,8 @@ def services_of(backend: Backend) -> dict[str, Mapping[str, Method]]:
         "etcdserverpb.Lease": Leases(backend).methods(),
         "etcdserverpb.Cluster": Members(backend).methods(),
         "etcdserverpb.Maintenance": Maintenance(backend).methods(),
-        "etcdserverpb.Auth": Users(backend).methods(),
+        "etcdserverpb.Auth": Auth(backend).methods(),
+        "grpc.health.v1.Health": HEALTH,
         "v3lockpb.Lock": Locks(backend).methods(),
         "v3electionpb.Election": Elections(backend).methods(),
     }

@@ -13,19 +13,20 @@ The protocol is described in https://github.com/grpc/grpc/blob/master/doc/PROTOC
 
 from __future__ import annotations
 
-import itertools
 import math
 import ssl
 import urllib.parse
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Protocol, Self, TypeAlias, TypeVar
 
 import trio
 
+from replikv.etcd.http1 import Exchange
 from replikv.etcd.http2 import Http2Server, Http2Stream
 from replikv.etcd.messages import DecodeError, Message
+from replikv.etcd.turns import Turn
 from replikv.logs import get_logger
 
 __all__ = [
@@ -33,8 +34,11 @@ __all__ = [
     "Context",
     "GrpcError",
     "Method",
+    "Parts",
+    "Send",
     "Status",
     "bidirectional",
+    "run_call",
     "serve_grpc",
     "server_streaming",
     "unary",
@@ -46,10 +50,7 @@ MESSAGE_BYTES_MAX: Final = 2 * 1024 * 1024
 PREFIX_BYTES: Final = 5
 """Before each message: whether it is compressed, and its length."""
 
-STEPS_PER_TURN: Final = 500
-"""Keys of a response that are encoded before other tasks run: 1 ms."""
-
-QUICK_BYTES: Final = 1024
+QUICK_BYTES: Final = 16 * 1024
 """A request of this size is decoded at once, in at most half a millisecond."""
 
 TIMEOUT_UNITS_S: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
@@ -100,7 +101,18 @@ class Context:
 
 Request = TypeVar("Request", bound=Message)
 Response = TypeVar("Response", bound=Message)
-Send = Callable[[Response], Awaitable[None]]
+Sent_contra = TypeVar("Sent_contra", bound=Message, contravariant=True)
+
+Parts: TypeAlias = list[bytes]
+"""A response that is encoded already. Each part is a message of the same type, with some of its fields or some items of
+a repeated field; joined, they are the whole. So a large response is encoded in turns, and responses share parts."""
+
+
+class Send(Protocol[Sent_contra]):
+    """Sends responses, and waits while the client does not read."""
+
+    async def __call__(self, *responses: Sent_contra | Parts) -> None:
+        """A cancelled call may have sent a part of them."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -110,10 +122,12 @@ class Method:
     request: type[Message]
     response: type[Message]
     handler: Callable[[AsyncIterator[Any], Send[Any], Context], Awaitable[None]]
+    streams_requests: bool = False
+    streams_responses: bool = False
 
 
 def unary(
-    request: type[Request], response: type[Response], handler: Callable[[Request, Context], Awaitable[Response]]
+    request: type[Request], response: type[Response], handler: Callable[[Request, Context], Awaitable[Response | Parts]]
 ) -> Method:
     """A method with one request and one response: ``async def handler(request, context) -> response``."""
 
@@ -136,7 +150,7 @@ def server_streaming(
     async def handle(requests: AsyncIterator[Request], send: Send[Response], context: Context) -> None:
         await handler(await _only(requests), send, context)
 
-    return Method(request, response, handle)
+    return Method(request, response, handle, streams_responses=True)
 
 
 def bidirectional(
@@ -149,7 +163,7 @@ def bidirectional(
     ``async for request in requests`` ends when the client has sent its last one.
     The client still receives then. Several tasks may send at once. The call ends when the handler returns.
     """
-    return Method(request, response, handler)
+    return Method(request, response, handler, streams_requests=True, streams_responses=True)
 
 
 async def _only(requests: AsyncIterator[Request]) -> Request:
@@ -163,44 +177,45 @@ async def serve_grpc(
     listeners: list[Any],
     *,
     tls: ssl.SSLContext | None = None,
+    turn: Turn | None = None,
+    other: Callable[[Exchange], Awaitable[None]] | None = None,
     task_status: trio.TaskStatus[Any] = trio.TASK_STATUS_IGNORED,
 ) -> None:
     """Serve until cancelled. Calls that are open then end with UNAVAILABLE, and the listeners are closed.
 
     ``services``: full name of a service -> name of a method -> method. ``tls``: a context for servers; with
-    ``verify_mode = ssl.CERT_REQUIRED``, clients need a certificate.
+    ``verify_mode = ssl.CERT_REQUIRED``, clients need a certificate. ``other`` handles the requests that are not gRPC,
+    of HTTP/2 and of HTTP/1.1.
     """
     if tls is not None:
-        tls.set_alpn_protocols(["h2"])
-    await Http2Server(_Calls(services).serve, tls=tls).serve(listeners, task_status=task_status)
+        tls.set_alpn_protocols(["h2", "http/1.1"])
+    await Http2Server(_Calls(services, other).serve, http1=other, tls=tls, turn=turn).serve(
+        listeners, task_status=task_status
+    )
 
 
 class _Calls:
     """Finds the method of a call, and ends the call with its status."""
 
-    def __init__(self, services: Mapping[str, Mapping[str, Method]]) -> None:
+    def __init__(
+        self, services: Mapping[str, Mapping[str, Method]], other: Callable[[Exchange], Awaitable[None]] | None
+    ) -> None:
         self._services = services
-        self._log = get_logger("etcd")
+        self._other = other
 
     async def serve(self, stream: Http2Stream) -> None:
         """Handle one call."""
+        if self._other is not None and not stream.headers.get("content-type", "").startswith("application/grpc"):
+            await self._other(stream)
+            return
         call = _Call(stream)
         try:
             method = self._find(stream.headers)
-            deadline = _deadline(stream.headers.get("grpc-timeout"))
-            with trio.CancelScope(deadline=deadline) as scope:
-                requests = _Requests(stream, method.request)
-                await method.handler(requests, call.send, Context(stream.headers, deadline, stream.peer))
-            if scope.cancelled_caught:
-                raise GrpcError(Status.DEADLINE_EXCEEDED, "context deadline exceeded")
+            await run_call(method, _Requests(stream, method.request), call.send, stream.headers, stream.peer)
         except trio.Cancelled:
             call.end(Status.UNAVAILABLE, "the server is stopping")
             raise
-        except Exception as exc:
-            error = _grpc_error(exc)
-            if error is None:
-                self._log.exception("a call failed", exc_info=exc, method=stream.headers.get(":path"))
-                error = GrpcError(Status.INTERNAL, f"internal error: {type(exc).__name__}")
+        except GrpcError as error:
             call.end(error.status, error.message)
         else:
             call.end(Status.OK)
@@ -212,6 +227,25 @@ class _Calls:
         if name not in self._services[service]:
             raise GrpcError(Status.UNIMPLEMENTED, f"unknown method {name} for service {service}")
         return self._services[service][name]
+
+
+async def run_call(
+    method: Method, requests: AsyncIterator[Any], send: Send[Any], metadata: Mapping[str, str], peer: str
+) -> None:
+    """Run the handler until the deadline. Raises GrpcError, and no other error."""
+    context = Context(metadata, _deadline(metadata.get("grpc-timeout")), peer)
+    try:
+        if context.deadline == math.inf:
+            return await method.handler(requests, send, context)
+        with trio.CancelScope(deadline=context.deadline):
+            return await method.handler(requests, send, context)
+    except Exception as exc:
+        error = _grpc_error(exc)
+        if error is None:
+            get_logger("etcd").exception("a call failed", exc_info=exc, method=metadata.get(":path"))
+            error = GrpcError(Status.INTERNAL, f"internal error: {type(exc).__name__}")
+        raise error from None
+    raise GrpcError(Status.DEADLINE_EXCEEDED, "context deadline exceeded")
 
 
 def _grpc_error(exc: Exception) -> GrpcError | None:
@@ -240,24 +274,17 @@ class _Call:
         self._stream = stream
         self._has_headers = False
 
-    async def send(self, message: Message) -> None:
-        """Send one message. A cancelled call may have sent a part of it."""
-        data = await self._encode(message)
+    async def send(self, *responses: Message | Parts) -> None:
+        """As :class:`Send`."""
+        data: list[bytes] = []
+        for response in responses:
+            parts = response if isinstance(response, list) else [response.SerializeToString()]
+            data.append(sum(map(len, parts)).to_bytes(PREFIX_BYTES))  # the first byte is 0: not compressed
+            data += parts
         if not self._has_headers:
             self._has_headers = True
             self._stream.send_headers(self.HEADERS)
-        await self._stream.send(data)
-
-    async def _encode(self, message: Message) -> bytearray:
-        """The message behind its prefix. A large one takes many turns."""
-        data = bytearray(PREFIX_BYTES)
-        steps = message.encode_to(data)
-        is_complete = _advance(steps)
-        while not is_complete:
-            async with self._stream.turn:
-                is_complete = _advance(steps)
-        data[1:PREFIX_BYTES] = (len(data) - PREFIX_BYTES).to_bytes(PREFIX_BYTES - 1)
-        return data
+        await self._stream.send(*data)
 
     def end(self, status: Status, message: str = "") -> None:
         """End the call."""
@@ -266,11 +293,6 @@ class _Call:
         if message:
             trailers.append(("grpc-message", urllib.parse.quote(message, safe=" !\"#$&'()*+,-./:;<=>?@[\\]^_`{|}~")))
         self._stream.send_headers(trailers, end=True)
-
-
-def _advance(steps: Iterator[None]) -> bool:
-    """Encode for one turn. Whether that was all."""
-    return sum(1 for _ in itertools.islice(steps, STEPS_PER_TURN)) < STEPS_PER_TURN
 
 
 class _Requests:
@@ -303,11 +325,11 @@ class _Requests:
             raise GrpcError(Status.INTERNAL, "the message is cut off")
         if size <= QUICK_BYTES:
             return self._decode(data)
-        async with self._stream.turn:
+        async with self._stream.limits.turn:
             return self._decode(data)
 
     def _decode(self, data: bytes) -> Message:
         try:
-            return self._kind.decode(data)
-        except DecodeError as exc:
+            return self._kind.FromString(data)
+        except (DecodeError, UnicodeDecodeError, RecursionError) as exc:
             raise GrpcError(Status.INTERNAL, f"malformed {self._kind.__name__}: {exc}") from exc

@@ -18,7 +18,10 @@ from typing import Any, Final
 
 import trio
 
+from replikv.etcd.http1 import Exchange, serve_http1
+from replikv.etcd.turns import Turn
 from replikv.logs import get_logger
+from replikv.transport.sending import QuietStream
 
 try:
     import h2.config
@@ -27,6 +30,8 @@ try:
     import h2.events
     import h2.exceptions
     import h2.settings
+
+    from replikv.etcd.header_tables import Decoder, Encoder
 except ImportError as exc:
     raise ImportError("replikv.etcd needs the package h2: pip install h2") from exc
 
@@ -56,14 +61,15 @@ LARGE_BYTES: Final = 256 * 1024
 
 RECEIVE_BYTES_MAX: Final = 64 * 1024
 
-OUTBOX_BYTES_MAX: Final = 64 * 1024
+OUTBOX_BYTES_MAX: Final = 128 * 1024
 """Bytes that wait to be sent, before a stream waits with its data."""
 
-UNREAD_BYTES_MAX: Final = 4 * OUTBOX_BYTES_MAX
+UNREAD_BYTES_MAX: Final = 2 * OUTBOX_BYTES_MAX
 """Bytes that wait to be sent, before the server stops reading: then they are answers to pings and the like."""
 
-FRAMES_PER_TURN: Final = 16
-"""Frames that are handled before other tasks run. A request costs up to 0.2 ms."""
+FRAMES_PER_TURN: Final = 48
+"""Frames that are handled before other tasks run. A request has two, and costs up to 0.1 ms. The requests of a turn
+share a round of consensus."""
 
 ALLOWANCE_FRAMES: Final = 1000
 ALLOWANCE_FRAMES_PER_S: Final = 100
@@ -86,6 +92,8 @@ FAREWELL_S: Final = 0.5
 
 TLS_HANDSHAKE: Final = b"\x16\x03"
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+TELLING_BYTES: Final = 3
+"""The first bytes of a connection, which tell its protocol."""
 FRAME_HEADER_BYTES: Final = 9
 GOAWAY_FRAME: Final = 7
 CONTINUATION_FRAME: Final = 9
@@ -96,15 +104,28 @@ _LOST: Final = trio.BrokenResourceError, trio.ClosedResourceError
 class Http2Server:
     """Accepts connections and calls a handler for each request. All connections share one set of limits."""
 
-    def __init__(self, handle: Callable[[Http2Stream], Awaitable[None]], *, tls: ssl.SSLContext | None = None) -> None:
+    def __init__(
+        self,
+        handle: Callable[[Http2Stream], Awaitable[None]],
+        *,
+        http1: Callable[[Exchange], Awaitable[None]] | None = None,
+        tls: ssl.SSLContext | None = None,
+        turn: Turn | None = None,
+    ) -> None:
+        """``http1`` handles the requests of clients that speak HTTP/1.1."""
         self.handle = handle
-        self.turn = trio.Lock()
+        self._http1 = http1
+        self.turn = turn or Turn()
         """Held for each turn of work."""
         self.buffered_bytes = 0
         """Received and not yet taken by a handler, or sent by a handler and not yet taken by the client."""
         self._tls = tls
         self._connections = 0
         self.log = get_logger("etcd")
+
+    def lacks_room(self, size: int) -> bool:
+        """Whether a request or response of this size is refused for lack of memory."""
+        return size > LARGE_BYTES and self.buffered_bytes > BUFFERED_BYTES_MAX
 
     async def serve(
         self,
@@ -123,10 +144,16 @@ class Http2Server:
             return
         self._connections += 1
         peer = _address(stream)
+        if isinstance(stream, trio.SocketStream):
+            stream = QuietStream(stream)
         try:
             if self._tls is not None:
                 stream = await _encrypt(stream, self._tls)
-            await _Connection(self, stream, peer).run()
+            first = await _first_bytes(stream)
+            if self._http1 is not None and not first.startswith((PREFACE[:TELLING_BYTES], TLS_HANDSHAKE)):
+                await serve_http1(self, self._http1, stream, peer, first)
+            else:
+                await _Connection(self, stream, peer).run(first)
         except* (*_LOST, trio.TooSlowError) as group:
             self.log.debug("connection to a client lost", reason=repr(group.exceptions[0]))
         except* ssl.SSLError as group:
@@ -136,6 +163,14 @@ class Http2Server:
         finally:
             self._connections -= 1
             await trio.aclose_forcefully(stream)
+
+
+async def _first_bytes(stream: trio.abc.Stream) -> bytes:
+    first = b""
+    with trio.fail_after(HANDSHAKE_S):
+        while len(first) < TELLING_BYTES and (data := await stream.receive_some(RECEIVE_BYTES_MAX)):
+            first += data
+    return first
 
 
 async def _encrypt(stream: trio.abc.Stream, tls: ssl.SSLContext) -> trio.SSLStream[trio.abc.Stream]:
@@ -174,7 +209,8 @@ class Http2Stream:
     """
 
     def __init__(self, connection: _Connection, stream_id: int, headers: Iterable[tuple[Any, ...]]) -> None:
-        self.headers: dict[str, str] = {str(name, "latin-1"): str(value, "latin-1") for name, value in headers}
+        self.headers: dict[str, str] = {name.decode("latin-1"): value.decode("latin-1") for name, value in headers}
+        self.limits = connection.server
         self.peer = connection.peer
         """The client's address."""
         self._connection = connection
@@ -183,9 +219,18 @@ class Http2Stream:
         self._unacknowledged_bytes = 0
         self._received_all = False
         self._arrived = trio.lowlevel.ParkingLot()
-        self._sending = trio.Lock()
+        self._sending: trio.Lock | None = None
+        """Made when data first has to wait."""
         self._sent_all = False
         self._scope = trio.CancelScope()
+
+    async def receive_some(self) -> bytes:
+        """The next bytes; none where the request ends."""
+        return await self.receive_exactly(1) + await self.receive_exactly(min(len(self._received), FRAME_BYTES_MAX))
+
+    def end(self) -> None:
+        """Complete the response, without trailers."""
+        self.send_headers((), end=True)
 
     async def receive_exactly(self, size: int) -> bytes:
         """The next ``size`` bytes; fewer where the request ends."""
@@ -208,29 +253,34 @@ class Http2Stream:
         if end and not self._received_all:
             self._connection.reset(self._id, h2.errors.ErrorCodes.NO_ERROR)
 
-    async def send(self, data: bytes | bytearray) -> None:
-        """Send data, as fast as the client reads. Data of concurrent calls is not mixed."""
-        server, connection = self._connection.server, self._connection
-        if len(data) > LARGE_BYTES and server.buffered_bytes > BUFFERED_BYTES_MAX:
+    async def send(self, *parts: bytes) -> None:
+        """Send data, as fast as the client reads. Data of concurrent calls is not mixed. No checkpoint if it fits.
+
+        The parts are joined frame by frame: to join megabytes at once would block the event loop.
+        """
+        server, connection, size = self._connection.server, self._connection, sum(map(len, parts))
+        if self._sending is None or not self._sending.locked():
+            if not self._sent_all and size <= connection.room(self._id):
+                connection.send_data(self._id, b"".join(parts))
+                return
+            self._sending = self._sending or trio.Lock()
+        if server.lacks_room(size):
             self._refuse()
-        server.buffered_bytes += len(data)
+        server.buffered_bytes += size
         try:
             async with self._sending:
-                at = 0
-                while at < len(data) and not self._sent_all:
-                    size = min(len(data) - at, connection.room(self._id))
-                    if size > 0:
-                        connection.send_data(self._id, bytes(data[at : at + size]))
-                        at += size
-                    else:
+                left, later, joined = size, iter(parts), bytearray()
+                while left and not self._sent_all:
+                    if (room := min(left, connection.room(self._id))) <= 0:
                         await connection.progress.park()
+                        continue
+                    while len(joined) < room:
+                        joined += next(later)
+                    connection.send_data(self._id, bytes(joined[:room]))
+                    del joined[:room]
+                    left -= room
         finally:
-            server.buffered_bytes -= len(data)
-
-    @property
-    def turn(self) -> trio.Lock:
-        """Hold it for about a millisecond of work that a client can ask for more than once."""
-        return self._connection.server.turn
+            server.buffered_bytes -= size
 
     # -- for the connection --
 
@@ -254,14 +304,16 @@ class Http2Stream:
         self._received += data
         self._unacknowledged_bytes += flow_controlled_bytes
         server.buffered_bytes += len(data)
-        if len(self._received) > LARGE_BYTES and server.buffered_bytes > BUFFERED_BYTES_MAX:
+        if server.lacks_room(len(self._received)):
             self._refuse()
-        self._arrived.unpark_all()
+        if self._arrived:
+            self._arrived.unpark_all()
 
     def end_received(self) -> None:
         """The request is complete. The client still receives."""
         self._received_all = True
-        self._arrived.unpark_all()
+        if self._arrived:
+            self._arrived.unpark_all()
 
     def cancel(self) -> None:
         """End the handler. The stream is closed."""
@@ -299,8 +351,8 @@ class _Connection:
         self._allowance = float(ALLOWANCE_FRAMES)
         self._h2 = _Protocol()
 
-    async def run(self) -> None:
-        """Serve the client until one of the two sides ends the connection."""
+    async def run(self, first: bytes) -> None:
+        """Serve the client, from its first bytes until one of the two sides ends the connection."""
         self._h2.initiate_connection()
         self._h2.increment_flow_control_window(CONNECTION_WINDOW_BYTES - self._h2.inbound_flow_control_window)
         self._flush()
@@ -310,7 +362,7 @@ class _Connection:
                 try:
                     async with trio.open_nursery() as calls:
                         calls.start_soon(self._watch_silence, calls.cancel_scope)
-                        await self._read(calls)
+                        await self._read(calls, first)
                         calls.cancel_scope.cancel()
                 finally:
                     self._end()
@@ -321,10 +373,10 @@ class _Connection:
 
     # -- receiving --
 
-    async def _read(self, calls: trio.Nursery) -> None:
+    async def _read(self, calls: trio.Nursery, first: bytes) -> None:
         """Handle what arrives, until the client ends the connection or breaks a rule."""
         try:
-            await self._handle_frames(calls)
+            await self._handle_frames(calls, first)
             self._is_over = True
         except h2.exceptions.ProtocolError as exc:
             self._flush()  # h2 has ended the connection
@@ -337,10 +389,10 @@ class _Connection:
     def _log_fault(self, reason: str) -> None:
         self.server.log.warning("connection closed", client=_host(self.peer), reason=reason)
 
-    async def _handle_frames(self, calls: trio.Nursery) -> None:
+    async def _handle_frames(self, calls: trio.Nursery, data: bytes | bytearray) -> None:
         frames = _Frames()
         with trio.fail_after(HANDSHAKE_S) as beginning:
-            while data := await self._stream.receive_some(RECEIVE_BYTES_MAX):
+            while data:
                 self._heard_at = trio.current_time()
                 for turn, count in frames.split(data):
                     async with self.server.turn:
@@ -349,6 +401,7 @@ class _Connection:
                         beginning.deadline = math.inf
                 while len(self._outbox) > UNREAD_BYTES_MAX:
                     await self.progress.park()
+                data = await self._stream.receive_some(RECEIVE_BYTES_MAX)
 
     def _handle(self, events: Iterable[h2.events.Event], frames: int, calls: trio.Nursery) -> None:
         """Pass on what ``frames`` frames have brought. Raises _RuleError."""
@@ -426,8 +479,9 @@ class _Connection:
     def _flush(self) -> None:
         """Hand to the writer what h2 has made."""
         if data := self._h2.data_to_send():
+            if not self._outbox:
+                self._queued.unpark_all()
             self._outbox += data
-            self._queued.unpark_all()
 
     # -- for the streams --
 
@@ -446,10 +500,13 @@ class _Connection:
             self._allowance = min(self._allowance + ALLOWANCE_PER_SENT, ALLOWANCE_FRAMES)
             self._flush()
 
-    def send_headers(self, stream_id: int, headers: Iterable[tuple[str, str]], *, end: bool) -> None:
+    def send_headers(self, stream_id: int, headers: Sequence[tuple[str, str]], *, end: bool) -> None:
         """Send headers; with ``end``, the response is complete."""
         if not self._is_over:
-            self._h2.send_headers(stream_id, headers, end_stream=end)
+            if headers:
+                self._h2.send_headers(stream_id, headers, end_stream=end)
+            else:
+                self._h2.end_stream(stream_id)
             self._flush()
 
     def reset(self, stream_id: int, error: h2.errors.ErrorCodes) -> None:
@@ -490,7 +547,7 @@ class _Protocol(h2.connection.H2Connection):
                 h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: STREAM_WINDOW_BYTES,
             },
         )
-        self.decoder.max_header_list_size = HEADERS_BYTES_MAX
+        self.encoder, self.decoder = Encoder(), Decoder(HEADERS_BYTES_MAX)
         self._counted_streams = 0
 
     @property

@@ -1,17 +1,32 @@
-"""Keys: bytes for etcd, str for replikv.
+"""Keys and ids of leases: bytes and signed numbers for etcd, str and positive numbers for replikv.
 
-A key has to be UTF-8. The order of code points is the order of their UTF-8, so ranges are the same on both sides. The
-bounds of a range need not be UTF-8: the end of a prefix is the prefix with its last byte incremented.
+A key that is UTF-8 is its text. The order of code points is that of their UTF-8, so ranges are the same on both sides.
+
+Any other key is *escaped*, as a str that has the same place in that order. It begins with the text before the first
+wrong byte. Then come the greatest character that is below the remaining bytes, ``ESCAPE``, which sorts behind all real
+text, a ``BEHIND``, and the remaining bytes as Latin-1. Where that character would be ``LAST``, it is left out, and the
+mark is ``TOP``. A key that contains ``ESCAPE`` itself is escaped in this way, too.
 """
 
 from __future__ import annotations
 
+import bisect
 import dataclasses
 from typing import Final
 
 from replikv.etcd.grpc import GrpcError, Status
 
-__all__ = ["AFTER_RESERVED", "RESERVED", "Keys", "decode_key", "decode_keys"]
+__all__ = [
+    "AFTER_RESERVED",
+    "GATEWAYS",
+    "RESERVED",
+    "Keys",
+    "decode_key",
+    "decode_keys",
+    "decode_lease",
+    "encode_key",
+    "encode_lease",
+]
 
 RESERVED: Final = "_replikv/"
 """What the keys of replikv itself begin with, such as those of ``cluster.leading``. Clients do not see them."""
@@ -19,12 +34,18 @@ RESERVED: Final = "_replikv/"
 AFTER_RESERVED: Final = "_replikv0"
 """The first key behind them: "0" follows "/"."""
 
-CODE_POINTS: Final = 0x110000
+GATEWAYS: Final = RESERVED + "gateways/"
+"""What the keys begin with that hold the URLs of gateways, while a member does not read announcements."""
+
+LAST: Final = "\U0010ffff"
+"""The greatest code point, which Unicode never assigns."""
+
+ESCAPE: Final = LAST * 4
+TOP: Final = "0"
+BEHIND: Final = "1"
+
 SURROGATES: Final = range(0xD800, 0xE000)
 """Code points that no text has: they stand for halves of others in UTF-16."""
-
-FIRST: Final = "\0"
-"""The least key. etcd has no empty one."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -46,49 +67,45 @@ def decode_key(key: bytes) -> str:
     if not key:
         raise GrpcError(Status.INVALID_ARGUMENT, "etcdserver: key is not provided")
     try:
-        return key.decode()
-    except UnicodeDecodeError:
-        raise GrpcError(Status.INVALID_ARGUMENT, f"replikv: keys are UTF-8, and {key[:40]!r} is not") from None
+        text = key.decode()
+    except UnicodeDecodeError as exc:
+        return _escape(key, key[: exc.start].decode())
+    return _escape(key, text) if ESCAPE in text else text
+
+
+def _escape(key: bytes, text: str) -> str:
+    """The key in the map for bytes that begin with this text."""
+    text = text.partition(ESCAPE)[0]
+    rest = key[len(text.encode()) :]
+    if rest > LAST.encode():
+        text = text.rstrip(LAST)
+        return text + ESCAPE + TOP + key[len(text.encode()) :].decode("latin-1")
+    below = bisect.bisect(range(ord(LAST)), rest, key=lambda point: chr(point).encode("utf-8", "surrogatepass")) - 1
+    return text + chr(SURROGATES.start - 1 if below in SURROGATES else below) + ESCAPE + BEHIND + rest.decode("latin-1")
+
+
+def encode_key(key: str) -> bytes:
+    """The reverse of :func:`decode_key`."""
+    if ESCAPE not in key:
+        return key.encode()
+    text, _, rest = key.partition(ESCAPE)
+    data = (text[:-1] if rest[:1] == BEHIND else text).encode() + rest[1:].encode("latin-1", "replace")
+    return data if data and decode_key(data) == key else key.encode()  # Python may have put any str
 
 
 def decode_keys(key: bytes, range_end: bytes) -> Keys:
     """What the two fields of a request name: a key, or a range. A null byte as the end stands for none."""
+    start = decode_key(key)
     if not range_end:
-        name = decode_key(key)
-        return Keys(name, name + "\0", one=True)  # no str is between the two
-    if not key:
-        raise GrpcError(Status.INVALID_ARGUMENT, "etcdserver: key is not provided")
-    start = _least_text(key)
-    stop = None if range_end == b"\0" else _least_text(range_end)
-    if start is None or (stop is not None and stop < start):
-        return Keys(FIRST, FIRST, one=False)
-    return Keys(start, stop, one=False)
+        return Keys(start, start + "\0", one=True)  # no str is between the two
+    return Keys(start, None if range_end == b"\0" else max(start, decode_key(range_end)), one=False)
 
 
-def _least_text(bound: bytes) -> str | None:
-    """The least str whose UTF-8 is not below these bytes; None if all are."""
-    try:
-        return bound.decode()
-    except UnicodeDecodeError as exc:
-        text, rest = bound[: exc.start].decode(), bound[exc.start :]
-    low, high = 0, CODE_POINTS
-    while low < high:  # the least code point that is not below the rest
-        middle = (low + high) // 2
-        if chr(middle).encode("utf-8", "surrogatepass") >= rest:
-            high = middle
-        else:
-            low = middle + 1
-    if (last := _text(low)) is not None:
-        return text + last
-    while text:  # whatever begins with this text is below: the least that does not
-        if (last := _text(ord(text[-1]) + 1)) is not None:
-            return text[:-1] + last
-        text = text[:-1]
-    return None
+def decode_lease(lease: int) -> int:
+    """The id in the map: the same 64 bits. 0 stands for no lease."""
+    return lease % (1 << 64)
 
 
-def _text(code_point: int) -> str | None:
-    """The first character from a code point on."""
-    if code_point in SURROGATES:
-        code_point = SURROGATES.stop
-    return chr(code_point) if code_point < CODE_POINTS else None
+def encode_lease(lease: int | None) -> int:
+    """The reverse of :func:`decode_lease`."""
+    return 0 if lease is None else lease - (1 << 64) if lease >> 63 else lease

@@ -3,20 +3,19 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Final, cast
+from collections.abc import Mapping
+from typing import Final
 
-from replikv import Entry, Put, QuotaExceededError
-from replikv.etcd.backend import COMPACTED, Backend
-from replikv.etcd.grpc import GrpcError, Method, Status
-from replikv.etcd.keys import decode_key, decode_keys
-from replikv.etcd.ranges import count_entries, is_in_order, pick_entries, read_entries
+from replikv import Put, QuotaExceededError
+from replikv.etcd.backend import COMPACTED, FIRST_CHANGE, FUTURE, Backend
+from replikv.etcd.grpc import GrpcError, Method, Parts, Status
+from replikv.etcd.keys import decode_key, decode_keys, decode_lease, encode_key
+from replikv.etcd.ranges import count_entries, encode_records, is_in_order, pick_entries, read_entries, read_records
 from replikv.etcd.rpc import (
     CompactionRequest,
     CompactionResponse,
     DeleteRangeRequest,
     DeleteRangeResponse,
-    KeyValue,
     PutRequest,
     PutResponse,
     RangeRequest,
@@ -52,45 +51,60 @@ class KV:
             "Compact": unary(CompactionRequest, CompactionResponse, self._compact),
         }
 
-    async def _range(self, request: RangeRequest) -> RangeResponse:
+    async def _range(self, request: RangeRequest) -> RangeResponse | Parts:
         keys = decode_keys(request.key, request.range_end)
         if not request.serializable:
             await self._store.barrier()
+        if keys.one and request.revision <= 0 and is_in_order(request) and not request.count_only:
+            return self._get(keys.start, keys_only=request.keys_only)
         # No checkpoint until the entries are pinned: a watch from the header's revision on must miss nothing.
-        response = RangeResponse(self._backend.header(), count=count_entries(self._backend, keys, request))
+        response = RangeResponse(header=self._backend.header(), count=count_entries(self._backend, keys, request))
         if request.count_only:
             return response
-        entries: Iterable[Entry] = read_entries(self._backend, keys, request)
-        response.more = 0 < request.limit < response.count
-        if not is_in_order(request):
-            found = [entry async for part in self._backend.slices(entries) for entry in part]
-            entries, response.more = pick_entries(self._backend, request, found, response.count)
-        kvs = (self._backend.key_value(entry, keys_only=request.keys_only) for entry in entries)
-        # Each key is read when it is encoded: the garbage collector takes 0.1 s for the objects of 100,000 keys.
-        response.kvs = cast("Sequence[KeyValue]", kvs)
-        return response
+        backend, keys_only = self._backend, request.keys_only
+        if is_in_order(request):
+            response.more = 0 < request.limit < response.count
+            records = read_records(backend, keys, request)
+            parts = [encode_records(backend, part, keys_only=keys_only) async for part in backend.slices(records)]
+        else:
+            found = [entry async for part in backend.slices(read_entries(backend, keys, request)) for entry in part]
+            found, response.more = pick_entries(backend, request, found, response.count)
+            kvs = (backend.key_value(entry, keys_only=keys_only) for entry in found)
+            parts = [RangeResponse(kvs=part).SerializeToString() async for part in backend.slices(kvs)]
+        return [response.SerializeToString(), *parts]
+
+    def _get(self, key: str, *, keys_only: bool) -> RangeResponse:
+        """The response for one key as it is now, which needs no scan."""
+        backend = self._backend
+        if key not in self._store or backend.hides(key):
+            return RangeResponse(header=backend.header())
+        found = backend.key_value(self._store.entry(key), keys_only=keys_only)
+        return RangeResponse(header=backend.header(), kvs=[found], count=1)
 
     async def _put(self, request: PutRequest) -> PutResponse:
         key = decode_key(request.key)
         self._backend.check_writable(key)
-        if not (request.prev_kv or request.ignore_value or request.ignore_lease):
-            put, *text = self._backend.values.puts(Put(key, request.value, request.lease or None))
+        if not (request.prev_kv or request.ignore_value or request.ignore_lease or FIRST_CHANGE in self._store):
+            put, *text = self._backend.values.puts(Put(key, request.value, decode_lease(request.lease) or None))
             if not text:
-                return PutResponse(self._backend.header(await self._store.put(key, put.value, lease=put.lease)))
+                return PutResponse(header=self._backend.header(await self._store.put(key, put.value, lease=put.lease)))
         done = await self._run(RequestOp(request_put=request))
-        assert done.response_put is not None
         return done.response_put
 
-    async def _delete_range(self, request: DeleteRangeRequest) -> DeleteRangeResponse:
+    async def _delete_range(self, request: DeleteRangeRequest) -> Parts:
         """Delete at one revision, as etcd does; or in steps where that is too much for a transaction."""
         keys = decode_keys(request.key, request.range_end)
-        response = DeleteRangeResponse()
-        previous: list[KeyValue] = []
+        deleted = 0
+        previous: Parts = []
         step = 0  # keys at once; 0 for all
         while True:
             page = list(self._store.keys(start=keys.start, stop=keys.stop, limit=step + 1)) if step else []
-            stop = page[step].encode() if len(page) > step > 0 else request.range_end
-            part = RequestOp(request_delete_range=DeleteRangeRequest(keys.start.encode(), stop, request.prev_kv))
+            stop = encode_key(page[step]) if len(page) > step > 0 else request.range_end
+            part = RequestOp(
+                request_delete_range=DeleteRangeRequest(
+                    key=encode_key(keys.start), range_end=stop, prev_kv=request.prev_kv
+                )
+            )
             try:
                 done = (await self._run(part)).response_delete_range
             except QuotaExceededError:
@@ -98,22 +112,18 @@ class KV:
                     raise
                 step = step // 2 or DELETED_KEYS
                 continue
-            assert done is not None
-            response.header = done.header
-            response.deleted += done.deleted
-            previous += done.prev_kvs
+            deleted += done.deleted
+            previous.append(DeleteRangeResponse(prev_kvs=done.prev_kvs).SerializeToString())
             if stop == request.range_end:
-                response.prev_kvs = previous
-                return response
-            keys = dataclasses.replace(keys, start=stop.decode())
+                return [DeleteRangeResponse(header=done.header, deleted=deleted).SerializeToString(), *previous]
+            keys = dataclasses.replace(keys, start=decode_key(stop))
 
     async def _run(self, operation: RequestOp) -> ResponseOp:
         """Run one operation as a transaction. The response has a full header, unlike one within a transaction."""
         response = await run_transaction(self._backend, TxnRequest(success=[operation]))
         (done,) = response.responses
-        for inner in (done.response_put, done.response_delete_range):
-            if inner is not None:
-                inner.header = response.header
+        inner = done.response_put if done.HasField("response_put") else done.response_delete_range
+        inner.header.CopyFrom(response.header)
         return done
 
     async def _txn(self, request: TxnRequest) -> TxnResponse:
@@ -123,8 +133,10 @@ class KV:
         self._backend.check_writes()
         if self._backend.prefix:
             raise GrpcError(Status.PERMISSION_DENIED, "replikv: the history is that of the whole map: compact it there")
-        if request.revision <= 0:
+        await self._store.barrier()
+        if request.revision > self._store.revision:
+            raise GrpcError(Status.OUT_OF_RANGE, FUTURE)
+        if request.revision <= (self._backend.compacted or -1):
             raise GrpcError(Status.OUT_OF_RANGE, COMPACTED)
-        await self._store.get("", revision=request.revision - 1)  # an error if it is compacted already
-        await self._store.compact(request.revision)
-        return CompactionResponse(self._backend.header())
+        await self._store.compact(max(request.revision - 1, 0))  # see Backend.compacted
+        return CompactionResponse(header=self._backend.header())

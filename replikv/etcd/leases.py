@@ -8,6 +8,7 @@ from typing import Final
 from replikv import LeaseExistsError, LeaseExpiredError
 from replikv.etcd.backend import NO_LEASE, Backend
 from replikv.etcd.grpc import Context, GrpcError, Method, Send, Status
+from replikv.etcd.keys import GATEWAYS, decode_lease, encode_key, encode_lease
 from replikv.etcd.rpc import (
     LeaseGrantRequest,
     LeaseGrantResponse,
@@ -21,8 +22,13 @@ from replikv.etcd.rpc import (
     LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 )
+from replikv.machine import commands
+from replikv.peer.cluster_settings import NEEDS_COMMANDS
 
 __all__ = ["Leases"]
+
+NEGATIVE_IDS_VERSION: Final = 3
+"""The version of the commands that has such ids."""
 
 TTL_MIN_S: Final = 2
 """A shorter time to live is raised to this one. etcd: 2, with its default election timeout."""
@@ -57,49 +63,75 @@ class Leases:
             raise GrpcError(Status.OUT_OF_RANGE, "etcdserver: too large lease TTL")
         ttl_s = max(request.ttl, TTL_MIN_S)
         try:
-            lease = await self._store.grant_lease(ttl_s, id=request.id or None)
+            if request.id < 0:
+                lease = await self._grant_negative(request.id, ttl_s)
+            else:
+                lease = await self._store.grant_lease(ttl_s, id=request.id or None)
         except LeaseExistsError:
             raise GrpcError(Status.FAILED_PRECONDITION, "etcdserver: lease already exists") from None
-        return LeaseGrantResponse(self._backend.header(), lease, ttl_s)
+        return LeaseGrantResponse(header=self._backend.header(), id=lease, ttl=ttl_s)
+
+    async def _grant_negative(self, lease: int, ttl_s: int) -> int:
+        """As ``store.grant_lease``. The first such lease of a cluster brings a version of the commands into effect."""
+        peer = self._backend.peer
+        if not peer.announcements.are_read_by_all():
+            raise GrpcError(
+                Status.FAILED_PRECONDITION,
+                "replikv: a member's version has no negative ids of leases: upgrade all members",
+            )
+        with peer.announcements.saying(NEEDS_COMMANDS):
+            await peer.wait_commands(NEGATIVE_IDS_VERSION)
+        result = await self._store._run(commands.encode_grant_chosen(decode_lease(lease), ttl_s * 1000))
+        if not commands.decode_grant_chosen_result(result):
+            raise LeaseExistsError(f"there is a lease {lease} already")
+        return lease
 
     async def _revoke(self, request: LeaseRevokeRequest) -> LeaseRevokeResponse:
         self._backend.check_writes()
-        if request.id <= 0:
+        if not request.id:
             raise GrpcError(Status.NOT_FOUND, NO_LEASE)
-        lease = await self._backend.cluster.store.time_to_live(request.id)
+        lease = await self._backend.cluster.store.time_to_live(decode_lease(request.id))
         prefix = self._backend.prefix
         if not all(key.startswith(prefix) and not self._backend.hides(key.removeprefix(prefix)) for key in lease.keys):
             raise GrpcError(
                 Status.PERMISSION_DENIED, "replikv: the lease holds keys that clients of this gateway do not see"
             )
-        if not await self._store.revoke_lease(request.id):
+        if not await self._store.revoke_lease(decode_lease(request.id)):
             raise GrpcError(Status.NOT_FOUND, NO_LEASE)
-        return LeaseRevokeResponse(self._backend.header())
+        return LeaseRevokeResponse(header=self._backend.header())
 
     async def _keep_alive(
-        self, requests: AsyncIterator[LeaseKeepAliveRequest], send: Send[LeaseKeepAliveResponse], _: Context
+        self, requests: AsyncIterator[LeaseKeepAliveRequest], send: Send[LeaseKeepAliveResponse], context: Context
     ) -> None:
+        # etcd 3.4 checks no token here. So Patroni 3.0 does not log in again for this call, and would demote itself.
+        self._backend.users.identify(context, may_be_expired=True).check_writer()
         self._backend.check_writes()
         async for request in requests:
             try:
-                ttl_s = await self._store.keep_alive(request.id) if request.id > 0 else 0
+                ttl_s = await self._store.keep_alive(decode_lease(request.id)) if request.id else 0
             except LeaseExpiredError:
                 ttl_s = 0
-            await send(LeaseKeepAliveResponse(self._backend.header(), request.id, int(ttl_s)))
+            await send(LeaseKeepAliveResponse(header=self._backend.header(), id=request.id, ttl=int(ttl_s)))
 
     async def _time_to_live(self, request: LeaseTimeToLiveRequest) -> LeaseTimeToLiveResponse:
-        if request.id > 0:
+        if request.id:
             try:
-                lease = await self._store.time_to_live(request.id)
+                lease = await self._store.time_to_live(decode_lease(request.id))
             except LeaseExpiredError:
                 pass
             else:
-                keys = [key.encode() for key in lease.keys if not self._backend.hides(key)] if request.keys else []
+                keys = [encode_key(key) for key in lease.keys if not self._backend.hides(key)] if request.keys else []
                 return LeaseTimeToLiveResponse(
-                    self._backend.header(), request.id, int(lease.remaining_s), int(lease.ttl_s), keys
+                    header=self._backend.header(),
+                    id=request.id,
+                    ttl=int(lease.remaining_s),
+                    granted_ttl=int(lease.ttl_s),
+                    keys=keys,
                 )
-        return LeaseTimeToLiveResponse(self._backend.header(), request.id, -1)
+        return LeaseTimeToLiveResponse(header=self._backend.header(), id=request.id, ttl=-1)
 
     async def _leases(self, _: LeaseLeasesRequest) -> LeaseLeasesResponse:
         await self._store.barrier()
-        return LeaseLeasesResponse(self._backend.header(), [LeaseStatus(lease) for lease in self._store.leases()])
+        of_gateways = {entry.lease for entry in self._store.entries(GATEWAYS)}
+        leases = [LeaseStatus(id=encode_lease(lease)) for lease in self._store.leases() if lease not in of_gateways]
+        return LeaseLeasesResponse(header=self._backend.header(), leases=leases)

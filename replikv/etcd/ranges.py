@@ -8,10 +8,17 @@ from typing import Any, Final
 
 from replikv import Entry
 from replikv.etcd.backend import Backend
-from replikv.etcd.keys import Keys
-from replikv.etcd.rpc import RangeRequest, SortOrder, SortTarget
+from replikv.etcd.keys import Keys, encode_key, encode_lease
+from replikv.etcd.rpc import RangeRequest, RangeResponse, SortOrder, SortTarget
+from replikv.machine.record import HEAD, Record
+from replikv.store.entry import entry_of
 
-__all__ = ["count_entries", "is_in_order", "pick_entries", "read_entries"]
+__all__ = ["count_entries", "encode_records", "is_in_order", "pick_entries", "read_entries", "read_records"]
+
+_STRING_STARTS: Final = {
+    major << 5 | info: HEAD.size + 1 + (0 if info < 24 else 1 << info - 24) for major in (2, 3) for info in range(28)
+}
+"""The first byte of bytes or text in CBOR (RFC 8949, 3.1) -> where the content begins in a record."""
 
 _ORDERS: Final[dict[int, Callable[[Entry], Any]]] = {
     SortTarget.KEY: lambda entry: entry.key,
@@ -23,6 +30,7 @@ _ORDERS: Final[dict[int, Callable[[Entry], Any]]] = {
 
 def count_entries(backend: Backend, keys: Keys, request: RangeRequest) -> int:
     """How many keys there are, whatever the limit and the filters of the request."""
+    backend.check_retained(request.revision)
     return sum(
         backend.store.count(start=part.start, stop=part.stop, revision=_revision_of(request))
         for part in backend.visible_parts(keys)
@@ -39,14 +47,37 @@ def read_entries(backend: Backend, keys: Keys, request: RangeRequest) -> Iterato
 
     They are the result if that is in order. Otherwise :func:`pick_entries` selects and sorts them.
     """
+    scope = len(backend.prefix)
+    return (entry_of(key[scope:], record) for key, record in read_records(backend, keys, request))
+
+
+def read_records(backend: Backend, keys: Keys, request: RangeRequest) -> Iterator[tuple[str, Record]]:
+    """As :func:`read_entries`, as they are stored, and with the keys of the whole map."""
     limit = request.limit if is_in_order(request) and request.limit > 0 else None
     reverse = is_in_order(request) and request.sort_order == SortOrder.DESCEND
     parts = backend.visible_parts(keys)
     entries = [  # all of them begin at the same revision
-        backend.store.entries(start=part.start, stop=part.stop, reverse=reverse, revision=_revision_of(request))
+        backend.store._scan("", part.start, part.stop, reverse, None, _revision_of(request))
         for part in (reversed(parts) if reverse else parts)
     ]
     return itertools.islice(itertools.chain(*entries), limit)
+
+
+def encode_records(backend: Backend, records: Iterable[tuple[str, Record]], *, keys_only: bool) -> bytes:
+    """A part of a RangeResponse. It takes a third of the time of an Entry and a KeyValue for each key."""
+    part: Any = RangeResponse()
+    add, values, scope, first = part.kvs.add, backend.values, len(backend.prefix), HEAD.size
+    for name, record in records:
+        key, kv = name[scope:], add()
+        kv.key = key.encode() if key.isascii() else encode_key(key)
+        kv.create_revision, kv.mod_revision, kv.version, lease, _ = HEAD.unpack_from(record)
+        if lease:
+            kv.lease = encode_lease(lease)
+        if not keys_only:
+            start = _STRING_STARTS.get(record[first])
+            is_as_stored = start and not (values.has_json and values.are_json(key))
+            kv.value = record[start:] if is_as_stored else values.read(entry_of(key, record))
+    return bytes(part.SerializeToString())
 
 
 def pick_entries(

@@ -1,22 +1,27 @@
-"""The messages of etcd's v3 API: rpc.proto, kv.proto, v3lock.proto and v3election.proto, without authentication.
+"""The messages of etcd's v3 API: rpc.proto, kv.proto, v3lock.proto and v3election.proto, as far as they are served.
 
-Names are etcd's in Python's spelling: ``peerURLs`` is ``peer_urls``, ``TTL`` is ``ttl``.
+Names are etcd's in Python's spelling: ``peerURLs`` is ``peer_urls``, ``TTL`` is ``ttl``. The last line replaces each
+declaration by a class of protobuf.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 from enum import IntEnum
 from typing import Annotated
 
-from replikv.etcd.messages import UNSIGNED, Message, OneOf
+from replikv.etcd.messages import EMPTY, UINT32, UNSIGNED, Message, Named, OneOf, build_messages
 
 __all__ = [
+    "AlarmAction",
     "AlarmMember",
     "AlarmRequest",
     "AlarmResponse",
     "AlarmType",
+    "AuthStatusRequest",
+    "AuthStatusResponse",
+    "AuthenticateRequest",
+    "AuthenticateResponse",
     "CampaignRequest",
     "CampaignResponse",
     "CompactionRequest",
@@ -33,6 +38,10 @@ __all__ = [
     "FilterType",
     "HashKVRequest",
     "HashKVResponse",
+    "HashRequest",
+    "HashResponse",
+    "HealthCheckRequest",
+    "HealthCheckResponse",
     "KeyValue",
     "LeaderKey",
     "LeaderRequest",
@@ -51,18 +60,8 @@ __all__ = [
     "LockRequest",
     "LockResponse",
     "Member",
-    "MemberAddRequest",
-    "MemberAddResponse",
     "MemberListRequest",
     "MemberListResponse",
-    "MemberPromoteRequest",
-    "MemberPromoteResponse",
-    "MemberRemoveRequest",
-    "MemberRemoveResponse",
-    "MemberUpdateRequest",
-    "MemberUpdateResponse",
-    "MoveLeaderRequest",
-    "MoveLeaderResponse",
     "ProclaimRequest",
     "ProclaimResponse",
     "PutRequest",
@@ -74,8 +73,6 @@ __all__ = [
     "ResignResponse",
     "ResponseHeader",
     "ResponseOp",
-    "SnapshotRequest",
-    "SnapshotResponse",
     "SortOrder",
     "SortTarget",
     "StatusRequest",
@@ -84,6 +81,7 @@ __all__ = [
     "TxnResponse",
     "UnlockRequest",
     "UnlockResponse",
+    "Unread",
     "WatchCancelRequest",
     "WatchCreateRequest",
     "WatchProgressRequest",
@@ -143,6 +141,14 @@ class FilterType(IntEnum):
     NODELETE = 1
 
 
+class AlarmAction(IntEnum):
+    """Values of :attr:`AlarmRequest.action`."""
+
+    GET = 0
+    ACTIVATE = 1
+    DEACTIVATE = 2
+
+
 class AlarmType(IntEnum):
     """Values of :attr:`AlarmMember.alarm`."""
 
@@ -151,7 +157,10 @@ class AlarmType(IntEnum):
     CORRUPT = 2
 
 
-@dataclass(slots=True)
+class Unread(Message):
+    """The request of a method that is refused."""
+
+
 class KeyValue(Message):
     """A key with its value."""
 
@@ -163,16 +172,14 @@ class KeyValue(Message):
     lease: Annotated[int, 6] = 0
 
 
-@dataclass(slots=True)
 class Event(Message):
     """A change that a watch reports."""
 
-    type: Annotated[int, 1] = 0
-    kv: Annotated[KeyValue | None, 2] = None
-    prev_kv: Annotated[KeyValue | None, 3] = None
+    type: Annotated[int, 1, EventType] = 0
+    kv: Annotated[KeyValue, 2] = EMPTY
+    prev_kv: Annotated[KeyValue, 3] = EMPTY
 
 
-@dataclass(slots=True)
 class ResponseHeader(Message):
     """What each answer begins with."""
 
@@ -185,7 +192,6 @@ class ResponseHeader(Message):
 # -- KV ----------------------------------------------------------------------------------------------------------------
 
 
-@dataclass(slots=True)
 class RangeRequest(Message):
     """What ``Range`` is called with."""
 
@@ -193,8 +199,8 @@ class RangeRequest(Message):
     range_end: Annotated[bytes, 2] = b""
     limit: Annotated[int, 3] = 0
     revision: Annotated[int, 4] = 0
-    sort_order: Annotated[int, 5] = 0
-    sort_target: Annotated[int, 6] = 0
+    sort_order: Annotated[int, 5, SortOrder] = 0
+    sort_target: Annotated[int, 6, SortTarget] = 0
     serializable: Annotated[bool, 7] = False
     keys_only: Annotated[bool, 8] = False
     count_only: Annotated[bool, 9] = False
@@ -204,17 +210,15 @@ class RangeRequest(Message):
     max_create_revision: Annotated[int, 13] = 0
 
 
-@dataclass(slots=True)
 class RangeResponse(Message):
     """What ``Range`` answers."""
 
-    header: Annotated[ResponseHeader | None, 1] = None
+    header: Annotated[ResponseHeader, 1] = EMPTY
     kvs: Annotated[Sequence[KeyValue], 2] = ()
     more: Annotated[bool, 3] = False
     count: Annotated[int, 4] = 0
 
 
-@dataclass(slots=True)
 class PutRequest(Message):
     """What ``Put`` is called with."""
 
@@ -226,15 +230,13 @@ class PutRequest(Message):
     ignore_lease: Annotated[bool, 6] = False
 
 
-@dataclass(slots=True)
 class PutResponse(Message):
     """What ``Put`` answers."""
 
-    header: Annotated[ResponseHeader | None, 1] = None
-    prev_kv: Annotated[KeyValue | None, 2] = None
+    header: Annotated[ResponseHeader, 1] = EMPTY
+    prev_kv: Annotated[KeyValue, 2] = EMPTY
 
 
-@dataclass(slots=True)
 class DeleteRangeRequest(Message):
     """What ``DeleteRange`` is called with."""
 
@@ -243,21 +245,19 @@ class DeleteRangeRequest(Message):
     prev_kv: Annotated[bool, 3] = False
 
 
-@dataclass(slots=True)
 class DeleteRangeResponse(Message):
     """What ``DeleteRange`` answers."""
 
-    header: Annotated[ResponseHeader | None, 1] = None
+    header: Annotated[ResponseHeader, 1] = EMPTY
     deleted: Annotated[int, 2] = 0
     prev_kvs: Annotated[Sequence[KeyValue], 3] = ()
 
 
-@dataclass(slots=True)
 class Compare(Message):
     """A condition of a transaction. Only the attribute that ``target`` names counts."""
 
-    result: Annotated[int, 1] = 0
-    target: Annotated[int, 2] = 0
+    result: Annotated[int, 1, CompareResult] = 0
+    target: Annotated[int, 2, CompareTarget] = 0
     key: Annotated[bytes, 3] = b""
     version: Annotated[int, 4] = 0
     create_revision: Annotated[int, 5] = 0
@@ -267,27 +267,24 @@ class Compare(Message):
     range_end: Annotated[bytes, 64] = b""
 
 
-@dataclass(slots=True)
 class RequestOp(Message):
     """An operation of a transaction: one of its attributes is set."""
 
-    request_range: Annotated[RangeRequest | None, 1, OneOf("request")] = None
-    request_put: Annotated[PutRequest | None, 2, OneOf("request")] = None
-    request_delete_range: Annotated[DeleteRangeRequest | None, 3, OneOf("request")] = None
-    request_txn: Annotated[TxnRequest | None, 4, OneOf("request")] = None
+    request_range: Annotated[RangeRequest, 1, OneOf("request")] = EMPTY
+    request_put: Annotated[PutRequest, 2, OneOf("request")] = EMPTY
+    request_delete_range: Annotated[DeleteRangeRequest, 3, OneOf("request")] = EMPTY
+    request_txn: Annotated[TxnRequest, 4, OneOf("request")] = EMPTY
 
 
-@dataclass(slots=True)
 class ResponseOp(Message):
     """The result of an operation: one of its attributes is set."""
 
-    response_range: Annotated[RangeResponse | None, 1, OneOf("response")] = None
-    response_put: Annotated[PutResponse | None, 2, OneOf("response")] = None
-    response_delete_range: Annotated[DeleteRangeResponse | None, 3, OneOf("response")] = None
-    response_txn: Annotated[TxnResponse | None, 4, OneOf("response")] = None
+    response_range: Annotated[RangeResponse, 1, OneOf("response")] = EMPTY
+    response_put: Annotated[PutResponse, 2, OneOf("response")] = EMPTY
+    response_delete_range: Annotated[DeleteRangeResponse, 3, OneOf("response")] = EMPTY
+    response_txn: Annotated[TxnResponse, 4, OneOf("response")] = EMPTY
 
 
-@dataclass(slots=True)
 class TxnRequest(Message):
     """What ``Txn`` is called with."""
 
@@ -296,16 +293,14 @@ class TxnRequest(Message):
     failure: Annotated[Sequence[RequestOp], 3] = ()
 
 
-@dataclass(slots=True)
 class TxnResponse(Message):
     """What ``Txn`` answers."""
 
-    header: Annotated[ResponseHeader | None, 1] = None
+    header: Annotated[ResponseHeader, 1] = EMPTY
     succeeded: Annotated[bool, 2] = False
     responses: Annotated[Sequence[ResponseOp], 3] = ()
 
 
-@dataclass(slots=True)
 class CompactionRequest(Message):
     """What ``Compaction`` is called with."""
 
@@ -313,17 +308,15 @@ class CompactionRequest(Message):
     physical: Annotated[bool, 2] = False
 
 
-@dataclass(slots=True)
 class CompactionResponse(Message):
     """What ``Compaction`` answers."""
 
-    header: Annotated[ResponseHeader | None, 1] = None
+    header: Annotated[ResponseHeader, 1] = EMPTY
 
 
 # -- Watch -------------------------------------------------------------------------------------------------------------
 
 
-@dataclass(slots=True)
 class WatchCreateRequest(Message):
     """What ``WatchCreate`` is called with."""
 
@@ -331,38 +324,34 @@ class WatchCreateRequest(Message):
     range_end: Annotated[bytes, 2] = b""
     start_revision: Annotated[int, 3] = 0
     progress_notify: Annotated[bool, 4] = False
-    filters: Annotated[Sequence[int], 5] = ()
+    filters: Annotated[Sequence[int], 5, FilterType] = ()
     prev_kv: Annotated[bool, 6] = False
     watch_id: Annotated[int, 7] = 0
     fragment: Annotated[bool, 8] = False
 
 
-@dataclass(slots=True)
 class WatchCancelRequest(Message):
     """What ``WatchCancel`` is called with."""
 
     watch_id: Annotated[int, 1] = 0
 
 
-@dataclass(slots=True)
 class WatchProgressRequest(Message):
     """What ``WatchProgress`` is called with."""
 
 
-@dataclass(slots=True)
 class WatchRequest(Message):
     """What a client sends on a stream of watches: one of its attributes is set."""
 
-    create_request: Annotated[WatchCreateRequest | None, 1, OneOf("request_union")] = None
-    cancel_request: Annotated[WatchCancelRequest | None, 2, OneOf("request_union")] = None
-    progress_request: Annotated[WatchProgressRequest | None, 3, OneOf("request_union")] = None
+    create_request: Annotated[WatchCreateRequest, 1, OneOf("request_union")] = EMPTY
+    cancel_request: Annotated[WatchCancelRequest, 2, OneOf("request_union")] = EMPTY
+    progress_request: Annotated[WatchProgressRequest, 3, OneOf("request_union")] = EMPTY
 
 
-@dataclass(slots=True)
 class WatchResponse(Message):
     """What ``Watch`` answers."""
 
-    header: Annotated[ResponseHeader | None, 1] = None
+    header: Annotated[ResponseHeader, 1] = EMPTY
     watch_id: Annotated[int, 2] = 0
     created: Annotated[bool, 3] = False
     canceled: Annotated[bool, 4] = False
@@ -375,298 +364,233 @@ class WatchResponse(Message):
 # -- Lease -------------------------------------------------------------------------------------------------------------
 
 
-@dataclass(slots=True)
 class LeaseGrantRequest(Message):
     """What ``LeaseGrant`` is called with."""
 
-    ttl: Annotated[int, 1] = 0
-    id: Annotated[int, 2] = 0
+    ttl: Annotated[int, 1, Named("TTL")] = 0
+    id: Annotated[int, 2, Named("ID")] = 0
 
 
-@dataclass(slots=True)
 class LeaseGrantResponse(Message):
     """What ``LeaseGrant`` answers."""
 
-    header: Annotated[ResponseHeader | None, 1] = None
-    id: Annotated[int, 2] = 0
-    ttl: Annotated[int, 3] = 0
+    header: Annotated[ResponseHeader, 1] = EMPTY
+    id: Annotated[int, 2, Named("ID")] = 0
+    ttl: Annotated[int, 3, Named("TTL")] = 0
     error: Annotated[str, 4] = ""
 
 
-@dataclass(slots=True)
 class LeaseRevokeRequest(Message):
     """What ``LeaseRevoke`` is called with."""
 
-    id: Annotated[int, 1] = 0
+    id: Annotated[int, 1, Named("ID")] = 0
 
 
-@dataclass(slots=True)
 class LeaseRevokeResponse(Message):
     """What ``LeaseRevoke`` answers."""
 
-    header: Annotated[ResponseHeader | None, 1] = None
+    header: Annotated[ResponseHeader, 1] = EMPTY
 
 
-@dataclass(slots=True)
 class LeaseKeepAliveRequest(Message):
     """What ``LeaseKeepAlive`` is called with."""
 
-    id: Annotated[int, 1] = 0
+    id: Annotated[int, 1, Named("ID")] = 0
 
 
-@dataclass(slots=True)
 class LeaseKeepAliveResponse(Message):
     """What ``LeaseKeepAlive`` answers."""
 
-    header: Annotated[ResponseHeader | None, 1] = None
-    id: Annotated[int, 2] = 0
-    ttl: Annotated[int, 3] = 0
+    header: Annotated[ResponseHeader, 1] = EMPTY
+    id: Annotated[int, 2, Named("ID")] = 0
+    ttl: Annotated[int, 3, Named("TTL")] = 0
 
 
-@dataclass(slots=True)
 class LeaseTimeToLiveRequest(Message):
     """What ``LeaseTimeToLive`` is called with."""
 
-    id: Annotated[int, 1] = 0
+    id: Annotated[int, 1, Named("ID")] = 0
     keys: Annotated[bool, 2] = False
 
 
-@dataclass(slots=True)
 class LeaseTimeToLiveResponse(Message):
     """What ``LeaseTimeToLive`` answers."""
 
-    header: Annotated[ResponseHeader | None, 1] = None
-    id: Annotated[int, 2] = 0
-    ttl: Annotated[int, 3] = 0
-    granted_ttl: Annotated[int, 4] = 0
+    header: Annotated[ResponseHeader, 1] = EMPTY
+    id: Annotated[int, 2, Named("ID")] = 0
+    ttl: Annotated[int, 3, Named("TTL")] = 0
+    granted_ttl: Annotated[int, 4, Named("grantedTTL")] = 0
     keys: Annotated[Sequence[bytes], 5] = ()
 
 
-@dataclass(slots=True)
 class LeaseLeasesRequest(Message):
     """What ``LeaseLeases`` is called with."""
 
 
-@dataclass(slots=True)
 class LeaseStatus(Message):
     """A lease that exists."""
 
-    id: Annotated[int, 1] = 0
+    id: Annotated[int, 1, Named("ID")] = 0
 
 
-@dataclass(slots=True)
 class LeaseLeasesResponse(Message):
     """What ``LeaseLeases`` answers."""
 
-    header: Annotated[ResponseHeader | None, 1] = None
+    header: Annotated[ResponseHeader, 1] = EMPTY
     leases: Annotated[Sequence[LeaseStatus], 2] = ()
 
 
 # -- Cluster -----------------------------------------------------------------------------------------------------------
 
 
-@dataclass(slots=True)
 class Member(Message):
     """A member of the cluster."""
 
-    id: Annotated[int, 1, UNSIGNED] = 0
+    id: Annotated[int, 1, UNSIGNED, Named("ID")] = 0
     name: Annotated[str, 2] = ""
-    peer_urls: Annotated[Sequence[str], 3] = ()
-    client_urls: Annotated[Sequence[str], 4] = ()
-    is_learner: Annotated[bool, 5] = False
+    peer_urls: Annotated[Sequence[str], 3, Named("peerURLs")] = ()
+    client_urls: Annotated[Sequence[str], 4, Named("clientURLs")] = ()
+    is_learner: Annotated[bool, 5, Named("isLearner")] = False
 
 
-@dataclass(slots=True)
 class MemberListRequest(Message):
     """What ``MemberList`` is called with."""
 
     linearizable: Annotated[bool, 1] = False
 
 
-@dataclass(slots=True)
 class MemberListResponse(Message):
     """What ``MemberList`` answers."""
 
-    header: Annotated[ResponseHeader | None, 1] = None
-    members: Annotated[Sequence[Member], 2] = ()
-
-
-@dataclass(slots=True)
-class MemberAddRequest(Message):
-    """What ``MemberAdd`` is called with."""
-
-    peer_urls: Annotated[Sequence[str], 1] = ()
-    is_learner: Annotated[bool, 2] = False
-
-
-@dataclass(slots=True)
-class MemberAddResponse(Message):
-    """What ``MemberAdd`` answers."""
-
-    header: Annotated[ResponseHeader | None, 1] = None
-    member: Annotated[Member | None, 2] = None
-    members: Annotated[Sequence[Member], 3] = ()
-
-
-@dataclass(slots=True)
-class MemberRemoveRequest(Message):
-    """What ``MemberRemove`` is called with."""
-
-    id: Annotated[int, 1, UNSIGNED] = 0
-
-
-@dataclass(slots=True)
-class MemberRemoveResponse(Message):
-    """What ``MemberRemove`` answers."""
-
-    header: Annotated[ResponseHeader | None, 1] = None
-    members: Annotated[Sequence[Member], 2] = ()
-
-
-@dataclass(slots=True)
-class MemberUpdateRequest(Message):
-    """What ``MemberUpdate`` is called with."""
-
-    id: Annotated[int, 1, UNSIGNED] = 0
-    peer_urls: Annotated[Sequence[str], 2] = ()
-
-
-@dataclass(slots=True)
-class MemberUpdateResponse(Message):
-    """What ``MemberUpdate`` answers."""
-
-    header: Annotated[ResponseHeader | None, 1] = None
-    members: Annotated[Sequence[Member], 2] = ()
-
-
-@dataclass(slots=True)
-class MemberPromoteRequest(Message):
-    """What ``MemberPromote`` is called with."""
-
-    id: Annotated[int, 1, UNSIGNED] = 0
-
-
-@dataclass(slots=True)
-class MemberPromoteResponse(Message):
-    """What ``MemberPromote`` answers."""
-
-    header: Annotated[ResponseHeader | None, 1] = None
+    header: Annotated[ResponseHeader, 1] = EMPTY
     members: Annotated[Sequence[Member], 2] = ()
 
 
 # -- Maintenance -------------------------------------------------------------------------------------------------------
 
 
-@dataclass(slots=True)
 class AlarmRequest(Message):
     """What ``Alarm`` is called with."""
 
-    action: Annotated[int, 1] = 0
-    member_id: Annotated[int, 2, UNSIGNED] = 0
-    alarm: Annotated[int, 3] = 0
+    action: Annotated[int, 1, AlarmAction] = 0
+    member_id: Annotated[int, 2, UNSIGNED, Named("memberID")] = 0
+    alarm: Annotated[int, 3, AlarmType] = 0
 
 
-@dataclass(slots=True)
 class AlarmMember(Message):
     """An alarm of one member."""
 
-    member_id: Annotated[int, 1, UNSIGNED] = 0
-    alarm: Annotated[int, 2] = 0
+    member_id: Annotated[int, 1, UNSIGNED, Named("memberID")] = 0
+    alarm: Annotated[int, 2, AlarmType] = 0
 
 
-@dataclass(slots=True)
 class AlarmResponse(Message):
     """What ``Alarm`` answers."""
 
-    header: Annotated[ResponseHeader | None, 1] = None
+    header: Annotated[ResponseHeader, 1] = EMPTY
     alarms: Annotated[Sequence[AlarmMember], 2] = ()
 
 
-@dataclass(slots=True)
 class StatusRequest(Message):
     """What ``Status`` is called with."""
 
 
-@dataclass(slots=True)
 class StatusResponse(Message):
     """What ``Status`` answers."""
 
-    header: Annotated[ResponseHeader | None, 1] = None
+    header: Annotated[ResponseHeader, 1] = EMPTY
     version: Annotated[str, 2] = ""
-    db_size: Annotated[int, 3] = 0
+    db_size: Annotated[int, 3, Named("dbSize")] = 0
     leader: Annotated[int, 4, UNSIGNED] = 0
-    raft_index: Annotated[int, 5, UNSIGNED] = 0
-    raft_term: Annotated[int, 6, UNSIGNED] = 0
-    raft_applied_index: Annotated[int, 7, UNSIGNED] = 0
+    raft_index: Annotated[int, 5, UNSIGNED, Named("raftIndex")] = 0
+    raft_term: Annotated[int, 6, UNSIGNED, Named("raftTerm")] = 0
+    raft_applied_index: Annotated[int, 7, UNSIGNED, Named("raftAppliedIndex")] = 0
     errors: Annotated[Sequence[str], 8] = ()
-    db_size_in_use: Annotated[int, 9] = 0
-    is_learner: Annotated[bool, 10] = False
-    storage_version: Annotated[str, 11] = ""
-    db_size_quota: Annotated[int, 12] = 0
+    db_size_in_use: Annotated[int, 9, Named("dbSizeInUse")] = 0
+    is_learner: Annotated[bool, 10, Named("isLearner")] = False
+    storage_version: Annotated[str, 11, Named("storageVersion")] = ""
+    db_size_quota: Annotated[int, 12, Named("dbSizeQuota")] = 0
 
 
-@dataclass(slots=True)
 class DefragmentRequest(Message):
     """What ``Defragment`` is called with."""
 
 
-@dataclass(slots=True)
 class DefragmentResponse(Message):
     """What ``Defragment`` answers."""
 
-    header: Annotated[ResponseHeader | None, 1] = None
+    header: Annotated[ResponseHeader, 1] = EMPTY
 
 
-@dataclass(slots=True)
+class HashRequest(Message):
+    """What ``Hash`` is called with."""
+
+
+class HashResponse(Message):
+    """What ``Hash`` answers."""
+
+    header: Annotated[ResponseHeader, 1] = EMPTY
+    hash: Annotated[int, 2, UINT32] = 0
+
+
 class HashKVRequest(Message):
     """What ``HashKV`` is called with."""
 
     revision: Annotated[int, 1] = 0
 
 
-@dataclass(slots=True)
 class HashKVResponse(Message):
     """What ``HashKV`` answers."""
 
-    header: Annotated[ResponseHeader | None, 1] = None
-    hash: Annotated[int, 2, UNSIGNED] = 0
+    header: Annotated[ResponseHeader, 1] = EMPTY
+    hash: Annotated[int, 2, UINT32] = 0
     compact_revision: Annotated[int, 3] = 0
     hash_revision: Annotated[int, 4] = 0
 
 
-@dataclass(slots=True)
-class SnapshotRequest(Message):
-    """What ``Snapshot`` is called with."""
+class HealthCheckRequest(Message):
+    """What ``Check`` of gRPC's own service Health is called with."""
+
+    service: Annotated[str, 1] = ""
 
 
-@dataclass(slots=True)
-class SnapshotResponse(Message):
-    """What ``Snapshot`` answers."""
+class HealthCheckResponse(Message):
+    """What ``Check`` answers."""
 
-    header: Annotated[ResponseHeader | None, 1] = None
-    remaining_bytes: Annotated[int, 2, UNSIGNED] = 0
-    blob: Annotated[bytes, 3] = b""
-    version: Annotated[str, 4] = ""
+    status: Annotated[int, 1] = 0
 
 
-@dataclass(slots=True)
-class MoveLeaderRequest(Message):
-    """What ``MoveLeader`` is called with."""
-
-    target_id: Annotated[int, 1, UNSIGNED] = 0
+# -- Auth --------------------------------------------------------------------------------------------------------------
 
 
-@dataclass(slots=True)
-class MoveLeaderResponse(Message):
-    """What ``MoveLeader`` answers."""
+class AuthenticateRequest(Message):
+    """What ``Authenticate`` is called with."""
 
-    header: Annotated[ResponseHeader | None, 1] = None
+    name: Annotated[str, 1] = ""
+    password: Annotated[str, 2] = ""
+
+
+class AuthenticateResponse(Message):
+    """What ``Authenticate`` answers."""
+
+    header: Annotated[ResponseHeader, 1] = EMPTY
+    token: Annotated[str, 2] = ""
+
+
+class AuthStatusRequest(Message):
+    """What ``AuthStatus`` is called with."""
+
+
+class AuthStatusResponse(Message):
+    """What ``AuthStatus`` answers."""
+
+    header: Annotated[ResponseHeader, 1] = EMPTY
+    enabled: Annotated[bool, 2] = False
 
 
 # -- Lock (v3lockpb) ---------------------------------------------------------------------------------------------------
 
 
-@dataclass(slots=True)
 class LockRequest(Message):
     """What ``Lock`` is called with."""
 
@@ -674,32 +598,28 @@ class LockRequest(Message):
     lease: Annotated[int, 2] = 0
 
 
-@dataclass(slots=True)
 class LockResponse(Message):
     """What ``Lock`` answers."""
 
-    header: Annotated[ResponseHeader | None, 1] = None
+    header: Annotated[ResponseHeader, 1] = EMPTY
     key: Annotated[bytes, 2] = b""
 
 
-@dataclass(slots=True)
 class UnlockRequest(Message):
     """What ``Unlock`` is called with."""
 
     key: Annotated[bytes, 1] = b""
 
 
-@dataclass(slots=True)
 class UnlockResponse(Message):
     """What ``Unlock`` answers."""
 
-    header: Annotated[ResponseHeader | None, 1] = None
+    header: Annotated[ResponseHeader, 1] = EMPTY
 
 
 # -- Election (v3electionpb) -------------------------------------------------------------------------------------------
 
 
-@dataclass(slots=True)
 class LeaderKey(Message):
     """A leadership that a campaign has won."""
 
@@ -709,7 +629,6 @@ class LeaderKey(Message):
     lease: Annotated[int, 4] = 0
 
 
-@dataclass(slots=True)
 class CampaignRequest(Message):
     """What ``Campaign`` is called with."""
 
@@ -718,53 +637,49 @@ class CampaignRequest(Message):
     value: Annotated[bytes, 3] = b""
 
 
-@dataclass(slots=True)
 class CampaignResponse(Message):
     """What ``Campaign`` answers."""
 
-    header: Annotated[ResponseHeader | None, 1] = None
-    leader: Annotated[LeaderKey | None, 2] = None
+    header: Annotated[ResponseHeader, 1] = EMPTY
+    leader: Annotated[LeaderKey, 2] = EMPTY
 
 
-@dataclass(slots=True)
 class ProclaimRequest(Message):
     """What ``Proclaim`` is called with."""
 
-    leader: Annotated[LeaderKey | None, 1] = None
+    leader: Annotated[LeaderKey, 1] = EMPTY
     value: Annotated[bytes, 2] = b""
 
 
-@dataclass(slots=True)
 class ProclaimResponse(Message):
     """What ``Proclaim`` answers."""
 
-    header: Annotated[ResponseHeader | None, 1] = None
+    header: Annotated[ResponseHeader, 1] = EMPTY
 
 
-@dataclass(slots=True)
 class LeaderRequest(Message):
     """What ``Leader`` is called with."""
 
     name: Annotated[bytes, 1] = b""
 
 
-@dataclass(slots=True)
 class LeaderResponse(Message):
     """What ``Leader`` answers."""
 
-    header: Annotated[ResponseHeader | None, 1] = None
-    kv: Annotated[KeyValue | None, 2] = None
+    header: Annotated[ResponseHeader, 1] = EMPTY
+    kv: Annotated[KeyValue, 2] = EMPTY
 
 
-@dataclass(slots=True)
 class ResignRequest(Message):
     """What ``Resign`` is called with."""
 
-    leader: Annotated[LeaderKey | None, 1] = None
+    leader: Annotated[LeaderKey, 1] = EMPTY
 
 
-@dataclass(slots=True)
 class ResignResponse(Message):
     """What ``Resign`` answers."""
 
-    header: Annotated[ResponseHeader | None, 1] = None
+    header: Annotated[ResponseHeader, 1] = EMPTY
+
+
+globals().update(build_messages(globals()))

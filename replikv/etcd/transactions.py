@@ -29,15 +29,13 @@ from replikv import (
     TxnResult,
 )
 from replikv.etcd import rpc
-from replikv.etcd.backend import Backend
+from replikv.etcd.backend import FIRST_CHANGE, Backend
 from replikv.etcd.grpc import GrpcError, Status
-from replikv.etcd.keys import Keys, decode_key, decode_keys
+from replikv.etcd.keys import Keys, decode_key, decode_keys, decode_lease, encode_lease
 from replikv.etcd.ranges import count_entries, pick_entries, read_entries
+from replikv.etcd.sizes import check_size
 
 __all__ = ["run_transaction"]
-
-OPERATIONS_MAX: Final = 128
-"""etcd's default: comparisons, or operations of one branch, with those of the transactions around them."""
 
 TEXT_END: Final = "\U0010ffff" * 2
 """Every realistic text is less than this one. Only a str is less than a str, so the comparison also checks the type."""
@@ -71,7 +69,7 @@ Respond: TypeAlias = Callable[[Iterator[Any], int], rpc.ResponseOp]
 
 async def run_transaction(backend: Backend, request: rpc.TxnRequest) -> rpc.TxnResponse:
     """Run a transaction. Raises GrpcError, and the errors of ``store.txn``."""
-    _check_size(request, OPERATIONS_MAX)
+    check_size(request)
     is_fresh = False
     while True:
         lowering = _Lowering(backend)
@@ -96,17 +94,8 @@ async def run_transaction(backend: Backend, request: rpc.TxnRequest) -> rpc.TxnR
                 raise _key_not_found() from None
             raise
         response = respond(result)
-        response.header = backend.header(result.revision)
+        response.header.CopyFrom(backend.header(result.revision))
         return response
-
-
-def _check_size(request: rpc.TxnRequest, operations_max: int) -> None:
-    operations = max(len(request.compare), len(request.success), len(request.failure))
-    if operations > operations_max:
-        raise GrpcError(Status.INVALID_ARGUMENT, "etcdserver: too many operations in txn request")
-    for operation in itertools.chain(request.success, request.failure):
-        if operation.request_txn is not None:
-            _check_size(operation.request_txn, operations_max - operations)
 
 
 class _Lowering:
@@ -129,7 +118,9 @@ class _Lowering:
             results = iter(result.results)
             done = then if result.succeeded else otherwise
             return rpc.TxnResponse(
-                succeeded=result.succeeded, responses=[one(results, result.revision) for _, one in done]
+                header=rpc.ResponseHeader(),
+                succeeded=result.succeeded,
+                responses=[one(results, result.revision) for _, one in done],
             )
 
         return Txn(compares, _steps(then), _steps(otherwise)), respond
@@ -157,9 +148,10 @@ class _Lowering:
             rpc.CompareTarget.MOD: (Compare.mod_revision, "mod_revision", compare.mod_revision),
             rpc.CompareTarget.LEASE: (Compare.lease, "lease", compare.lease),
         }[target]
-        if number < 0 or self._backend.visible_parts(keys) != [keys]:
+        is_signed = target == rpc.CompareTarget.LEASE and operator in ("<", ">")  # the map has no negative ids
+        if number < 0 or is_signed or self._backend.visible_parts(keys) != [keys]:
             return self._compare_here(
-                keys, lambda entry: holds(getattr(entry, attribute) or 0, number), holds(0, number)
+                keys, lambda entry: holds(encode_lease(getattr(entry, attribute)), number), holds(0, number)
             )
         if keys.one:
             return [make(keys.start, operator, number)]
@@ -211,13 +203,13 @@ class _Lowering:
 
     def _operation(self, operation: rpc.RequestOp) -> tuple[Sequence[Operation], Respond]:
         """The steps of an operation, and the function that makes its response."""
-        if operation.request_range is not None:
+        if operation.HasField("request_range"):
             return self._range(operation.request_range)
-        if operation.request_put is not None:
+        if operation.HasField("request_put"):
             return self._put(operation.request_put)
-        if operation.request_delete_range is not None:
+        if operation.HasField("request_delete_range"):
             return self._delete_range(operation.request_delete_range)
-        if operation.request_txn is not None:
+        if operation.HasField("request_txn"):
             txn, respond = self.transaction(operation.request_txn)
             return [txn], lambda results, _: rpc.ResponseOp(response_txn=respond(next(results)))
         raise _key_not_found()  # as etcd answers an empty operation
@@ -235,11 +227,11 @@ class _Lowering:
 
         def respond(results: Iterator[Any], revision: int) -> rpc.ResponseOp:
             entries = [entry for _ in steps for entry in _entries(next(results))] or past
-            response = rpc.RangeResponse(rpc.ResponseHeader(revision=revision), count=count or len(entries))
+            response = rpc.RangeResponse(header=rpc.ResponseHeader(revision=revision), count=count or len(entries))
             picked, more = pick_entries(self._backend, request, entries, response.count)
             if not request.count_only:
-                response.more = more
-                response.kvs = [self._backend.key_value(entry, keys_only=request.keys_only) for entry in picked]
+                kvs = [self._backend.key_value(entry, keys_only=request.keys_only) for entry in picked]
+                response.MergeFrom(rpc.RangeResponse(kvs=kvs, more=more))
             return rpc.ResponseOp(response_range=response)
 
         return steps, respond
@@ -251,7 +243,7 @@ class _Lowering:
             raise GrpcError(Status.INVALID_ARGUMENT, "etcdserver: value is provided")
         if request.ignore_lease and request.lease:
             raise GrpcError(Status.INVALID_ARGUMENT, "etcdserver: lease is provided")
-        put = Put(key, request.value, KEEP if request.ignore_lease else request.lease or None)
+        put = Put(key, request.value, KEEP if request.ignore_lease else decode_lease(request.lease) or None)
         if request.ignore_value or request.ignore_lease:
             self.kept.append(key)
         if not request.ignore_value:
@@ -264,12 +256,14 @@ class _Lowering:
             self.guards.append(Compare.version(key, "==", 0))
             puts = [Put(key, None, KEEP)]  # an error, if it is done at all
         steps: list[Operation] = [Get(key), *puts] if request.prev_kv else [*puts]
+        if FIRST_CHANGE in self._store:
+            steps.append(Delete(FIRST_CHANGE))
 
         def respond(results: Iterator[Any], revision: int) -> rpc.ResponseOp:
             previous, *_ = [next(results) for _ in steps]
-            response = rpc.PutResponse(rpc.ResponseHeader(revision=revision))
+            response = rpc.PutResponse(header=rpc.ResponseHeader(revision=revision))
             if request.prev_kv and previous is not None:
-                response.prev_kv = self._backend.key_value(previous)
+                response.prev_kv.CopyFrom(self._backend.key_value(previous))
             return rpc.ResponseOp(response_put=response)
 
         return steps, respond
@@ -290,8 +284,11 @@ class _Lowering:
                 if request.prev_kv:
                     previous += _entries(next(results))
                 deleted += int(next(results))
-            response = rpc.DeleteRangeResponse(rpc.ResponseHeader(revision=revision), deleted)
-            response.prev_kvs = [self._backend.key_value(entry) for entry in previous]
+            response = rpc.DeleteRangeResponse(
+                header=rpc.ResponseHeader(revision=revision),
+                deleted=deleted,
+                prev_kvs=[self._backend.key_value(entry) for entry in previous],
+            )
             return rpc.ResponseOp(response_delete_range=response)
 
         return steps, respond

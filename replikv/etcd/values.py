@@ -44,6 +44,7 @@ class Values:
     def __init__(self, store: Store, json_prefixes: tuple[str, ...] = ()) -> None:
         self._store = store
         self._json_prefixes = json_prefixes
+        self.has_json = bool(json_prefixes)
 
     def are_json(self, key: str) -> bool:
         """Whether the values of this key are JSON for clients."""
@@ -66,7 +67,7 @@ class Values:
             value, text = _parse(put.key, put.value)
             return _with_text(dataclasses.replace(put, value=value), text)
         try:
-            return [dataclasses.replace(put, value=put.value.decode())]
+            return [Put(put.key, put.value.decode(), put.lease)]
         except UnicodeDecodeError:
             return [put]
 

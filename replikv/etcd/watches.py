@@ -1,35 +1,43 @@
-"""etcd's service Watch: many watches on one stream."""
+"""etcd's service Watch: many watches on one stream.
+
+A watch follows the feed of its keys (``events.py``). One that begins in the past, or whose client is slow, reads the
+history by itself, at the pace of its client, until it has caught up with the feed.
+
+One task sends the responses of a stream. The events of a watch that have gathered meanwhile are one response.
+"""
 
 from __future__ import annotations
 
-import math
-from collections.abc import AsyncIterator, Mapping, Sequence
+import bisect
+import dataclasses
+from collections import deque
+from collections.abc import AsyncIterator, Mapping
 from typing import Final
 
 import trio
 
-from replikv import Change, CompactedError, ConfigurationError, FutureRevisionError, LaggedError, Watch
-from replikv.etcd.backend import COMPACTED, NO_LEADER, Backend, wants_leader
-from replikv.etcd.grpc import Context, GrpcError, Method, Send, Status
-from replikv.etcd.keys import Keys, decode_keys
-from replikv.etcd.rpc import (
-    Event,
-    EventType,
-    FilterType,
-    KeyValue,
-    WatchCancelRequest,
-    WatchCreateRequest,
-    WatchRequest,
-    WatchResponse,
-)
+from replikv import CompactedError, ConfigurationError
+from replikv.etcd.backend import COMPACTED, Backend
+from replikv.etcd.events import Batch, Feed, Feeds, Reader, Selection
+from replikv.etcd.grpc import Context, GrpcError, Method, Parts, Send
+from replikv.etcd.keys import decode_keys
+from replikv.etcd.rpc import FilterType, WatchCreateRequest, WatchRequest, WatchResponse
+from replikv.etcd.users import User
 
 __all__ = ["Watches"]
 
 FRAGMENT_BYTES: Final = 1536 * 1024
-"""Keys and values in one response, for clients that accept fragments. etcd: 1.5 MiB."""
+"""Events in one response, for clients that accept fragments. etcd: 1.5 MiB."""
 
-NO_LEADER_S: Final = 3.0
-"""A stream whose client requires a leader ends after this time without a leader. etcd: three election timeouts."""
+WAITING_BYTES_MAX: Final = 512 * 1024
+"""Events that wait for the client, before their watch leaves its feed."""
+
+TURN_RESPONSES: Final = 128
+TURN_BYTES: Final = 512 * 1024
+"""What a stream sends in one turn."""
+
+FILTERS_MAX: Final = 16
+"""Those that are read. There are two kinds."""
 
 WITHOUT_ID: Final = -1
 """The watch id of a response that belongs to no single watch."""
@@ -40,77 +48,133 @@ class Watches:
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
+        self._feeds = Feeds(backend)
 
     def methods(self) -> Mapping[str, Method]:
         """Name -> method."""
         return {"Watch": self._backend.bidirectional(WatchRequest, WatchResponse, self._watch)}
 
     async def _watch(self, requests: AsyncIterator[WatchRequest], send: Send[WatchResponse], context: Context) -> None:
-        responses, to_send = trio.open_memory_channel[WatchResponse](0)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(_send_all, to_send, send)
-            if wants_leader(context):
-                nursery.start_soon(_require_leader, self._backend)
-            stream = _Stream(self._backend, nursery, responses)
+            stream = _Stream(self._backend, self._feeds, nursery, context)
+            nursery.start_soon(stream.outbox.run, send)  # also when the client has sent its last request
             async for request in requests:
-                await stream.handle(request)
-            await trio.sleep_forever()  # the client still receives
+                stream.handle(request)
+                while stream.outbox.notices > TURN_RESPONSES:
+                    await stream.outbox.sent.park()
 
 
-async def _send_all(responses: trio.MemoryReceiveChannel[WatchResponse], send: Send[WatchResponse]) -> None:
-    """Send the responses of all watches, so that no message is cut off when a watch is cancelled."""
-    async for response in responses:
-        await send(response)
+@dataclasses.dataclass(slots=True)
+class _Events:
+    """A response with events that waits to be sent."""
+
+    watch: _Watch
+    parts: Parts
+    revision: int = 0
+    size: int = 0
 
 
-async def _require_leader(backend: Backend) -> None:
-    """Raise GrpcError after ``NO_LEADER_S`` without a leader."""
-    seen = trio.current_time()
-    while True:
-        if backend.cluster.status().leader is not None:
-            seen = trio.current_time()
-        elif trio.current_time() - seen >= NO_LEADER_S:
-            raise GrpcError(Status.UNAVAILABLE, NO_LEADER)
-        await trio.sleep(NO_LEADER_S / 10)
+class _Outbox:
+    """The responses of one stream, in order."""
+
+    def __init__(self, backend: Backend) -> None:
+        self.notices = 0
+        """The waiting responses without events."""
+        self.sent = trio.lowlevel.ParkingLot()
+        self._backend = backend
+        self._waiting: deque[WatchResponse | _Events] = deque()
+        self._growing: dict[_Watch, _Events] = {}
+        """The responses that take further events: no notice is behind them."""
+        self._added = trio.lowlevel.ParkingLot()
+
+    def add_notice(self, response: WatchResponse) -> None:
+        """Send a response without events."""
+        self.notices += 1
+        self._growing.clear()
+        self._waiting.append(response)
+        self._added.unpark_all()
+
+    def add_events(self, watch: _Watch, parts: Parts, revision: int, size: int) -> None:
+        """Send the events of whole revisions."""
+        events = self._growing.get(watch)
+        if events is None or events.size + size > WAITING_BYTES_MAX:
+            if not self._waiting:
+                self._added.unpark_all()
+            events = self._growing[watch] = _Events(watch, [])
+            self._waiting.append(events)
+        events.parts += parts
+        events.revision = revision
+        events.size += size
+        watch.waiting_bytes += size
+
+    async def run(self, send: Send[WatchResponse]) -> None:
+        """Send until cancelled."""
+        while True:
+            if not self._waiting:
+                await self._added.park()
+            async with self._backend.turn:
+                responses = self._take()
+            await send(*responses)
+            self.sent.unpark_all()
+
+    def _take(self) -> list[WatchResponse | Parts]:
+        responses: list[WatchResponse | Parts] = []
+        size = revision = 0
+        header = b""
+        while self._waiting and len(responses) < TURN_RESPONSES and size < TURN_BYTES:
+            first = self._waiting.popleft()
+            if not isinstance(first, _Events):
+                self.notices -= 1
+                responses.append(first)
+                continue
+            watch = first.watch
+            if self._growing.get(watch) is first:
+                del self._growing[watch]
+            size += first.size
+            watch.taken(first.size)
+            if first.revision != revision:
+                revision = first.revision
+                header = WatchResponse(header=self._backend.header(revision)).SerializeToString()
+            if watch.accepts_fragments and first.size > FRAGMENT_BYTES:
+                responses += [[header, watch.encoded_id, *parts] for parts in _fragments(first.parts)]
+            else:
+                responses.append([header, watch.encoded_id, *first.parts])
+        return responses
 
 
 class _Stream:
     """The watches of one stream."""
 
-    def __init__(
-        self, backend: Backend, nursery: trio.Nursery, responses: trio.MemorySendChannel[WatchResponse]
-    ) -> None:
+    def __init__(self, backend: Backend, feeds: Feeds, nursery: trio.Nursery, context: Context) -> None:
         self.backend = backend
-        self.send = responses.send
+        self.feeds = feeds
+        self.outbox = _Outbox(backend)
+        self.awaited: dict[_Watch, int] = {}
+        """Watch -> the revision that it must reach, before a progress request is answered."""
         self._nursery = nursery
+        self._context = context
+        self._user: User | None = None
+        """From the first watch on. Clients cannot renew the token of an open stream."""
         self._watches: dict[int, _Watch] = {}
         self._next_id = 0
-        self._awaited: set[_Watch] = set()
-        """Watches whose progress the response to a progress request still needs."""
-        self._progress = math.inf
-        """The revision up to which all changes were sent for the other watches."""
 
-    async def handle(self, request: WatchRequest) -> None:
+    def handle(self, request: WatchRequest) -> None:
         """Create a watch, cancel one, or request the progress of all."""
-        if request.create_request is not None:
-            await self._create(request.create_request)
-        elif request.cancel_request is not None:
-            await self._cancel(request.cancel_request)
-        elif request.progress_request is not None:
-            await self._request_progress()
+        match request.WhichOneof("request_union"):
+            case "create_request":
+                self._create(request.create_request)
+            case "cancel_request" if request.cancel_request.watch_id in self._watches:
+                self.end(self._watches[request.cancel_request.watch_id])
+            case "progress_request":
+                self._request_progress()
 
-    async def _create(self, request: WatchCreateRequest) -> None:
+    def _create(self, request: WatchCreateRequest) -> None:
         header = self.backend.header()
-        refused = WatchResponse(header, WITHOUT_ID, created=True, canceled=True)
-        if request.watch_id in self._watches and request.watch_id:
-            refused.cancel_reason = "mvcc: duplicate watch ID provided on the WatchStream"
-            await self.send(refused)
-            return
-        try:
-            keys = decode_keys(request.key or b"\0", request.range_end)
-        except GrpcError as exc:
-            refused.cancel_reason = exc.message
-            await self.send(refused)
+        request.key = request.key or b"\0"
+        if (reason := self._refusal(request)) is not None:
+            self.outbox.add_notice(
+                WatchResponse(header=header, watch_id=WITHOUT_ID, created=True, canceled=True, cancel_reason=reason)
+            )
             return
         watch_id = request.watch_id
         if not watch_id:
@@ -118,156 +182,178 @@ class _Stream:
                 self._next_id += 1
             watch_id = self._next_id
             self._next_id += 1
-        watch = self._watches[watch_id] = _Watch(self, watch_id, keys, request, header.revision)
-        if self._awaited:
-            self._awaited.add(watch)
-        # Clients rely on the order of these responses, so nothing may delay one.
-        await self.send(WatchResponse(header, watch_id, created=True))
-        self._nursery.start_soon(watch.run)
+        watch = self._watches[watch_id] = _Watch(self, watch_id, request, header.revision)
+        if self.awaited and watch.revision < header.revision:
+            self.awaited[watch] = header.revision
+        self.outbox.add_notice(WatchResponse(header=header, watch_id=watch_id, created=True))
+        if watch.revision + 1 < self.backend.compacted:
+            self.end(watch, COMPACTED, self.backend.compacted)
+        else:
+            self._nursery.start_soon(watch.run)
 
-    async def _cancel(self, request: WatchCancelRequest) -> None:
-        watch = self._watches.get(request.watch_id)
-        if watch is not None:
-            watch.scope.cancel()
-            await self.end(watch, WatchResponse(self.backend.header(), watch.id, canceled=True))
+    def _refusal(self, request: WatchCreateRequest) -> str | None:
+        try:
+            self._user = self._user or self.backend.users.identify(self._context)
+            self._user.reads.check(request.key, request.range_end)
+        except GrpcError as exc:  # as Go prints it, which clients compare
+            return f"rpc error: code = {exc.status.name.title().replace('_', '')} desc = {exc.message}"
+        if b"\0" < request.range_end <= request.key:
+            return "mvcc: watcher range is empty"
+        if request.watch_id and request.watch_id in self._watches:
+            return "mvcc: duplicate watch ID provided on the WatchStream"
+        if self.feeds.users >= self.backend.peer.settings.watches_max:
+            return f"replikv: this gateway has {self.feeds.users} watches (watches_max): cancel some, or raise it"
+        return None
 
-    async def end(self, watch: _Watch, response: WatchResponse) -> None:
+    def end(self, watch: _Watch, reason: str = "", compact_revision: int = 0) -> None:
         """Remove a watch, and send its last response."""
-        if self._watches.get(watch.id) is not watch:
-            return  # it ended as the client cancelled it
-        del self._watches[watch.id]
-        await self.send(response)
-        await self.note_progress(watch, math.inf)
-
-    # -- progress ------------------------------------------------------------------------------------------------------
-
-    async def _request_progress(self) -> None:
-        if not self._watches:
-            await self.send(WatchResponse(self.backend.header(), WITHOUT_ID))
-        self._awaited.update(self._watches.values())
-        for watch in self._watches.values():
-            watch.request_progress()
-
-    def awaits(self, watch: _Watch) -> bool:
-        """Whether a progress request waits for this watch."""
-        return watch in self._awaited
-
-    async def note_progress(self, watch: _Watch, revision: float) -> None:
-        """Record that all changes of a watch up to a revision were sent. The last one completes a progress request."""
-        if watch not in self._awaited:
+        if watch.has_ended:
             return
-        self._awaited.remove(watch)
-        self._progress = min(self._progress, revision)
-        if not self._awaited:
-            progress, self._progress = self._progress, math.inf
-            newest = self.backend.header()
-            if progress < newest.revision:
-                newest.revision = int(progress)
-            await self.send(WatchResponse(newest, WITHOUT_ID))
+        watch.has_ended = True
+        watch.scope.cancel()
+        del self._watches[watch.id]
+        self.outbox.add_notice(
+            WatchResponse(
+                header=self.backend.header(),
+                watch_id=watch.id,
+                canceled=True,
+                compact_revision=compact_revision,
+                cancel_reason=reason,
+            )
+        )
+        self.note_progress(watch)
+
+    def _request_progress(self) -> None:
+        newest = self.backend.store.revision
+        self.awaited = {watch: newest for watch in self._watches.values() if watch.revision < newest}
+        for watch in self.awaited:
+            watch.request_progress()
+        self._answer_progress()
+
+    def note_progress(self, watch: _Watch) -> None:
+        """A watch has advanced, or ended. The last one completes a progress request."""
+        if watch in self.awaited and (watch.has_ended or watch.revision >= self.awaited[watch]):
+            del self.awaited[watch]
+            self._answer_progress()
+
+    def _answer_progress(self) -> None:
+        if not self.awaited:
+            revision = min([self.backend.store.revision, *(watch.revision for watch in self._watches.values())])
+            self.outbox.add_notice(WatchResponse(header=self.backend.header(revision), watch_id=WITHOUT_ID))
 
 
 class _Watch:
     """One watch of a stream."""
 
-    def __init__(self, stream: _Stream, watch_id: int, keys: Keys, request: WatchCreateRequest, revision: int) -> None:
+    def __init__(self, stream: _Stream, watch_id: int, request: WatchCreateRequest, revision: int) -> None:
         self.id = watch_id
+        self.encoded_id = WatchResponse(watch_id=watch_id).SerializeToString()
+        self.accepts_fragments = request.fragment
         self.scope = trio.CancelScope()
+        self.has_ended = False
+        self.revision = request.start_revision - 1 if request.start_revision > 0 else revision
+        """All events up to it are sent, are in the outbox, or are not wanted."""
+        self.waiting_bytes = 0
         self._stream = stream
         self._backend = stream.backend
-        self._keys = keys
-        self._request = request
-        self._first = request.start_revision if request.start_revision > 0 else revision + 1
-        """The first revision whose changes are sent."""
-        self._changes: Watch | None = None
+        filters = request.filters[:FILTERS_MAX]
+        keys = decode_keys(request.key, request.range_end)
+        self._selection = Selection(
+            keys, request.prev_kv, FilterType.NOPUT not in filters, FilterType.NODELETE not in filters
+        )
+        self._notifies = request.progress_notify
+        self._owes_progress = False
+        self._had_events = False
+        """Since progress was due last."""
+        self._reader: Reader | None = None
+        self._emptied = trio.lowlevel.ParkingLot()
 
     def request_progress(self) -> None:
-        """Request a progress mark. Without an open watch, it is requested when the watch opens."""
-        if self._changes is not None:
-            self._changes.request_progress()
+        """Have ``revision`` reach the newest one."""
+        if self._reader is not None:
+            self._reader.request_progress()
 
     async def run(self) -> None:
         """Send the changes until the watch is cancelled."""
-        since = self._first - 1
-        with self.scope:
-            while True:
+        with self.scope, self._stream.feeds.using(self._selection) as feed:
+            async with trio.open_nursery() as nursery:
+                if self._notifies:
+                    nursery.start_soon(self._notify)
                 try:
-                    await self._send_changes(since)
-                except LaggedError as exc:
-                    since = exc.revision
-                except FutureRevisionError:
-                    since = self._backend.store.revision
+                    await self._follow(feed)
                 except CompactedError as exc:
-                    return await self._end(COMPACTED, exc.revision + 1)  # the first that can be watched
+                    self._stream.end(self, COMPACTED, exc.revision + 1)  # see Backend.compacted
                 except ConfigurationError as exc:  # too many watches
-                    return await self._end(f"replikv: {exc}")
+                    self._stream.end(self, f"replikv: {exc}")
 
-    async def _end(self, reason: str, compact_revision: int = 0) -> None:
-        header = self._backend.header()
-        response = WatchResponse(
-            header, self.id, canceled=True, compact_revision=compact_revision, cancel_reason=reason
-        )
-        await self._stream.end(self, response)
+    async def _follow(self, feed: Feed) -> None:
+        async def catch_up(batch: Batch) -> bool:
+            if not self.take(batch):
+                await self._wait_emptied()
+            self.request_progress()  # the feed may be ahead by revisions without events
+            return self.revision < feed.revision
 
-    async def _send_changes(self, since: int) -> None:
-        keys = self._keys
-        selection = {"key": keys.start} if keys.one else {"start": keys.start, "stop": keys.stop}
-        async with self._backend.store.watch(
-            **selection, since=since, previous=self._request.prev_kv, progress=self._request.progress_notify
-        ) as changes:
-            self._changes = changes
-            try:
-                if self._stream.awaits(self):
-                    changes.request_progress()
-                events: list[Event] = []
-                async for change in changes:
-                    if change.kind == "progress":
-                        await self._send_progress(change.revision)
-                        continue
-                    if change.revision >= self._first and not self._filters_out(change):
-                        events.append(self._event(change))
-                    if change.last and events:  # all events of a revision come together
-                        await self._send_events(change.revision, events)
-                        events = []
-            finally:
-                self._changes = None
+        while True:
+            while self.revision < feed.revision:
+                self._reader = Reader(self._backend, self._selection, self.revision)
+                await self._reader.read(catch_up)
+            self._reader = feed
+            if self._owes_progress or self in self._stream.awaited:
+                feed.request_progress()
+            await feed.follow(self)
+            await self._wait_emptied()
 
-    async def _send_progress(self, revision: int) -> None:
-        if self._stream.awaits(self):
-            await self._stream.note_progress(self, revision)
-        elif self._request.progress_notify:
-            await self._stream.send(WatchResponse(self._backend.header(revision), self.id))
-
-    async def _send_events(self, revision: int, events: Sequence[Event]) -> None:
-        header = self._backend.header(revision)
-        parts = _fragments(events) if self._request.fragment else [events]
-        for number, part in enumerate(parts, 1):
-            await self._stream.send(WatchResponse(header, self.id, fragment=number < len(parts), events=part))
-
-    def _filters_out(self, change: Change) -> bool:
-        if self._backend.hides(change.key):
+    def take(self, batch: Batch) -> bool:
+        """Send what is new of a batch, and return whether there is room for another one."""
+        if self.has_ended or batch.revision < self.revision:
             return True
-        return (FilterType.NOPUT if change.kind == "put" else FilterType.NODELETE) in self._request.filters
+        stream, events, size = self._stream, batch.events, batch.size
+        if events and batch.revisions[0] <= self.revision:
+            events = events[bisect.bisect(batch.revisions, self.revision) :]
+            size = sum(map(len, events))
+        self.revision = batch.revision
+        if events:
+            self._had_events = True
+            stream.outbox.add_events(self, events, batch.revision, size)
+        elif self._owes_progress:
+            stream.outbox.add_notice(WatchResponse(header=self._backend.header(batch.revision), watch_id=self.id))
+        self._owes_progress = False
+        if stream.awaited:
+            stream.note_progress(self)
+        return self.waiting_bytes < WAITING_BYTES_MAX
 
-    def _event(self, change: Change) -> Event:
-        if change.entry is None:
-            event = Event(EventType.DELETE, KeyValue(change.key.encode(), mod_revision=change.revision))
-        else:
-            event = Event(EventType.PUT, self._backend.key_value(change.entry))
-        if change.previous_entry is not None:
-            event.prev_kv = self._backend.key_value(change.previous_entry)
-        return event
+    def taken(self, size: int) -> None:
+        """Events have left the outbox."""
+        self.waiting_bytes -= size
+        if self._emptied:
+            self._emptied.unpark_all()
+
+    async def _wait_emptied(self) -> None:
+        while self.waiting_bytes:
+            await self._emptied.park()
+
+    async def _notify(self) -> None:
+        """Send the revision at the beginning, and after each interval without events."""
+        outbox = self._stream.outbox
+        while True:
+            while outbox.notices > TURN_RESPONSES:
+                await outbox.sent.park()
+            if not self._had_events:
+                self._owes_progress = True
+                self.request_progress()
+            self._had_events = False
+            await trio.sleep(self._backend.peer.settings.watch_progress_interval_s)
 
 
-def _fragments(events: Sequence[Event]) -> list[Sequence[Event]]:
-    """The events in parts of about ``FRAGMENT_BYTES`` at most."""
-    parts: list[Sequence[Event]] = []
-    part: list[Event] = []
+def _fragments(events: Parts) -> list[Parts]:
+    """The events in responses of about ``FRAGMENT_BYTES`` at most. All but the last are marked."""
+    fragments: list[Parts] = [[]]
     size = 0
     for event in events:
-        event_size = sum(len(kv.key) + len(kv.value) for kv in (event.kv, event.prev_kv) if kv is not None)
-        if part and size + event_size > FRAGMENT_BYTES:
-            parts.append(part)
-            part, size = [], 0
-        part.append(event)
-        size += event_size
-    return [*parts, part]
+        if size and size + len(event) > FRAGMENT_BYTES:
+            fragments[-1].append(WatchResponse(fragment=True).SerializeToString())
+            fragments.append([])
+            size = 0
+        fragments[-1].append(event)
+        size += len(event)
+    return fragments

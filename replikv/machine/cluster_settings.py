@@ -22,6 +22,7 @@ from replikv.errors import InternalError
 
 __all__ = [
     "KNOWN_VERSION",
+    "USUAL_VERSION",
     "ClusterOperation",
     "Governance",
     "Limits",
@@ -32,10 +33,14 @@ __all__ = [
     "encode_upgrade",
 ]
 
-KNOWN_VERSION: Final = 2
+KNOWN_VERSION: Final = 3
 """The newest version of commands that this replikv knows. 0: map operations up to COMPACT, records of any lease.
 1: leases, transactions, limits, and all that is checked on them. 2: leases with chosen ids, and a result of its own for
-ranges with too many keys."""
+ranges with too many keys. 3: chosen ids from 2**63 on, which are negative for etcd's clients."""
+
+USUAL_VERSION: Final = 2
+"""The newest version that takes effect without a member asking for it. Few clusters need version 3, and peers that do
+not know it can still join all others."""
 
 
 class ClusterOperation(enum.IntEnum):

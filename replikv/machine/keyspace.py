@@ -16,10 +16,13 @@ hash.
 from __future__ import annotations
 
 import bisect
+import itertools
 import struct
 import sys
+import weakref
 import zlib
 from collections.abc import Iterable, Iterator
+from functools import partial
 from typing import Any, Final, Protocol, TypeAlias, cast
 
 from replikv.errors import CompactedError, FutureRevisionError, InternalError
@@ -47,6 +50,8 @@ Changes: TypeAlias = tuple[Change, ...]
 """All changes of one revision, in the order in which the command made them; never two of one key."""
 Write: TypeAlias = tuple[str, bytes | None, int]
 """(key, value or None to delete, lease)"""
+_Pins: TypeAlias = dict[int, tuple[int, object]]
+"""The number of a pin -> (the revision that it keeps, the weak reference that removes this entry)"""
 
 CHANGE_BYTES: Final = 350
 """Bytes that a retained change takes beside its key and the value that it replaced: the head of a record, a tuple, a
@@ -87,6 +92,19 @@ _unpack_mark: Final = struct.Struct("=Q").unpack_from
 _MARK_BYTES: Final = 8
 _CHANGE_BYTES: Final = CHANGE_BYTES - HEAD.size
 
+_pin_numbers: Final = itertools.count()
+
+
+def _mark_at(marks: bytearray, number: int) -> int:
+    """Reads a copy: a bytearray cannot be resized while a function reads from it."""
+    revision: int = _unpack_mark(marks[number * _MARK_BYTES : (number + 1) * _MARK_BYTES])[0]
+    return revision
+
+
+def _pinned(pins: _Pins) -> list[tuple[int, int]]:
+    """The numbers and revisions of pins, which any thread may add and remove meanwhile."""
+    return [(number, entry[0]) for number in list(pins) if (entry := pins.get(number)) is not None]
+
 
 def _live(record: Record | None) -> Record | None:
     """The record, or None if it is a tombstone."""
@@ -100,6 +118,14 @@ class Keyspace:
     read is of one state if ``turn`` was even and is unchanged. Otherwise the read may have returned or raised anything,
     and must be repeated. Readers change only the pins, one entry of a dict each. This depends on the interpreter's
     lock, under which a change of a dict or a list is atomic.
+
+    Few other steps are. Python 3.11 may collect garbage whenever it makes a tuple, list or dict, also inside a function
+    in C. Finalizers run then, and so do other threads. So ``list(a_dict)`` is one step, but ``list(a_dict.items())``,
+    ``a_dict.copy()``, a slice of a list and ``struct.unpack`` are not.
+
+    A signal handler or finalizer that interrupts a change cannot wait for its end. :meth:`version_at`, :meth:`search`
+    and :meth:`pin` are right at every step of a change: it logs a record before it replaces it, and raises ``revision``
+    last.
 
     ``pinned_bytes_max`` limits the memory that breakable pins keep below the logical floor. It is a local setting: it
     affects readers of this process, and never the result of a command.
@@ -137,10 +163,11 @@ class Keyspace:
         """The sum of :func:`digest_of` over all keys."""
         self.attachments = Attachments()
         """Which keys are attached to which lease, as their newest records say."""
-        self._log: dict[int, tuple[Any, ...]] = {}
+        self._log: dict[int, tuple[Any, ...] | list[Any]] = {}
         """revision -> (bytes of all changes up to it, then key, record and replaced record of each of its changes), for
         each revision in (physical_floor, revision]. The replaced record may be a tombstone; it is None if there was no
-        record. The tuples are flat, since the garbage collector would traverse nested ones."""
+        record. The tuples are flat, since the garbage collector would traverse nested ones. While :meth:`commit` runs,
+        its revision has a list of the changes so far."""
         self.changed_bytes = 0
         """The approximate memory of all changes that were ever made. It only grows. The difference of two values is the
         memory of the changes between them."""
@@ -148,13 +175,12 @@ class Keyspace:
         """``changed_bytes`` as of the logical floor."""
         self._trimmed_bytes = 0
         """``changed_bytes`` as of the physical floor."""
-        self._firm_pins: dict[int, int] = {}
-        self._breakable_pins: dict[int, int] = {}
-        """id() of a pin -> the revision that it keeps."""
+        self._firm_pins: _Pins = {}
+        self._breakable_pins: _Pins = {}
         self._shards_freed = 0
         """How many shards :meth:`free` has freed."""
         self._target = revision
-        """The physical floor rises up to this: min(floor, the oldest pin)."""
+        """The physical floor rises up to this: min(floor, the oldest pin), as of the last :meth:`_retarget`."""
 
     # -- the present ---------------------------------------------------------------------------------------------------
 
@@ -232,11 +258,10 @@ class Keyspace:
             return None
         changed = mod_revision_of(record)
         if changed > revision and (marks := self._marks.get(key)) is not None:
-            # No memoryview: while one exists, the thread that changes the map could not extend the bytearray.
             numbers = range(len(marks) // _MARK_BYTES)
-            first = bisect.bisect_right(numbers, revision, key=lambda at: _unpack_mark(marks, at * _MARK_BYTES)[0])
+            first = bisect.bisect_right(numbers, revision, key=lambda at: _mark_at(marks, at))
             if first < len(numbers):
-                changed = _unpack_mark(marks, first * _MARK_BYTES)[0]
+                changed = _mark_at(marks, first)
         while changed > revision:
             record = self._replaced_by(changed, key)
             if record is None:
@@ -249,6 +274,14 @@ class Keyspace:
         entry = self._log[revision]
         place = 1 if len(entry) == 4 else 1 + 3 * entry[1::3].index(key)
         return cast("Record | None", entry[place + 2])
+
+    def search(self, keys: KeyRange, revision: int) -> list[tuple[str, Record]]:
+        """The keys of the range with their records, in order, as :meth:`version_at` finds them. O(n).
+
+        For a reader that interrupts a change, in which the sorted keys cannot be used.
+        """
+        names = sorted(key for shard in self._records for key in list(shard) if key in keys)
+        return [(name, record) for name in names if (record := self.version_at(name, revision)) is not None]
 
     def versions(self, key: str, limit: int) -> list[Record]:
         """The newest records of a key that are in memory, tombstones included, the newest first. O(limit)."""
@@ -315,7 +348,11 @@ class Keyspace:
         if self.physical_floor > revision:
             raise self.compacted(revision)
         names, more = self._select(keys, revision, after, reverse, block)
-        found = [(name, record) for name in names if (record := self.version_at(name, revision)) is not None]
+        if revision == self.revision:  # all of them are live, and their newest records count
+            shards = self._records
+            found = [(name, shards[hash(name) >> _SHARD][name]) for name in names]
+        else:
+            found = [(name, record) for name in names if (record := self.version_at(name, revision)) is not None]
         return found, names[-1] if more else None
 
     def _select(
@@ -404,10 +441,12 @@ class Keyspace:
         revision = self.revision + 1
         created, _, version, attached, _ = _unpack_head(previous)
         record: Record = _pack_head(created, revision, version + 1, lease, 1) + value  # type: ignore[assignment]  # a call
+        before = len(previous)
+        self.changed_bytes = changed = self.changed_bytes + _CHANGE_BYTES + len(key) + before
+        self._log[revision] = (changed, key, record, previous)
         records[key] = record
         if key in self.recent:
             self.recent.pop(key, None)  # another thread may have removed it
-        before = len(previous)
         self.state_bytes += len(record) - before
         seed = _crc32(name or key.encode())
         new, old = _crc32(record, seed), _crc32(previous, seed)
@@ -416,8 +455,6 @@ class Keyspace:
             self.attachments.move(key, attached, lease)
         if not new & _MARKED:
             self._mark(key, revision)
-        self.changed_bytes = changed = self.changed_bytes + _CHANGE_BYTES + len(key) + before
-        self._log[revision] = (changed, key, record, previous)
         self.revision = revision
         self.turn += 1
         if self._target - self.physical_floor >= _TRIM_REVISIONS:
@@ -431,7 +468,8 @@ class Keyspace:
         """
         self.turn += 1
         revision = self.revision + 1
-        changes: list[str | Record | None] = []
+        changes: list[Any] = [0]
+        self._log[revision] = changes
         for key, value, lease in writes:
             records = self._records[hash(key) >> _SHARD]
             replaced = records.get(key)
@@ -462,6 +500,7 @@ class Keyspace:
                 self._live.remove(key)
                 self.key_count -= 1
                 self._dead.add(key)
+            changes += (key, record, replaced)
             records[key] = record
             self.recent.pop(key, None)
             checksum = checksum_of(key, record) if value is not None else 0
@@ -471,11 +510,12 @@ class Keyspace:
             if previous is not None:
                 self._digest -= digest_of(key, previous)
             self.changed_bytes += CHANGE_BYTES + len(key) + (len(previous) - _HEAD_BYTES if previous is not None else 0)
-            changes += (key, record, replaced)
-        if not changes:
+        if len(changes) == 1:
+            del self._log[revision]
             self.turn += 1
             return self.revision
-        self._log[revision] = (self.changed_bytes, *changes)
+        changes[0] = self.changed_bytes
+        self._log[revision] = tuple(changes)
         self.revision = revision
         self.turn += 1
         if self.physical_floor < self._target:
@@ -565,9 +605,7 @@ class Keyspace:
             revision = self.revision
         else:
             self._require(revision)
-        pin = Pin(self, revision, breakable)
-        (self._breakable_pins if breakable else self._firm_pins)[id(pin)] = revision
-        return pin
+        return Pin(self, revision, self._breakable_pins if breakable else self._firm_pins)
 
     def trim(self, changes_max: int) -> bool:
         """Free about so many changes that can no longer be read. Returns whether there are more of them.
@@ -575,6 +613,8 @@ class Keyspace:
         Every command frees some. Call it when the peer is idle, too.
         """
         log, marks, revision = self._log, self._marks, self.physical_floor
+        if self._target < self.floor and self._target <= revision + changes_max:
+            self._retarget()  # the pin that would stop this call may be released by now
         if revision >= self._target:
             return False
         self.turn += 1
@@ -626,21 +666,14 @@ class Keyspace:
         return self._log[revision][0] if revision > self.physical_floor else self._trimmed_bytes
 
     def _retarget(self) -> None:
-        # Pins are released in any thread. A thread that sets an older target late does no harm: the target was a floor,
-        # and later pins are at or above it.
-        self._target = min((self.floor, *self._firm_pins.values(), *self._breakable_pins.values()))
+        pins = _pinned(self._firm_pins) + _pinned(self._breakable_pins)
+        self._target = min([self.floor] + [revision for _, revision in pins])
 
     def _break_pins(self) -> None:
         """Break the pins that keep more than ``pinned_bytes_max`` below the logical floor."""
-        for pin, revision in list(self._breakable_pins.items()):
+        for number, revision in _pinned(self._breakable_pins):
             if self._floor_bytes - self._bytes_at(revision) > self.pinned_bytes_max:
-                self._breakable_pins.pop(pin, None)
-
-    def unpin(self, pin: Pin) -> None:
-        """Release a pin. Works in any thread, since the garbage collector may drop iterators in any of them."""
-        pins = self._breakable_pins if pin.breakable else self._firm_pins
-        if pins.pop(id(pin), None) == self._target:
-            self._retarget()
+                self._breakable_pins.pop(number, None)
 
     def _require(self, revision: int) -> None:
         if revision < self.floor:
@@ -664,34 +697,37 @@ class Pinned(Protocol):
 
     physical_floor: int
 
-    def unpin(self, pin: Pin, /) -> None:
-        """The pin is released."""
-
 
 class Pin:
     """Keeps a revision readable, though the logical floor may rise above it. Dropping the pin releases it, too.
 
     A breakable pin (of an iterator) is broken when it keeps too many bytes. A firm pin (of a snapshot) never is.
+
+    There is no ``__del__``: a signal handler may run in any Python code, and in a finalizer its exception is lost. So a
+    program that scans the map would sometimes ignore Ctrl-C.
     """
 
-    __slots__ = ("_keyspace", "_released", "breakable", "revision")
+    __slots__ = ("_keyspace", "_life", "_number", "_pins", "revision")
 
-    def __init__(self, keyspace: Pinned, revision: int, breakable: bool) -> None:
+    def __init__(self, keyspace: Pinned, revision: int, pins: _Pins) -> None:
         self._keyspace = keyspace
-        self._released = False
+        self._pins = pins
+        self._number = number = next(_pin_numbers)
         self.revision = revision
-        self.breakable = breakable
+        # Lives as long as this object, to which there can be no weak reference if it is compiled.
+        self._life: set[None] = set()
+        pins[number] = (revision, weakref.ref(self._life, partial(pins.pop, number)))
 
     @property
     def broken(self) -> bool:
         """Whether the pinned revision can no longer be read."""
         return self._keyspace.physical_floor > self.revision
 
-    def release(self) -> None:
-        """Release the revision. Idempotent."""
-        if not self._released:
-            self._released = True
-            self._keyspace.unpin(self)
+    @property
+    def held(self) -> bool:
+        """Whether the pin keeps its revision. If not, that may be freed at any time."""
+        return self._number in self._pins
 
-    def __del__(self) -> None:
-        self.release()
+    def release(self) -> None:
+        """Release the revision, in any thread. Idempotent."""
+        self._pins.pop(self._number, None)

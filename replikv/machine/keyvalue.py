@@ -266,7 +266,7 @@ class KeyValue(StateMachine):
 
     def _grant_chosen(self, data: bytes, offset: int) -> bytes:
         _, ttl_ms, lease = GRANT_CHOSEN.unpack(data[offset:])
-        if not 0 < lease <= ID_MAX or lease in NUMBERS:
+        if not lease or lease in NUMBERS or (lease > ID_MAX and self.governance.versions.commands < 3):
             raise RefusedError(f"the id {lease} of a lease cannot be chosen")
         if lease in self.leases.table:
             return _pack_outcome(0, lease, False)
@@ -333,11 +333,12 @@ class KeyValue(StateMachine):
 
     def replace_keyspace(self, keyspace: Keyspace) -> None:
         """Continue with another keyspace. For readers in other threads this is a change of all keys."""
-        keyspace.turn += 1
-        keyspace.recent = self.keyspace.recent
+        former = self.keyspace
+        former.turn += 1
+        former.recent.clear()
+        keyspace.recent = former.recent
         self.keyspace = keyspace
-        keyspace.recent.clear()
-        keyspace.turn += 1
+        former.turn += 1
 
 
 def no_lease(lease: int) -> str:

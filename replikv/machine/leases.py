@@ -32,7 +32,7 @@ TTL_MS_MAX: Final = 2**32 - 1
 """49 days: what four bytes hold."""
 
 ID_MAX: Final = 2**63 - 1
-"""The largest id that can be chosen. etcd's ids are signed."""
+"""The largest id that applications choose. etcd's ids are signed: the larger ones stand for its negative ids."""
 
 NUMBERS: Final = range(1 << 48, (1 << 48) + (1 << 40))
 """A thousand leases a second take 35 years of them, and an id that is drawn at random is one of them once in 2**23

@@ -7,7 +7,8 @@ little. The second read fills it with ``(value, copy)``: readers get the value i
 Any thread reads while the thread of the event loop changes the map, and there is no lock. These rules prevent that a
 reader gets an old value:
 
-1. A reader takes the cell before it reads the record, and fills the cell afterwards.
+1. A reader takes the cell before it reads the record, and fills the cell afterwards. It does not fill it if a change
+   was under way in between: that change may have removed its cells already.
 2. A change removes the cell of a key after it has replaced the record. A reader that still has the old record then
    fills a cell that nobody finds.
 3. A reader uses no record of a change that is not complete (``Keyspace.turn``). So nobody sees the new value of one

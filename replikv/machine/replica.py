@@ -346,12 +346,12 @@ class Replica:
         """Have :meth:`trim` free a keyspace in steps: freeing a million keys at once would pause the event loop."""
         self._replaced.append(keyspace)
 
-    def trim(self, changes_max: int) -> None:
+    def trim(self, changes_max: int) -> bool:
         """Free memory that is no longer used: about so many changes, or some thousand keys.
 
-        Call it regularly. It does not change the state.
+        Call it regularly. It does not change the state. Returns whether there is more to free.
         """
-        self.keyspace.trim(changes_max)
+        more = self.keyspace.trim(changes_max)
         self._trims += 1
         if not self._trims % _TRIMS_PER_RENEWAL:
             renew_cells(self.keyspace.recent)
@@ -360,6 +360,7 @@ class Replica:
                 if not keyspace.free(changes_max):
                     self._replaced.remove(keyspace)
                     break
+        return more or bool(self._replaced)
 
     def digest(self) -> bytes:
         """SHA-256 of the snapshot: equal on any two replicas at the same position. Takes as long as a snapshot."""

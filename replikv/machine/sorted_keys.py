@@ -4,7 +4,8 @@ A list of a million keys costs 45 ms per full collection, since lists are tracke
 first collection. So keys are in *blocks*: tuples of at most ``BLOCK_KEYS`` keys, which are replaced and never changed.
 Blocks are on *shelves* of at most ``SHELF_BLOCKS`` blocks.
 
-Reads change nothing, so another thread may read. There is no index that is built by the first read.
+Reads change nothing, so another thread may read. There is no index that is built by the first read. A read
+takes no slice of a list: Python 3.11 reads past the end of a list that another thread shortens meanwhile.
 
 Invariants:
 
@@ -158,7 +159,7 @@ class SortedKeys:
         """How many keys come before one. O(log n + shelves + blocks of a shelf): microseconds for a million keys."""
         number, block, at = self._place(key, after=False)
         before = sum(shelf.count for shelf in islice(self._shelves, number))
-        return before + sum(map(len, self._shelves[number].blocks[:block])) + at
+        return before + sum(map(len, islice(self._shelves[number].blocks, block))) + at
 
     def _place(self, key: str, *, after: bool) -> tuple[int, int, int]:
         """The place of a key, whether it is there or not: indexes of the shelf, of the block, and in the block."""

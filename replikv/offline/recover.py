@@ -242,8 +242,9 @@ class Recovery:
                 f"{directory} is not the data directory of a peer, so there is nothing to recover: check the path"
             )
         meta = directory / META_NAME
+        owned = meta if meta.exists() else directory / "wal"
         user = user_id()
-        if user is not None and meta.exists() and (owner := meta.stat().st_uid) != user:
+        if user is not None and (owner := owned.stat().st_uid) != user:
             raise ConfigurationError(
                 f"{directory} belongs to the user with the id {owner}, and this process runs as {user}: run it"
                 " as that user, so that the peer can open the new files"

@@ -228,7 +228,9 @@ def _check_empty(directory: Path) -> None:
         )
 
 
-_OURS: Final = frozenset({"lock", "meta", "incarnation", "leases", "wal", "snapshots", "control.sock", "lost+found"})
+_OURS: Final = frozenset(
+    {"lock", "meta", "incarnation", "outdated", "leases", "wal", "snapshots", "control.sock", "lost+found"}
+)
 
 
 class ExportedLines(Iterator[str]):

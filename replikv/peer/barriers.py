@@ -10,8 +10,9 @@ import heapq
 from collections import deque
 from collections.abc import Callable
 
-import outcome
 import trio
+
+from replikv.results import Raised, resume
 
 __all__ = ["Barriers"]
 
@@ -69,6 +70,11 @@ class Barriers:
 
     # -- called by the driver ------------------------------------------------------------------------------------------
 
+    @property
+    def idle(self) -> bool:
+        """Whether no caller waits."""
+        return not (self._waiting or self._rounds or self._confirmed)
+
     def begin_round(self, now_ticks: int) -> int | None:
         """Begin a round for all waiters; its context. None if there are no waiters, or ``ROUNDS_MAX`` rounds."""
         if not self._waiting or len(self._rounds) >= ROUNDS_MAX:
@@ -111,7 +117,7 @@ class Barriers:
                 if waiter.deadline > now:
                     break
                 if waiter.task is not None:
-                    trio.lowlevel.reschedule(waiter.task, outcome.Error(error()))
+                    resume(waiter.task, Raised(error()))
                     waiter.task = None
         while self._waiting and self._waiting[0].task is None:
             self._waiting.popleft()

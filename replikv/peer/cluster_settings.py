@@ -11,6 +11,7 @@ Rules:
 3. The limits are those in the settings of the leader. It proposes them once per term, if other limits are in force.
 4. The leader proposes nothing before its replica has applied the entries of earlier terms: until then it does not know
    which versions and limits are in force.
+5. A version above ``USUAL_VERSION`` takes effect only when a member asks for it.
 
 An UPGRADE never lowers a version, and both commands may be repeated. So they belong to no session, and a lost one is
 proposed again at the next tick or by the next leader.
@@ -22,16 +23,19 @@ from collections.abc import Mapping
 from typing import Final
 
 from replikv.logs import get_logger
-from replikv.machine.cluster_settings import Limits, Versions, encode_set_limits, encode_upgrade
+from replikv.machine.cluster_settings import USUAL_VERSION, Limits, Versions, encode_set_limits, encode_upgrade
 from replikv.machine.envelope import CommandKind, Envelope, pack_commands
 from replikv.machine.replica import Replica
-from replikv.peer.membership.admission import COMMANDS, GRANTED, MACHINE, Admission, Refused
+from replikv.peer.membership.admission import COMMANDS, GRANTED, MACHINE, SAYS, Admission, Refused
 from replikv.raft.errors import ProposalDroppedError
 from replikv.raft.node import RawNode
 from replikv.settings import Settings
 from replikv.transport.base import Hello
 
-__all__ = ["ClusterSettingsKeeper", "limits_of", "versions_in"]
+__all__ = ["NEEDS_COMMANDS", "ClusterSettingsKeeper", "limits_of", "versions_in"]
+
+NEEDS_COMMANDS: Final = "needs-commands"
+"""The word by which a member asks for the newest version of the commands."""
 
 _FIRST: Final = Versions(0, 0)
 
@@ -81,7 +85,7 @@ class ClusterSettingsKeeper:
             return
         self._looked = look
         now = self._replica.governance.versions
-        wanted = now.raised(self._known_by_all())
+        wanted = now if now.covers(self._replica.known) else now.raised(self._known_by_all())
         upgrade = wanted != now and self._upgrade_proposed != (term, wanted)
         # Limits take effect only after an UPGRADE, which may be in the same proposal.
         limits = (
@@ -110,8 +114,15 @@ class ClusterSettingsKeeper:
         applied = raft.log.applied
         return applied == raft.log.last_index() or raft.log.term(applied + 1) == raft.term
 
-    def _known_by_all(self) -> Versions:
+    def _wanted(self) -> Versions:
+        """The versions that are to take effect if all members know them."""
         known = self._replica.known
+        if any(SAYS + NEEDS_COMMANDS in record.attributes for record in self._admission.membership.members.values()):
+            return known
+        return known.capped(Versions(USUAL_VERSION, known.machine))
+
+    def _known_by_all(self) -> Versions:
+        known = self._wanted()
         first = self._replica.governance.versions == _FIRST
         for versions in self._announced().values():
             if versions is not None:
@@ -162,7 +173,7 @@ class ClusterSettingsKeeper:
 
     def blocking_members(self) -> dict[str, str]:
         """Members that block a version that this peer knows: node id -> the reason. For the doctor, on any peer."""
-        known, now = self._replica.known, self._replica.governance.versions
+        known, now = self._wanted(), self._replica.governance.versions
         if now.covers(known):
             return {}
         reasons = {}

@@ -33,14 +33,12 @@ class Connections:
         settings: Settings,
         *,
         runtime: Callable[[], Runtime],
-        refused: Callable[[str, str], None],
     ) -> None:
-        """``runtime`` returns the current one. ``refused`` is called with the node id and reason of each refusal."""
+        """``runtime`` returns the current one."""
         self._node_id = node_id
         self._transport = transport
         self._settings = settings
         self._runtime = runtime
-        self._refused = refused
         self._log = get_logger("peer", node=node_id)
 
     def hello(self) -> Hello:
@@ -54,17 +52,20 @@ class Connections:
     def admit(self, hello: Hello) -> str | None:
         """As :meth:`Receiver.admit`."""
         runtime = self._runtime()
-        if runtime.driver.ended:
+        if runtime.driver.ended or runtime.driver.outdated:
+            runtime.address_book.called_by(hello)
             return f"{Refused.REJOINING}: {self._node_id!r} is joining the cluster again: try again"
         replaces = runtime.admission.replaces(hello)
         reason = (
             self._address_objection(hello)
+            or runtime.admission.other_cluster(hello)
             or runtime.driver.settings_keeper.machine_missing(hello)
             or runtime.admission.admit(hello)
         )
         if reason is None:
             runtime.address_book.admitted(hello, replaces=replaces)
             runtime.note_hello(hello)
+            runtime.driver.stir()
         else:
             if reason.startswith(Refused.INCARNATION) and runtime.address_book.connected(hello.node_id):
                 reason = (
@@ -77,8 +78,10 @@ class Connections:
             settles = reason.startswith(Refused.INCARNATION) and not hello.attributes.keys().isdisjoint(
                 (EMPTY, REJOINS)
             )
-            log = self._log.info if settles else self._log.warning
+            log = self._log.info if settles or reason.startswith(Refused.REJOINING) else self._log.warning
             log("peer refused", peer=hello.node_id, reason=reason)
+            if settles:
+                runtime.decisions.met_emptied_member()
         runtime.note_admission(hello.node_id, reason)
         return reason
 
@@ -93,7 +96,7 @@ class Connections:
     def receive(self, node_id: str, frame: bytes) -> None:
         """As :meth:`Receiver.receive`. Drops frames of peers whose admission the log has contradicted since."""
         runtime = self._runtime()
-        if runtime.running and not runtime.admission.contradicted(node_id):
+        if runtime.running and runtime.admission.listens_to(node_id):
             runtime.driver.receive(node_id, frame)
 
     def connected(self, node_id: str) -> None:
@@ -106,25 +109,28 @@ class Connections:
 
     def disconnected(self, node_id: str) -> None:
         """As :meth:`Receiver.disconnected`."""
-        self._runtime().driver.disconnected(node_id)
+        runtime = self._runtime()
+        runtime.breaks[node_id] += 1
+        runtime.driver.disconnected(node_id)
+
+    def unreachable(self, node_id: str) -> None:
+        """As :meth:`Receiver.unreachable`."""
+        self._runtime().driver.unreachable(node_id)
 
     def refused(self, node_id: str, reason: str) -> None:
         """As :meth:`Receiver.refused`."""
-        self._refused(node_id, reason)
+        self._runtime().decisions.refused(node_id, reason)
 
     def turned_away(self, hello: Hello, reason: str) -> None:
-        """As :meth:`Receiver.turned_away`. Dials the peer that refuses this one, to hear it from its own address."""
-        runtime = self._runtime()
-        judged = reason.startswith((Refused.INCARNATION, Refused.REMOVED))
-        if judged and runtime.running and hello.cluster_id == runtime.identity.cluster_id:
-            runtime.address_book.dial_newer(hello)
+        """As :meth:`Receiver.turned_away`."""
+        self._runtime().decisions.turned_away(hello, reason)
 
     async def serve_channel(self, node_id: str, channel: Channel) -> None:
         """As :meth:`Receiver.serve_channel`: receives a snapshot, or answers a request."""
         runtime = self._runtime()
         with trio.move_on_after(self._settings.connect_timeout_s) as silence:
             frame = await channel.receive()
-        if silence.cancelled_caught:
+        if silence.cancelled_caught or not runtime.admission.listens_to(node_id):
             return
         if is_request(frame):
             await runtime.membership_changes.serve(node_id, channel, frame)

@@ -62,6 +62,12 @@ CLOCK_JUMP_S: Final = 1.0
 LEASE_JUMP_TIMEOUTS: Final = CLOCK_DRIFT_MAX
 """With lease reads, larger jumps are reported: the drift that they allow, as a part of the election timeout."""
 
+BREAKS_MIN: Final = 2
+"""So many lost connections without progress are no restart."""
+
+NAMED_MAX: Final = 5
+"""More learners that cannot be reached share one sentence."""
+
 QUOTA_SHARE: Final = 0.9
 """A fuller map is reported: a part of its limits."""
 
@@ -80,6 +86,8 @@ class Contact:
     """Whether the connection that this peer sends on is up."""
     away_s: float = math.inf
     """The time since the connection was lost."""
+    volatile: bool = False
+    """Whether it keeps its data in memory."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -102,6 +110,10 @@ class Following:
     unmoved_s: float = 0.0
     """The time since the match index grew last, or since the follower lacks entries."""
     snapshot: SnapshotSending | None = None
+    snapshot_failure: str = ""
+    """Why snapshots for it fail again and again; else empty."""
+    breaks: int = 0
+    """How often its connection has ended since the match index grew last."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -193,6 +205,8 @@ class Observations:
     """What the next segment of the log and the next snapshot will take."""
     snapshot_failure: str = ""
     """Why this peer's last snapshot failed; empty once one was taken."""
+    receiving_failure: str = ""
+    """Why this peer could not store the snapshot that it needs; else empty."""
 
 
 def diagnose(observations: Observations) -> list[str]:
@@ -314,9 +328,23 @@ def _cut_off(seen: Observations) -> Iterator[str]:
     named = (
         {node_id for _, _, missing in _lost_majorities(seen) for node_id in missing} if _needs_quorum(seen) else set()
     )
-    told = named.union(seen.refused_by, seen.refused)
+    told = named.union(seen.refused_by, seen.refused, _breaking(seen))
     us, contacts = seen.node_id, _contacts(seen)
-    for node_id in sorted(_unreachable(seen) - told):
+    unreachable = _unreachable(seen) - told
+    learners = [
+        contact
+        for contact in map(contacts.__getitem__, sorted(unreachable.difference(seen.voters, seen.outgoing)))
+        if not contact.connected and contact.silent_s >= ANSWER_TIMEOUTS * seen.election_timeout_s
+    ]
+    unreachable -= {contact.node_id for contact in learners if contact.volatile}  # the leader removes them
+    gone = [contact.node_id for contact in learners if not contact.volatile and contact.away_s >= seen.restart_s]
+    if len(gone) > NAMED_MAX:
+        unreachable.difference_update(gone)
+        yield (
+            f"{us} cannot reach {len(gone)} learners, such as {_listed(gone[:NAMED_MAX])}: start them, remove those"
+            " that will not return, or set Settings.member_remove_after_s"
+        )
+    for node_id in sorted(unreachable):
         contact = contacts[node_id]
         if contact.connected:
             yield (
@@ -338,13 +366,27 @@ def _cut_off(seen: Observations) -> Iterator[str]:
             )
 
 
+def _breaking(seen: Observations) -> set[str]:
+    """Followers that connect again and again, and get no entry."""
+    there = {each.node_id for each in seen.contacts if each.connected or each.away_s < 2 * seen.election_timeout_s}
+    return there & {each.node_id for each in seen.followers if each.lacks_entries and each.breaks >= BREAKS_MIN}
+
+
 def _lagging(seen: Observations) -> Iterator[str]:
-    silent = _unreachable(seen)
+    silent, breaking = _unreachable(seen), _breaking(seen)
     for follower in sorted(seen.followers, key=lambda follower: follower.node_id):
         node_id, entries, snapshot = follower.node_id, follower.lacks_entries, follower.snapshot
-        if node_id in silent:
+        if node_id in breaking:
+            yield (
+                f"{node_id} lags: {entries:,} entries behind, and its connection has ended {follower.breaks} times"
+                f" without progress; unless {node_id} restarts all the time, the network passes small frames but no"
+                " large ones: check the MTU, proxies and firewalls between them"
+            )
+        elif node_id in silent:
             continue  # reported by another rule, and the reason why it lags
-        if snapshot is not None:
+        elif follower.snapshot_failure:
+            yield f"{node_id} needs a snapshot, and sending it fails: {follower.snapshot_failure}; it is tried again"
+        elif snapshot is not None:
             if snapshot.unmoved_s >= SNAPSHOT_UNMOVED_S:
                 yield (
                     f"the snapshot for {node_id} is stuck: {_size(snapshot.bytes_sent)} sent in"
@@ -354,7 +396,8 @@ def _lagging(seen: Observations) -> Iterator[str]:
         elif entries and follower.unmoved_s >= PROGRESS_TIMEOUTS * seen.election_timeout_s:
             yield (
                 f"{node_id} lags: {entries:,} entries behind, without progress for {follower.unmoved_s:.1f} s; check"
-                f" whether the disk of {node_id} is full or slow"
+                f" whether the disk of {node_id} is full or slow (its doctor tells), or whether the network passes"
+                " heartbeats but no large frames (MTU, proxies)"
             )
         elif entries > BEHIND_ENTRIES:
             yield (
@@ -383,8 +426,9 @@ def _stalled(seen: Observations) -> Iterator[str]:
     if seen.stall_s >= STALL_TIMEOUTS * seen.election_timeout_s and seen.stall_ago_s <= RECENT_S:
         yield (
             f"the event loop of {seen.node_id} stood still for {seen.stall_s:.1f} s, {seen.stall_ago_s:.1f} s ago: a"
-            " call blocked it, or the process was stopped; a leader that stands still for Settings.election_timeout_s"
-            f" ({seen.election_timeout_s:.1f} s) is replaced; run blocking calls in a thread (trio.to_thread)"
+            " call blocked it or kept the interpreter lock, or the process was stopped; a leader that is stalled for"
+            f" Settings.election_timeout_s ({seen.election_timeout_s:.1f} s) is replaced; run blocking calls in a"
+            " thread, and C functions that keep the lock in another process"
         )
 
 
@@ -463,6 +507,8 @@ def _disk_ahead(seen: Observations) -> Iterator[str]:
 
 
 def _snapshot_failed(seen: Observations) -> Iterator[str]:
+    if seen.receiving_failure:
+        yield f"{seen.node_id} lags, and cannot store the snapshot that it needs: {seen.receiving_failure}"
     if seen.snapshot_failure:
         yield (
             f"the last snapshot of {seen.node_id} failed: {seen.snapshot_failure}; until one succeeds, the log grows:"

@@ -7,14 +7,11 @@ never awaits: no other task sees the state between two steps, and no cancellatio
 
 While the driver's task waits, the task that brings a frame or a completed write runs the turn itself. One put takes
 about seven such turns on three peers, and each of them would need another round of an event loop.
-
-The clock of read leases is here as well (raft/reads.py states what the leases assume of it).
 """
 
 from __future__ import annotations
 
 import random
-import time
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
 
@@ -24,23 +21,26 @@ from replikv.errors import ClusterClosedError, InternalError, UnavailableError
 from replikv.logs import get_logger
 from replikv.machine.replica import Replica
 from replikv.peer.applier import Applier
-from replikv.peer.barriers import Barriers
+from replikv.peer.callers import Callers
 from replikv.peer.cluster_settings import ClusterSettingsKeeper
 from replikv.peer.divergence import DivergenceCheck
-from replikv.peer.leases.client import LeaseClient
+from replikv.peer.lease_clock import LeaseClock
 from replikv.peer.leases.messages import LeaseMessages
 from replikv.peer.leases.server import LeaseServer
 from replikv.peer.membership.admission import Admission
+from replikv.peer.membership.setbacks import SetbackCheck
 from replikv.peer.membership.voters import VoterManager
+from replikv.peer.observer import Observer
 from replikv.peer.parts import PartReceiver, PartSender
 from replikv.peer.persister import Persister
-from replikv.peer.proposals import Proposals
+from replikv.peer.placement import Placement
 from replikv.peer.proposer import Proposer
 from replikv.peer.protocol import (
     Digest,
     Forwarded,
     LeaseAnswers,
     LeaseQuestions,
+    Load,
     MalformedFrameError,
     Moved,
     Part,
@@ -49,6 +49,8 @@ from replikv.peer.protocol import (
     decode,
     encode_message,
 )
+from replikv.peer.pulse import recent_stall
+from replikv.peer.rest import Rest
 from replikv.peer.sizes import Sizes
 from replikv.peer.snapshots.receiving import ReceivedSnapshot
 from replikv.peer.snapshots.taking import SnapshotTaker, compactable_index, keepable_index
@@ -61,7 +63,7 @@ from replikv.settings import Settings
 from replikv.storage.base import Storage
 from replikv.transport.base import Transport
 
-__all__ = ["Driver", "LeaseClock", "Wakeup"]
+__all__ = ["Driver", "Wakeup"]
 
 CHANGES_REMEMBERED = 16
 """Applied membership changes whose log position is kept. Only one change is under way at a time."""
@@ -83,46 +85,56 @@ class Driver:
         transport: Transport,
         replica: Replica,
         admission: Admission,
-        proposals: Proposals,
-        barriers: Barriers,
-        lease_client: LeaseClient,
+        callers: Callers,
         listeners: list[Callable[[], None]],
         send_snapshot: Callable[[str, int, int], None],
         membership_applied: Callable[[Membership], None],
         moved: Callable[[Moved], None],
+        set_back: Callable[[Message, str], None],
         randomness: random.Random,
+        make_persister: Callable[..., Persister],
+        make_applier: Callable[..., Applier],
+        make_taker: Callable[..., SnapshotTaker],
+        clock: LeaseClock,
+        cpu_s: Callable[[], float],
+        make_observer: Callable[[Driver, Storage], Observer] | None = None,
     ) -> None:
         self.node_id = node_id
         self.settings = settings
         self.node = node
         self.replica = replica
         self.admission = admission
-        self.proposals = proposals
-        self.barriers = barriers
-        self.voter_manager = VoterManager(node, admission, settings)
+        self._callers = callers
+        self.proposals = proposals = callers.proposals
+        self.barriers = callers.barriers
+        self.voter_manager = VoterManager(node, admission, settings, self._state_bytes)
         self.settings_keeper = ClusterSettingsKeeper(settings, node, replica, admission)
         self.divergence_check = DivergenceCheck(node_id, replica, admission, transport)
         lease_server = LeaseServer(replica, settings.election_timeout_s, 1 << 63 | randomness.getrandbits(62))
-        self.lease_messages = LeaseMessages(node, transport, lease_client, lease_server)
+        self.lease_messages = LeaseMessages(node, transport, callers.lease_client, lease_server)
+        self.placement = Placement(node, admission, transport, settings, cpu_s)
+        self.rest = Rest(settings)
         self.sizes = Sizes(settings, admission, node_id)
         self._parts = PartReceiver(self.sizes.message_bytes_of)
         self._sender = PartSender(transport, settings, self.sizes)
         self._proposer = Proposer(
             settings, self.sizes, node, self._sender, replica, proposals, lease_server, randomness.getrandbits(62)
         )
-        self.persister = Persister(storage, self.input_arrived, settings.shutdown_timeout_s)
+        self.persister = make_persister(storage, self.input_arrived, settings.shutdown_timeout_s)
         self.snapshot_lock = trio.Lock()
-        self.taker = SnapshotTaker(
-            storage, settings, self.snapshot_lock, self._snapshot_taken, self._tell_snapshot_ended
-        )
+        self.taker = make_taker(storage, settings, self.snapshot_lock, self._snapshot_taken, self._tell_snapshot_ended)
         snapshot = storage.image.snapshot()
-        self.applier = Applier(replica, snapshot.index, snapshot.term, self.proposals.applied, self._apply_membership)
+        self.applier = make_applier(
+            replica, snapshot.index, snapshot.term, self.proposals.applied, self._apply_membership
+        )
         self.listeners = listeners
         """Called after commands were applied or a snapshot was installed."""
         self.leader_changed = trio.Event()
         """Set, and replaced by a new event, when the leader or the term has changed."""
         self.membership_changed = trio.Event()
         """Set, and replaced by a new event, when the membership, the leader or the term has changed."""
+        self.connection_lost = trio.Event()
+        """Set, and replaced by a new event, when a connection to a member has ended."""
         self.applied_changes: deque[tuple[int, int]] = deque(maxlen=CHANGES_REMEMBERED)
         """(index, term) of the membership changes that were applied last."""
         self.snapshot_ended = trio.Event()
@@ -135,9 +147,13 @@ class Driver:
         """Whether this peer has known a leader since it was started."""
         self.founding = False
         """Whether this peer has no data and waits for the start of a new cluster, without elections (founding.py)."""
+        self.outdated = False
+        """Whether the disk went back in time: then this peer takes no part in consensus (setbacks.py)."""
         self.leader_changes = 0
         """The number of terms in which this peer has known a leader."""
         self.ticks = 0
+        self.dozing = False
+        """Whether the last tick of a calm leader has left out the sweeps."""
         # The last tick at which a write completed, or at which none was under way.
         self._written_ticks = 0
         self._storage = storage
@@ -146,12 +162,18 @@ class Driver:
         self._send_snapshot = send_snapshot
         self._membership_applied = membership_applied
         self._moved = moved
-        self._clock = LeaseClock(settings.heartbeat_interval_s)
+        self._set_back = set_back
+        self._setback_check = SetbackCheck(node.raft)
+        self._clock = clock
         self._woken = Wakeup()
         # -- the inbox --
         self._frames: list[tuple[str, bytes]] = []
         self._received: list[ReceivedSnapshot] = []
         self._ticks_due = 0
+        self._gone = NO_NODE
+        # The tick of the last event that later ticks may have to act on, and the applied index then.
+        self._stirred_ticks = 0
+        self._stirred_index = 0
         # The deadline of the operations that have begun since the last turn; 0 if there are none.
         self._shared_deadline = 0.0
         # -- in progress --
@@ -171,6 +193,7 @@ class Driver:
         self._in_turn = False
         self._failure: BaseException | None = None
         self._log = get_logger("driver", node=node_id)
+        self._observer = None if make_observer is None else make_observer(self, storage)
 
     # -- the inbox -----------------------------------------------------------------------------------------------------
 
@@ -191,7 +214,9 @@ class Driver:
             return
         self._in_turn = True
         try:
-            self._turn(on_arrival=True)
+            self._turn(on_arrival=not self._ticks_due)
+            if self._observer is not None:
+                self._observer.turned()
         except BaseException as exc:  # it belongs to the driver's task
             self._failure = exc
             self._woken.set()
@@ -202,7 +227,36 @@ class Driver:
         """A heartbeat interval has passed."""
         # One tick after a pause of any length: time in which the process could not run must not start an election.
         self._ticks_due = 1
+        if self.dozing:
+            self.input_arrived()  # saves a round of the event loop
+        else:
+            self._woken.set()
+
+    def stir(self) -> None:
+        """Something has happened that the next ticks may have to act on."""
+        self._stirred_ticks, self._stirred_index = self.ticks, self.applier.index
         self._woken.set()
+
+    @property
+    def calm(self) -> bool:
+        """Whether there is a leader, nobody waits, and nothing has happened for longer than any timer of a tick."""
+        raft = self.node.raft
+        return (
+            self._stirred_index == raft.log.last_index()
+            and self.ticks - self._stirred_ticks > 2 * self.settings.election_ticks
+            and raft.leader != NO_NODE
+            and self.proposals.idle
+            and self.barriers.idle
+            and self.lease_messages.lease_client.idle
+            and not (self.persister.outstanding or self.persister.lost or self.outdated or self.snapshot_wanted)
+        )
+
+    def make_up(self, ticks: int) -> None:
+        """A rest has left out so many ticks since the last message of the leader: fewer than an election timeout."""
+        self.ticks += ticks
+        self._written_ticks += ticks
+        for _ in range(ticks):
+            self.node.tick()
 
     def install(self, received: ReceivedSnapshot) -> None:
         """Install a snapshot that was received and is durable."""
@@ -213,12 +267,20 @@ class Driver:
         """The connection to the node is back. If it leads, send it again what may have been lost."""
         if node_id == self.node.raft.leader:
             self._retry_all()
-        self._woken.set()
+        self.stir()
 
     def disconnected(self, node_id: str) -> None:
         """The connection to the node has ended: frames may have been lost."""
         self.node.report_unreachable(node_id)
-        self._woken.set()
+        lost, self.connection_lost = self.connection_lost, trio.Event()
+        lost.set()
+        self.stir()
+
+    def unreachable(self, node_id: str) -> None:
+        """A dial has found no process of the node."""
+        if node_id == self.node.raft.leader and not self.outdated:
+            self._gone = node_id
+            self._woken.set()
 
     def snapshot_sent(self, node_id: str, failed: bool) -> None:
         """An attempt to send a snapshot has ended."""
@@ -275,6 +337,8 @@ class Driver:
             await trio.lowlevel.checkpoint_if_cancelled()  # no turn without the transport
             self._woken.clear()
             self._turn()
+            if self._observer is not None:
+                self._observer.turned()
 
     def end(self) -> None:
         """There are no more turns: wake all tasks that wait for an event of the driver."""
@@ -282,23 +346,28 @@ class Driver:
         self.leader_changed.set()
         self.membership_changed.set()
         self.snapshot_ended.set()
+        self.connection_lost.set()
 
     def _turn(self, *, on_arrival: bool = False) -> None:
         """Handle all input, and do what follows from it. ``on_arrival``: nothing else has requested this turn."""
         node = self.node
         raft = node.raft
         commit_untold = raft.commit_untold
+        self.placement.turns += 1
         if not self._take_input() and on_arrival and not self._commit_awaited():
             return
         self._shared_deadline = 0.0
-        if self._received:
+        if self._received and not self.outdated:
             self._take_received_snapshots()
+        if self._gone:  # after its last frames
+            node.report_gone(self._gone)
+            self._gone = NO_NODE
         ticked = self._ticks_due
         if ticked:
             self._ticks_due = 0
             self._tick()
         self._check_leader()
-        if raft.role is Role.LEADER:
+        if raft.role is Role.LEADER and not self.dozing:
             self.settings_keeper.propose_due(self.ticks)
         self._proposer.hand_over()
         if (commit_untold and not on_arrival) or self._commit_awaited():
@@ -310,6 +379,8 @@ class Driver:
         self._apply()
         if ticked or self.snapshot_wanted:
             self._begin_snapshot()
+        if self.rest.scope is not None and not self.calm:
+            self.rest.scope.cancel()
 
     def _commit_awaited(self) -> bool:
         """Whether callers on followers wait for a commit index that was not sent. They propose nothing more before."""
@@ -346,8 +417,7 @@ class Driver:
                 self._log.warning("malformed frame", sender=sender, reason=str(exc))
                 continue
             if isinstance(content, Message):
-                self.founding = False
-                self.node.step(content)
+                self._step(content)
                 continue
             others = True
             if isinstance(content, Forwarded):
@@ -358,11 +428,24 @@ class Driver:
                 self.lease_messages.take(sender, content)
             elif isinstance(content, Moved):
                 self._moved(content)
+            elif isinstance(content, Load):
+                self.placement.take(sender, content, can_lead=not (self.persister.full or self.persister.lost))
             elif isinstance(content, Digest):
                 self.divergence_check.take(sender, content)
             elif isinstance(content, SnapshotHeader):
                 self._log.warning("malformed frame", sender=sender, reason="a snapshot must be sent over a channel")
         return others
+
+    def _step(self, message: Message) -> None:
+        if self.outdated:
+            return
+        self.founding = False
+        if self.rest.scope is not None and message.sender == self.node.raft.leader:
+            self.rest.heard()
+        if (evidence := self._setback_check.inspect(message)) is None:
+            self.node.step(message)
+        else:
+            self._set_back(message, evidence)
 
     def successor(self, among: Collection[str] | None = None) -> str:
         """The best voter to transfer leadership to; NO_NODE if none is connected, or if this peer does not lead."""
@@ -381,14 +464,31 @@ class Driver:
         self.ticks += 1
         if not self.persister.outstanding:
             self._written_ticks = self.ticks
-        if not self.founding:
-            self.node.tick()
-        now = trio.current_time()
-        self.proposals.expire(now, self._unavailable, self._why_unanswered)
+        if not (self.founding or self.outdated):
+            self.node.tick(quiet=self.dozing)
+        now, election_ticks = trio.current_time(), self.settings.election_ticks
+        leads = self.node.raft.role is Role.LEADER
+        if leads:
+            self.lease_messages.lease_server.tick(now, may_end=self.applier.term == self.node.raft.term)
+            if self.ticks % (election_ticks // 2) == 0 and not self.taker.busy:
+                self.placement.look(self.successor)
+        if self._stirred_index != self.applier.index:
+            self._stirred_ticks, self._stirred_index = self.ticks, self.applier.index
+        self.dozing = leads and self.ticks % (3 * election_ticks) != 0 and self.calm and self._hears_all()
+        if not self.dozing:
+            self._sweep(now)
+
+    def _hears_all(self) -> bool:
+        heard, others = self.voter_manager.heard, len(self.node.raft.tracker.progress) - 1
+        return (
+            len(heard) >= others and self.ticks - min(heard.values(), default=self.ticks) < self.settings.election_ticks
+        )
+
+    def _sweep(self, now: float) -> None:
+        """Look at everything that has a time limit."""
+        self._callers.expire(now, self.why)
         if self.persister.lost:
             self.proposals.fail_all(self._lost, self.persister.lost)
-        self.barriers.expire(now, self._unanswered)
-        self.lease_messages.lease_client.expire(now, self._lease_timeout_error)
         election_ticks = self.settings.election_ticks
         self.proposals.retry_overdue(self.ticks - 2 * election_ticks)
         self.barriers.give_up_rounds(self.ticks - max(2, election_ticks // 2))
@@ -398,14 +498,14 @@ class Driver:
         self._proposer.tick(self.ticks)
         if self.node.raft.role is Role.LEADER:
             self.voter_manager.tick(self.ticks)
-            self.lease_messages.lease_server.tick(now, may_end=self.applier.term == self.node.raft.term)
             outpaced = self.disk_waits_ticks >= election_ticks and self._disk_outpaced()
             if self.persister.full or self.persister.lost or outpaced:
                 self.node.transfer_leadership(self.successor())  # to a peer whose disk works
         self.divergence_check.tick()
         if self.ticks % election_ticks == 0:
             self.node.save_commit()  # otherwise an idle peer could lose its newest commit index in a crash
-        self.replica.trim(TRIMMED_PER_TICK)
+        if self.replica.trim(TRIMMED_PER_TICK):
+            self._stirred_ticks = self.ticks
 
     def _disk_outpaced(self) -> bool:
         """Whether the successor has more of the log on disk than this leader.
@@ -427,7 +527,7 @@ class Driver:
             self._log.info(event, term=raft.term)
         elif raft.leader not in (NO_NODE, self.node_id):
             self._log.info("leader changed", leader=raft.leader, term=raft.term)
-        self._role = raft.role
+        self._role, self._stirred_ticks = raft.role, self.ticks
         if raft.leader != NO_NODE:
             self.has_followed = True
             if raft.term != self._led_term:
@@ -455,6 +555,8 @@ class Driver:
             return
         context = self.barriers.begin_round(self.ticks)
         if context is not None:
+            if self._observer is not None:
+                self._observer.read_begun(context)
             self.node.read_index(context)
         self.lease_messages.ask(self.ticks)
 
@@ -470,6 +572,8 @@ class Driver:
             for message in ready.messages:
                 self._send(message)
             for read in ready.reads:
+                if self._observer is not None:
+                    self._observer.read_confirmed(read)
                 self.barriers.confirm(read.context, read.index)
                 self.lease_messages.lease_server.confirm(read.context, read.index)
             if ready.committed:
@@ -502,6 +606,8 @@ class Driver:
         return installed
 
     def _send(self, message: Message) -> None:
+        if self._observer is not None:
+            self._observer.sending(message)
         if isinstance(message, InstallSnapshot):
             self._send_snapshot(message.to, message.term, message.snapshot.index)
         elif not self._sender.send(message.to, encode_message(message)) and isinstance(message, AppendEntries):
@@ -511,7 +617,9 @@ class Driver:
 
     def _apply(self) -> None:
         if self.applier.behind:
+            position = self.replica.position
             done = self.applier.apply(trio.current_time() + self.settings.apply_slice_s, trio.current_time)
+            self.placement.operations += self.replica.position - position
             self.node.applied(done)
             self.admission.applied_index = self.applier.index
             if self.proposals.crowded:
@@ -551,6 +659,9 @@ class Driver:
         changed.set()
 
     # -- snapshots -----------------------------------------------------------------------------------------------------
+
+    def _state_bytes(self) -> int:
+        return max(self.replica.keyspace.state_bytes, self._storage.snapshot_bytes)
 
     def _begin_snapshot(self) -> None:
         if not self.applier.at_boundary or self.taker.busy or self._installing is not None:
@@ -643,29 +754,8 @@ class Driver:
 
     # -- errors, and their reasons -------------------------------------------------------------------------------------
 
-    def _unavailable(self) -> Exception:
-        return UnavailableError(
-            f"not applied within {self.settings.request_timeout_s} s: {self.why()};"
-            " nothing was changed, so it is safe to try again"
-        )
-
     def _lost(self) -> Exception:
         return UnavailableError(f"not applied: {self.persister.lost}; nothing was changed")
-
-    def _unanswered(self) -> Exception:
-        return UnavailableError(
-            f"no linearizable read within {self.settings.request_timeout_s} s: {self.why()};"
-            " this process's replica can still be read without await"
-        )
-
-    def _lease_timeout_error(self) -> Exception:
-        return UnavailableError(
-            f"no answer about a lease within {self.settings.request_timeout_s} s: {self.why()};"
-            " the lease may have been renewed, and it is safe to try again"
-        )
-
-    def _why_unanswered(self) -> str:
-        return f"no answer within {self.settings.request_timeout_s} s: {self.why()}"
 
     def disk_room(self) -> tuple[int | None, int]:
         """The free bytes on the disk (None: unknown), and the bytes that the log and the next snapshot need."""
@@ -673,6 +763,14 @@ class Driver:
 
     def why(self) -> str:
         """Why operations do not complete, as far as this peer knows."""
+        causes = filter(None, (self._obstacle(), recent_stall(self.settings.request_timeout_s)))
+        leader = self.node.raft.leader
+        return "; ".join(causes) or (
+            f"{leader} leads and every voter is connected: the cluster is slower than the load, or a link passes"
+            f" heartbeats but no large frames, which cluster.doctor() on {leader} would report"
+        )
+
+    def _obstacle(self) -> str:
         missing = self.missing()
         raft = self.node.raft
         voters = self.admission.membership.voters
@@ -687,7 +785,9 @@ class Driver:
             return f"no leader; {absent}" if missing else "no leader yet: an election is under way"
         if missing:
             return f"{raft.leader} leads, as far as {self.node_id} knows; {absent}"
-        return f"{raft.leader} leads and every voter is connected: the cluster is slower than the load"
+        if raft.leader != self.node_id and raft.leader_silence >= self.settings.election_ticks:
+            return f"{raft.leader} leads and is connected, but sends nothing: its process may be stalled"
+        return ""
 
     def missing(self) -> list[str]:
         """The voters without a connection to this peer, and those that should have sent messages but have not.
@@ -744,29 +844,3 @@ class Wakeup:
             return trio.lowlevel.Abort.SUCCEEDED
 
         await trio.lowlevel.wait_task_rescheduled(abort)
-
-
-class LeaseClock:
-    """A clock in ticks that also runs while the process is stopped and while the machine sleeps.
-
-    Trio's clock (CLOCK_MONOTONIC) stops while the machine sleeps. The difference to CLOCK_BOOTTIME, where the system
-    has one, is the time that it misses.
-    """
-
-    def __init__(self, tick_s: float) -> None:
-        self._tick_s = tick_s
-        # Never decreases. The two clocks are read one after the other, so their difference varies a little.
-        self._asleep_s = asleep_s()
-
-    def now(self) -> float:
-        """The time in ticks. It never goes back."""
-        self._asleep_s = max(self._asleep_s, asleep_s())
-        return (trio.current_time() + self._asleep_s) / self._tick_s
-
-
-def asleep_s() -> float:
-    """For how long the machine has slept since its start; 0 where the system does not tell."""
-    try:
-        return time.clock_gettime(time.CLOCK_BOOTTIME) - time.clock_gettime(time.CLOCK_MONOTONIC)
-    except (AttributeError, OSError):
-        return 0.0

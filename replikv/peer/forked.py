@@ -16,7 +16,7 @@ import trio
 
 from replikv.errors import ClusterClosedError
 
-__all__ = ["forbid_loop", "forked_error", "leave"]
+__all__ = ["forbid_loop", "forked_error", "leave", "unstarted_error"]
 
 
 def forked_error() -> ClusterClosedError:
@@ -25,6 +25,15 @@ def forked_error() -> ClusterClosedError:
         "this process was forked from the one that runs the cluster, and cannot use the cluster of its parent: start a"
         " cluster in each worker, after the fork (in gunicorn's post_worker_init, for example, or Celery's"
         " worker_process_init); with workers=True, all workers of a machine may have the same arguments"
+    )
+
+
+def unstarted_error() -> ClusterClosedError:
+    """The error of a cluster that is used before its start."""
+    return ClusterClosedError(
+        "the cluster is not open yet: it was never started in this process, or its start has not ended; use it inside"
+        " its block, or after cluster.start(). If a hook of a server should start it, check that the hook runs: Celery"
+        " with --pool threads sends worker_init, and not worker_process_init (docs/workers.md)"
     )
 
 

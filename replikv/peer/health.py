@@ -11,11 +11,15 @@ import trio
 
 from replikv.logs import get_logger
 from replikv.peer.doctor import ELECTION_TIMEOUTS, Contact, Following, Observations, SnapshotSending
+from replikv.peer.membership.admission import STORAGE, VOLATILE
 from replikv.peer.runtime import Runtime
 from replikv.raft.progress import Progress
 from replikv.raft.roles import Role
 
 __all__ = ["HealthTracker"]
+
+AWAY_S = 10.0
+"""A member that is away for longer is looked at once per election timeout: there may be hundreds."""
 
 FORGET_S = 600.0
 """After this time a smaller stall or clock jump replaces a larger one."""
@@ -39,11 +43,11 @@ class HealthTracker:
     def __init__(self, runtime: Runtime, doctor: Callable[[], list[str]]) -> None:
         self._runtime = runtime
         self._doctor = doctor
-        self._now = trio.current_time()
+        now = trio.current_time()
         self._leader = ""
-        self._leader_since = self._now
-        self._settled_at = self._now
-        self._applied_at = self._now
+        self._leader_since = now
+        self._settled_at = now
+        self._applied_at = now
         # Follower -> (match index, the last time at which it grew, or was complete, or the follower was disconnected).
         self._matches: dict[str, tuple[int, float]] = {}
         # Member -> (whether it is connected or needs no connection, since when).
@@ -67,12 +71,14 @@ class HealthTracker:
         now = trio.current_time()
         runtime, driver = self._runtime, self._runtime.driver
         raft = driver.node.raft
-        self._stall.note(now - self._now - runtime.settings.heartbeat_interval_s, now)
+        self._stall.note(max(0.0, now - runtime.tick_due), now)
         offset_s = wall_offset_s()
         self._jump.note(offset_s - self._offset_s, now)
-        self._now, self._offset_s = now, offset_s
+        self._offset_s = offset_s
         if raft.leader != self._leader:
             self._leader, self._leader_since = raft.leader, now
+            if not raft.leader and raft.id in raft.membership.learners:  # it has waited longer than an election
+                self._leader_since -= raft.leader_silence * runtime.settings.heartbeat_interval_s
         self._log_leader(now)
         self._look_at_links(raft.tracker.membership.ids, now)
         if not raft.tracker.membership.joint and raft.pending_membership_index <= raft.log.applied:
@@ -83,6 +89,8 @@ class HealthTracker:
             self._follow(raft.tracker.progress, raft.log.last_index(), now)
         else:
             self._matches.clear()
+            runtime.breaks.clear()
+            runtime.sender.failures.clear()
 
     def _log_leader(self, now: float) -> None:
         """Log a missing leader, with the reason, when it takes longer than an election; then log the new leader."""
@@ -99,7 +107,10 @@ class HealthTracker:
         address_book, links = self._runtime.address_book, self._links
         for node_id in links.keys() - node_ids:
             del links[node_id]
+        all_due = self._runtime.driver.ticks % self._runtime.settings.election_ticks == 0
         for node_id in node_ids:
+            if not all_due and node_id in links and not links[node_id][0] and links[node_id][1] < now - AWAY_S:
+                continue
             up = node_id not in address_book.dialed or address_book.connected(node_id)
             if node_id not in links or links[node_id][0] is not up:
                 links[node_id] = up, now
@@ -107,6 +118,12 @@ class HealthTracker:
     def _follow(self, members: dict[str, Progress], last_index: int, now: float) -> None:
         for node_id in self._matches.keys() - members.keys():
             del self._matches[node_id]
+        breaks, failures = self._runtime.breaks, self._runtime.sender.failures
+        for node_id in {*breaks, *failures}:
+            now_at = members[node_id].match if node_id in members else last_index
+            if now_at >= last_index or now_at != self._matches.get(node_id, (-1, now))[0]:
+                breaks.pop(node_id, None)
+                failures.pop(node_id, None)
         for node_id, progress in members.items():
             match, _ = self._matches.get(node_id, (-1, now))
             up, _ = self._links.get(node_id, (True, now))
@@ -120,6 +137,7 @@ class HealthTracker:
         membership = raft.tracker.membership
         own = runtime.identity.node_id
         free, needed = driver.disk_room()
+        self._stall.note(max(0.0, now - runtime.tick_due), now)  # the tick after a stall may come later
         return Observations(
             node_id=own,
             role=str(raft.role),
@@ -159,6 +177,7 @@ class HealthTracker:
             disk_free_bytes=free,
             disk_needed_bytes=needed,
             snapshot_failure=str(driver.taker.failure or ""),
+            receiving_failure=runtime.receiver.failure_at(raft.log.committed),
         )
 
     def _contact(self, node_id: str) -> Contact:
@@ -174,6 +193,7 @@ class HealthTracker:
             silent_s=min(silent_s, link_s) if connected else silent_s,  # without a connection, no frame could arrive
             connected=connected,
             away_s=0.0 if connected else link_s,
+            volatile=runtime.admission.attributes_of(node_id).get(STORAGE) == VOLATILE,
         )
 
     def _followers(self, last_index: int, now: float) -> list[Following]:
@@ -183,6 +203,7 @@ class HealthTracker:
             if node_id == runtime.identity.node_id:
                 continue
             transfer = runtime.sender.sending.get(node_id)
+            failure = runtime.sender.failures.get(node_id)
             sending = None
             if transfer is not None:
                 sending = SnapshotSending(
@@ -197,6 +218,8 @@ class HealthTracker:
                     lacks_entries=max(0, last_index - progress.match),
                     unmoved_s=now - moved_at,
                     snapshot=sending,
+                    snapshot_failure=failure.reason if failure is not None and failure.repeated else "",
+                    breaks=runtime.breaks[node_id],
                 )
             )
         return followers

@@ -7,31 +7,27 @@ import contextlib
 import queue
 import signal
 import threading
-import time
 from _thread import get_ident
 from asyncio import _get_running_loop
 from collections.abc import Callable
 from typing import NoReturn, TypeVar
 
-import outcome
 import trio
 
 from replikv.errors import ClusterClosedError, UnavailableError, WrongThreadError
 from replikv.forks import register_at_fork
 from replikv.peer.forked import forbid_loop, forked_error
+from replikv.peer.pulse import current_pulse
+from replikv.results import Result, capture
 
-__all__ = ["LoopThread", "check_trio", "in_trio"]
+__all__ = ["LoopThread", "asyncio_task", "check_trio", "in_trio"]
 
 T = TypeVar("T")
 
 
 def in_trio() -> bool:
     """Whether trio runs in this thread."""
-    try:
-        trio.lowlevel.current_trio_token()  # trio 0.27 has no plain question for this
-    except RuntimeError:
-        return False
-    return True
+    return trio.lowlevel.in_trio_run()
 
 
 def check_trio() -> None:
@@ -55,11 +51,10 @@ class LoopThread:
         self._token = trio.lowlevel.current_trio_token()
         self._takes_signals = threading.current_thread() is threading.main_thread()
         # Trio may run inside an asyncio task (as its guest).
-        self._host = _asyncio_task()
+        self._host = asyncio_task()
         self.forked = False
         """Whether this is a copy in a forked child: the loop runs in the parent."""
-        # When :meth:`answers` asked the loop; None once the loop has answered.
-        self._asked_at: float | None = None
+        self.pulse = current_pulse()
         register_at_fork(self)
 
     def after_fork_in_child(self) -> None:
@@ -81,7 +76,7 @@ class LoopThread:
 
     def check(self) -> None:
         """Raise WrongThreadError unless the caller runs in this event loop."""
-        if get_ident() != self._ident or (_get_running_loop() is not None and _asyncio_task() is not self._host):
+        if get_ident() != self._ident or (_get_running_loop() is not None and asyncio_task() is not self._host):
             raise self._refusal()
 
     def check_process(self) -> None:
@@ -99,8 +94,11 @@ class LoopThread:
         )
 
     def call_soon(self, function: Callable[[], object]) -> None:
-        """Call a function in this thread: at once if the caller runs in it, else soon. The function must not raise."""
-        if self.is_current:
+        """Call a function in this thread: at once if the caller runs in it, else soon. The function must not raise.
+
+        A signal handler or finalizer may have interrupted a step of replikv or of trio. The function runs after that.
+        """
+        if self.is_current and not trio.lowlevel.currently_ki_protected():
             function()
             return
         self.check_process()
@@ -108,24 +106,8 @@ class LoopThread:
             self._token.run_sync_soon(function)
 
     def answers(self, within_s: float) -> bool:
-        """Whether the event loop runs, and has no question unanswered for longer than this. From any thread.
-
-        Does not wait: each call asks the loop, and a later call looks whether it has answered.
-        """
-        if self.is_current:
-            return True
-        if (asked_at := self._asked_at) is not None:
-            return time.monotonic() - asked_at <= within_s
-        self._asked_at = time.monotonic()
-        try:
-            self._token.run_sync_soon(self._answer)
-        except trio.RunFinishedError:
-            self._asked_at = None
-            return False
-        return True
-
-    def _answer(self) -> None:
-        self._asked_at = None
+        """Whether the event loop is late by no more than this. From any thread; does not wait."""
+        return self.is_current or self.pulse.late_s <= within_s
 
     def call(self, function: Callable[[], T], within_s: float) -> T:
         """Call a function in this thread, and return what it returns.
@@ -135,17 +117,18 @@ class LoopThread:
         if self.is_current:
             return function()
         self.check_process()
-        results: queue.SimpleQueue[outcome.Value[T] | outcome.Error] = queue.SimpleQueue()
+        results: queue.SimpleQueue[Result[T]] = queue.SimpleQueue()
         try:
-            self._token.run_sync_soon(lambda: results.put(outcome.capture(function)))
+            self._token.run_sync_soon(lambda: results.put(capture(function)))
             return results.get(timeout=within_s).unwrap()
         except trio.RunFinishedError:
             raise ClusterClosedError("the cluster is not open: its event loop has ended") from None
         except queue.Empty:
-            raise UnavailableError(
-                f"the event loop of this peer has not answered for {within_s:g} s: something in its thread blocks it,"
-                " perhaps by waiting for this thread"
-            ) from None
+            silence = (
+                f"the event loop of this peer has not answered for {within_s:g} s: something blocks it, perhaps by"
+                " waiting for this thread"
+            )
+            raise UnavailableError("; ".join(filter(None, (silence, self.pulse.stall(within_s))))) from None
 
 
 class _RunOfParentError(ClusterClosedError, trio.RunFinishedError):
@@ -159,6 +142,6 @@ class _LoopOfParent:
         raise _RunOfParentError(str(forked_error()))
 
 
-def _asyncio_task() -> object:
+def asyncio_task() -> object:
     """The asyncio task in which the caller runs, if any."""
     return None if _get_running_loop() is None else asyncio.current_task()

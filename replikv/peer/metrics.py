@@ -6,57 +6,15 @@ Each part of the peer has its own counters, and changes them once per batch or s
 from __future__ import annotations
 
 import dataclasses
-from bisect import bisect_left
 from collections.abc import Mapping
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Final
 
+from replikv.peer.driver import Driver
+from replikv.peer.histograms import Histogram
 from replikv.raft.roles import Role
 from replikv.storage.base import Storage
 
-if TYPE_CHECKING:
-    from replikv.peer.driver import Driver
-
-__all__ = ["Distribution", "Histogram", "Metrics", "metrics_of"]
-
-BOUNDS_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
-"""From the sync of a fast disk to the usual ``request_timeout_s``."""
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class Histogram:
-    """How many measured values were in each range."""
-
-    bounds: tuple[float, ...]
-    """The upper bound of each range. A value equal to a bound belongs to its range."""
-    counts: tuple[int, ...]
-    """The number of values in each range, and last the number of those above all bounds."""
-    sum: float
-    """The sum of all values."""
-
-    @property
-    def count(self) -> int:
-        """The number of all values."""
-        return sum(self.counts)
-
-
-class Distribution:
-    """Collects values for a histogram. One thread adds them, and any may read."""
-
-    __slots__ = ("_counts", "_sum")
-
-    def __init__(self) -> None:
-        self._counts = [0] * (len(BOUNDS_S) + 1)
-        self._sum = 0.0
-
-    def add(self, seconds: float) -> None:
-        """Add a value."""
-        self._counts[bisect_left(BOUNDS_S, seconds)] += 1
-        self._sum += seconds
-
-    def histogram(self) -> Histogram:
-        """The values so far."""
-        return Histogram(BOUNDS_S, tuple(self._counts), self._sum)
+__all__ = ["Histogram", "Metrics", "metrics_of"]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -12,11 +12,11 @@ import random
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
-import outcome
 import trio
 
 from replikv.errors import OutcomeUnknownError, UnavailableError
 from replikv.machine.envelope import HEADER, CommandKind, Envelope, Status
+from replikv.results import Raised, Returned, resume
 
 __all__ = ["Outcome", "Seals", "outcome_of"]
 
@@ -161,9 +161,9 @@ class Seals:
             if len(command) >= HEADER.size and command[1] == CommandKind.SEAL:
                 seal = self._seals.pop(HEADER.unpack_from(command)[4], None)
                 if seal is not None:
-                    trio.lowlevel.reschedule(seal.task, outcome.Value(result))
+                    resume(seal.task, Returned(result))
 
     def expire(self, now: float, error: Callable[[], Exception]) -> None:
         """Raise this error in the tasks whose deadline has passed."""
         for nonce in [nonce for nonce, seal in self._seals.items() if seal.deadline <= now]:
-            trio.lowlevel.reschedule(self._seals.pop(nonce).task, outcome.Error(error()))
+            resume(self._seals.pop(nonce).task, Raised(error()))

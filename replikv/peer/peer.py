@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import dataclasses
 import math
-import random
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any, Final, TypeVar
 
@@ -17,18 +17,14 @@ from replikv.errors import (
     NotLeaderError,
     OutcomeUnknownError,
     RemovedError,
-    ReplikvError,
     StorageError,
     UnavailableError,
-    UpgradeRequiredError,
-    WrongClusterError,
 )
 from replikv.forks import register_at_fork
 from replikv.logs import get_logger
 from replikv.machine.base import StateMachine
 from replikv.machine.cluster_settings import Versions
-from replikv.machine.replica import Replica
-from replikv.peer.barriers import Barriers
+from replikv.peer.callers import Callers
 from replikv.peer.connections import Connections
 from replikv.peer.doctor import diagnose
 from replikv.peer.driver import Driver
@@ -36,37 +32,39 @@ from replikv.peer.failures import is_cancellation, sole_error
 from replikv.peer.forked import forked_error
 from replikv.peer.health import HealthTracker
 from replikv.peer.leases.blocks import LeaseBlocks
-from replikv.peer.leases.client import LeaseClient
 from replikv.peer.leaving import LeavingTime
 from replikv.peer.loop_thread import LoopThread
 from replikv.peer.membership.admission import (
     COMMANDS,
-    EMPTY,
     LEARNER,
     LEASE,
     MACHINE,
     NAME,
+    ORIGIN,
     REPLACES,
     STORAGE,
     VERSION,
     VOLATILE,
     ZONE,
-    Refused,
 )
-from replikv.peer.membership.copies import ask_original, watch_for_original
+from replikv.peer.membership.announcements import Announcements
+from replikv.peer.membership.copies import ask_original
+from replikv.peer.membership.decisions import Start
 from replikv.peer.membership.demotion import demote_self
-from replikv.peer.membership.discovery import Discovery
-from replikv.peer.membership.founding import Founding
-from replikv.peer.membership.joining import Joiner, compare
+from replikv.peer.membership.founders import id_of_founders
+from replikv.peer.membership.gathering import Gathering
+from replikv.peer.membership.joining import Joiner
+from replikv.peer.membership.lifecycle import Rejoin
 from replikv.peer.membership.readiness import why_unready
 from replikv.peer.metrics import Metrics, metrics_of
 from replikv.peer.outcomes import Outcome, outcome_of
-from replikv.peer.proposals import Proposals
+from replikv.peer.proposals import Proposal
 from replikv.peer.runtime import Runtime
 from replikv.peer.sizes import ALWAYS_TAKEN_BYTES, announced
 from replikv.peer.snapshots.taking import blocking
 from replikv.peer.status import Status, status_of
-from replikv.raft.entries import NO_NODE
+from replikv.peer.system import SYSTEM, System
+from replikv.raft.entries import NO_NODE, SnapshotMetadata
 from replikv.raft.membership import MemberChange
 from replikv.raft.roles import Role
 from replikv.settings import Settings
@@ -78,6 +76,7 @@ from replikv.transport.base import Hello, Transport
 
 __all__ = ["Joining", "Peer"]
 
+P = TypeVar("P", bound=Proposal)
 T = TypeVar("T")
 
 HOLDERS_PART: Final = 0.75
@@ -114,31 +113,33 @@ class Peer:
         joining: Joining | None = None,
         machine: StateMachine | None = None,
         version: str = "",
-        randomness: random.Random | None = None,
+        system: System | None = None,
         lease_notes: LeaseNotes | None = None,
         addresses: Sequence[str] = (),
         may_replace: bool = False,
+        expect: int = 0,
+        listed: Sequence[str] = (),
     ) -> None:
         """``addresses`` are those of other members, as given for this start. With ``may_replace``, a peer that has lost
         its disk replaces the member that it was before, and a cluster is founded only by all its members together.
         """
         self.settings = settings
-        self.replica = Replica(machine)
+        self._system = system = system or SYSTEM.get()
+        self.replica = system.replica(machine)
         self._lease_notes = lease_notes
         self._noting = trio.CapacityLimiter(1)
         self._storage = storage
         self._transport = transport
         self._listen = listen
         self._joining = joining
-        self._addresses = addresses
-        self._may_replace = may_replace
-        # Whether the arguments of a first start may also join a cluster that exists already.
-        self._may_join = bool(addresses) and (may_replace or not isinstance(storage, VolatileStorage))
-        # Whether an earlier run has ended because this peer was removed.
-        self._removed_before = storage.abandoned
-        # Whether the given members belong to another cluster than the one that this peer was about to found.
-        self._other_cluster = False
-        self._random = randomness or random.Random()  # noqa: S311  # timeouts and nonces, no secrets
+        self._start = Start(
+            addresses,
+            expect=expect,
+            replaces=may_replace,
+            joins=joining is not None and storage.identity is not None,
+            listed=listed,
+        )
+        self._random = system.random()
         attributes = {
             ZONE: settings.zone,
             VERSION: version,
@@ -149,19 +150,19 @@ class Peer:
             MACHINE: str(self.replica.known.machine) if machine is not None else "",
             **announced(settings),
         }
-        self._attributes = {name: value for name, value in attributes.items() if value}
+        self._attributes = {name: value for name, value in attributes.items() if value} | {ORIGIN: ""}
         self.node_id = node_id = joining.node_id if joining is not None else own_identity(storage).node_id
         # Calls that wait for an answer, and listeners, are kept when this peer rejoins with a new runtime.
-        self._proposals = Proposals(node_id, settings.proposals_max, self._random, settings.patience_s)
-        self._barriers = Barriers(self._random.getrandbits(62))
-        self._lease_client = LeaseClient(self._random.getrandbits(62))
+        self._callers = Callers(node_id, settings, self._random)
         self._listeners: list[Callable[[], None]] = []
+        self.needs_check: Callable[[bytes], bool] = lambda _: False
+        """Whether the store has to check a command before it is proposed."""
         self.lease_blocks = LeaseBlocks()
         self.leaving = LeavingTime(settings.shutdown_timeout_s)
         # None until the storage has an identity.
         self._runtime: Runtime | None = None if storage.identity is None else self._new_runtime()
         self._runtimes_started = 1
-        self._joiner: Joiner | None = None
+        self._joiner: Joiner | Gathering | None = None
         self._health_tracker: HealthTracker | None = None
         self._listening = False
         # Whether this peer follows a leader, or leads, and has had everything that was committed before.
@@ -174,15 +175,10 @@ class Peer:
         self._nursery: trio.Nursery | None = None
         # None before ``run``.
         self._thread: LoopThread | None = None
-        # Set when the refusal of another peer ends the runtime: the error, or else the reason to rejoin.
-        self._refusal: ReplikvError | None = None
-        self._rejoin_reason = ""
-        self._refused = trio.Event()
         self._log = get_logger("peer", node=node_id)
-        self.connections = Connections(
-            node_id, transport, settings, runtime=lambda: self._alive, refused=self._refused_by
-        )
+        self.connections = Connections(node_id, transport, settings, runtime=lambda: self._alive)
         """The transport's Receiver."""
+        self.announcements = Announcements(transport, lambda: self._alive, self.start_soon)
         register_at_fork(self)
 
     @property
@@ -207,14 +203,12 @@ class Peer:
             self.settings,
             self.replica,
             attributes=self._attributes,
-            proposals=self._proposals,
-            barriers=self._barriers,
-            lease_client=self._lease_client,
+            callers=self._callers,
+            system=self._system,
             listeners=self._listeners,
             release_leases=self._release_leases_when_removed,
             randomness=self._random,
-            may_replace=self._may_replace,
-            removed=self._removed,
+            start=self._start,
         )
 
     # -- running -------------------------------------------------------------------------------------------------------
@@ -234,7 +228,7 @@ class Peer:
         try:
             self._check_addresses()
             if self._joining is not None and self._runtime is None:
-                await self._join(self._joining, self._joining.members)
+                await self._join(self._joining)
             runtime = self._alive
             await runtime.restore()
             with trio.move_on_after(self.settings.election_timeout_s):
@@ -271,27 +265,59 @@ class Peer:
         with trio.CancelScope(shield=True):
             await blocking(self._storage, self._storage.close)
 
-    async def _join(self, joining: Joining, members: Sequence[str]) -> None:
+    async def _join(self, joining: Joining, rejoin: Rejoin | None = None) -> None:
+        def members() -> Sequence[str]:
+            if rejoin is None:
+                return joining.members
+            return list(dict.fromkeys([*self._start.addresses, *self._alive.address_book.addresses()]))
+
+        former = None if rejoin is None or rejoin.other_cluster else self._alive
+        outdated = rejoin is not None and rejoin.outdated
         attributes = dict(self._attributes)
         if joining.learner:
             attributes[LEARNER] = "always"
-        if self._may_replace:
+        if self._start.replaces or outdated:
             attributes[REPLACES] = "yes"
-        self._joiner = Joiner(
+        joiner = Joiner(
             self._transport,
             self.settings,
             node_id=joining.node_id,
             address=joining.address,
             listen=joining.listen,
             attributes=attributes,
-            cluster_id=self._runtime.identity.cluster_id
-            if self._runtime is not None and not self._other_cluster
-            else "",
+            cluster_id="" if former is None else former.identity.cluster_id,
+            recognizes=former.admission.recognizes if former and (former.admission.origin or outdated) else None,
+            former=former.identity.incarnation if former and outdated and not former.admission.origin else "",
+            why=rejoin.reason if rejoin and outdated else "",
         )
-        await self._joiner.join(self._storage, members)
+        if self._start.expect and rejoin is None:
+            answered: dict[str, float] = {}
+            while self._storage.identity is None and not await self._gather(joining, answered):
+                self._joiner = joiner
+                await joiner.join(self._storage, members, patient=False)  # the last members may end meanwhile
+        else:
+            self._joiner = joiner
+            # All members in memory may be starting again. Then the one that has refused this peer ends, too.
+            founds = rejoin is not None and self._start.replaces and self._alive.unused and not self._storage.blocking
+            await joiner.join(self._storage, members, patient=not founds or bool(self._start.expect))
+            if self._storage.identity is None:
+                self._storage = self._alive.storage
         self._joiner = None
-        self._removed_before = self._other_cluster = False
         self._runtime = self._new_runtime()
+
+    async def _gather(self, joining: Joining, answered: dict[str, float]) -> bool:
+        """Look for the other processes; whether this peer has become a founder. If not, there is a cluster."""
+        storage, node_id, address = self._storage, joining.node_id, joining.address
+        incarnation = await blocking(storage, storage.draw_incarnation)
+        own = Hello(
+            cluster_id="", node_id=node_id, incarnation=incarnation, address=address, attributes=self._attributes
+        )
+        self._joiner = Gathering(copy.copy(self._transport), self.settings, own, self._start.expect, answered)
+        first = await self._joiner.gather(joining.listen, joining.members, self._random)
+        if first is not None:
+            identity = Identity(id_of_founders(first), node_id, incarnation, address, joining.listen)
+            await blocking(storage, storage.initialize, identity, SnapshotMetadata(0, 0, first))
+        return first is not None
 
     async def _run_open(self, task_status: trio.TaskStatus[None]) -> None:
         """Run until cancelled. Then leave while all parts still run, and end them after that."""
@@ -332,8 +358,6 @@ class Peer:
 
     async def _release_leases_when_removed(self) -> None:
         """Revoke the leases of this process. The leader accepts its messages for two more election timeouts."""
-        if self._survives_removal:
-            return  # this peer rejoins: ``end`` would also stop the blocks that it enters later
         await self.lease_blocks.end(self.leaving.end_peer() - (1 - HOLDERS_PART) * self.settings.shutdown_timeout_s)
 
     @trio.lowlevel.enable_ki_protection
@@ -373,7 +397,7 @@ class Peer:
                     self._open = False
                     self.replica.keyspace.recent.clear()  # the reads of these values do not check whether it is open
                     self.lease_blocks.cut_off()
-                    self._alive.fail_waiting(self.closed_error)
+                    self._callers.fail_all(self.closed_error)
 
     @trio.lowlevel.enable_ki_protection
     async def _run_part(self, part: Callable[..., Awaitable[None]], *, task_status: trio.TaskStatus[None]) -> None:
@@ -389,64 +413,26 @@ class Peer:
     async def _run_runtimes(self, *, task_status: trio.TaskStatus[None]) -> None:
         """Run one runtime after the other: a new one begins each time that this peer has to rejoin."""
         while True:
-            async with trio.open_nursery() as nursery:
-                await nursery.start(self._alive.run)
-                nursery.start_soon(self._observe)
-                nursery.start_soon(self._catch_up, self._driver)
-                runtime = self._alive
-                nursery.start_soon(
-                    watch_for_original, self._transport, self.settings, runtime.identity, runtime.admission
-                )
-                discovery = Discovery(
-                    self._transport,
-                    self.settings,
-                    self._addresses,
-                    hello=self.connections.hello,
-                    wanted=lambda: self._alive.lost,
-                    met=self._answered_at,
-                    randomness=self._random,
-                )
-                nursery.start_soon(discovery.run)
-                if runtime.founding is not None and not runtime.founding.asked:
-                    nursery.start_soon(self._ask_before_founding, discovery, runtime.founding)
-                if self._joining is not None:
-                    members = self._joining.members
-                    nursery.start_soon(compare, self._transport, self.settings, self.connections.hello(), members)
-                task_status.started()
-                task_status = trio.TASK_STATUS_IGNORED
-                await self._refused.wait()
-                if self._refusal is not None:
-                    raise self._refusal
-                nursery.cancel_scope.cancel()
+            runtime = self._alive
+            try:
+                async with trio.open_nursery() as nursery:
+                    await nursery.start(runtime.run)
+                    self._health_tracker = HealthTracker(runtime, self.doctor)
+                    runtime.observe = self._health_tracker.tick
+                    nursery.start_soon(self._catch_up, runtime.driver)
+                    nursery.start_soon(runtime.decisions.look_around)
+                    task_status.started()
+                    task_status = trio.TASK_STATUS_IGNORED
+                    rejoin = await runtime.decisions.wait()
+                    nursery.cancel_scope.cancel()
+            finally:
+                if runtime.driver.outdated and not runtime.driver.persister.abandoned:
+                    with trio.CancelScope(shield=True):
+                        await blocking(self._storage, self._storage.mark_outdated)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._expire_waiting)
-                await self._rejoin()
+                await self._rejoin(rejoin)
                 nursery.cancel_scope.cancel()
-
-    @trio.lowlevel.enable_ki_protection
-    async def _ask_before_founding(self, discovery: Discovery, founding: Founding) -> None:
-        """Look for a cluster that exists already, perhaps without any of its founding members."""
-        await founding.complete.wait()
-        while True:
-            hellos = await discovery.ask(self._alive.identity.address)
-            founding.can_ask = hellos is not None
-            if hellos is not None and not any(map(self._has_begun, hellos)):
-                break
-            await trio.sleep(self.settings.election_timeout_s)  # then this peer rejoins
-        founding.asked = True
-        self._alive.found()
-
-    def _has_begun(self, hello: Hello) -> bool:
-        """Whether this is the hello of another peer, with data, of a cluster with the configured name."""
-        same_name = hello.attributes.get(NAME, "") == self.settings.cluster_name
-        return same_name and hello.node_id != self.node_id and EMPTY not in hello.attributes
-
-    @trio.lowlevel.enable_ki_protection
-    async def _observe(self) -> None:
-        health_tracker = self._health_tracker = HealthTracker(self._alive, self.doctor)
-        while True:
-            await trio.sleep(self.settings.heartbeat_interval_s)
-            health_tracker.tick()
 
     @trio.lowlevel.enable_ki_protection
     async def _catch_up(self, driver: Driver) -> None:
@@ -456,6 +442,7 @@ class Peer:
                 with contextlib.suppress(UnavailableError):
                     await self.barrier()
                     self._caught_up = True
+                    self._alive.decisions.caught_up()
                     while driver.node.raft.leader != NO_NODE and not driver.ended:
                         await driver.leader_changed.wait()
                 self._caught_up = False
@@ -464,13 +451,12 @@ class Peer:
         finally:
             self._caught_up = False
 
-    async def _rejoin(self) -> None:
+    async def _rejoin(self, rejoin: Rejoin) -> None:
         """Join the cluster again as a learner, with an empty state: this peer was removed, or has lost its data."""
         former = self._alive
         identity = former.identity
-        members = list(dict.fromkeys([*self._addresses, *former.address_book.addresses()]))
         former.address_book.disconnect_all()
-        self._log.warning("rejoining cluster", reason=self._rejoin_reason)
+        self._log.warning("rejoining cluster", reason=rejoin.reason)
         if former.driver.persister.abandoned:
             raise StorageError(
                 f"the disk of {self.node_id} hangs, so {self.node_id} cannot rejoin the cluster: check the disk, and"
@@ -480,100 +466,31 @@ class Peer:
             await trio.sleep(self.settings.election_timeout_s)  # the same refusal may come again at once
         self._runtimes_started += 1
         if isinstance(self._storage, VolatileStorage):
-            self._storage = VolatileStorage()
+            self._storage = VolatileStorage(self._system.new_id)
         learner = self._joining is not None and self._joining.learner
+        if not isinstance(self._storage, VolatileStorage):  # a later start need not repeat learner=True
+            as_before = rejoin.outdated or not self._start.addresses
+            learner = learner or (as_before and LEARNER in former.admission.attributes_of(self.node_id))
         joining = Joining(identity.node_id, identity.address, identity.listen, learner=learner)
-        await self._join(joining, members)
-        self._refused = trio.Event()
+        await self._join(joining, rejoin)
         await self._alive.restore()
 
     @trio.lowlevel.enable_ki_protection
     async def _expire_waiting(self) -> None:
         """Between two runtimes there is no driver: raise the errors of calls whose deadline has passed here."""
-        limit_s = self.settings.request_timeout_s
 
         def why() -> str:
-            waits = self._joiner.diagnosis() if self._joiner is not None else "this peer is about to rejoin the cluster"
-            return f"no answer within {limit_s} s: {waits}"
-
-        def error() -> UnavailableError:
-            return UnavailableError(f"{why()}; nothing was changed, so it is safe to try again")
+            return self._joiner.diagnosis() if self._joiner is not None else "this peer is about to rejoin the cluster"
 
         while True:
             await trio.sleep(self.settings.heartbeat_interval_s)
-            now = trio.current_time()
-            self._proposals.expire(now, error, why)
-            self._barriers.expire(now, error)
-            self._lease_client.expire(now, error)
+            self._callers.expire(trio.current_time(), why)
 
     @trio.lowlevel.enable_ki_protection
     async def _run_transport(self, *, task_status: trio.TaskStatus[str]) -> None:
         await self._transport.run(
             self.connections, listen=self._listen or self.node_id, settings=self.settings, task_status=task_status
         )
-
-    # -- removed, refused, or met another cluster: rejoin, or end ------------------------------------------------------
-
-    def _refused_by(self, node_id: str, reason: str) -> None:
-        """Another peer has refused this one.
-
-        The runtime ends if this peer was removed, has lost its disk, or lacks the StateMachine. Any other reason may
-        pass.
-        """
-        if reason.startswith(Refused.REJOINING):
-            self._log.info("refused", peer=node_id, reason=reason)
-            return
-        runtime = self._alive
-        replaces = self._may_replace and runtime.unused and reason.startswith(Refused.INCARNATION)
-        log = self._log.info if replaces else self._log.warning
-        log("refused", peer=node_id, reason=reason)
-        runtime.refusals[node_id] = reason
-        if self._refused.is_set() or not runtime.running:
-            return
-        sentence = f"{node_id} refused {self.node_id}: {reason}"
-        if reason.startswith(Refused.REMOVED):
-            self._removed(sentence)
-        elif reason.startswith(Refused.MACHINE):
-            self._refusal = UpgradeRequiredError(sentence)
-            self._refused.set()
-        # A late refusal may be about this peer's previous incarnation: the sentence names the refused one.
-        elif reason.startswith(Refused.INCARNATION) and f"not {runtime.identity.incarnation[:8]}" in reason:
-            if not isinstance(self._storage, VolatileStorage) and not replaces:
-                self._refusal = WrongClusterError(sentence)
-            self._rejoin_reason = "the cluster knows this peer from the time before it lost its state"
-            self._refused.set()
-
-    @property
-    def _survives_removal(self) -> bool:
-        """Whether this peer rejoins after its removal.
-
-        It does when it has no data, when its last start ended with RemovedError, and when it was removed before this
-        start and has ``join=`` beside ``members=``: these arguments ask it to continue or to join, as needed. A peer
-        that was removed after it has known a leader ends: the operator has removed a running process.
-        """
-        removed_while_down = self._may_replace and not self._driver.has_followed
-        return self._may_join and (self._removed_before or self._alive.unused or removed_while_down)
-
-    def _removed(self, sentence: str) -> None:
-        """This peer is not a member any more."""
-        if not self._survives_removal:
-            self._refusal = RemovedError(sentence)
-        self._rejoin_reason = "this peer was removed before"
-        self._refused.set()
-
-    def _answered_at(self, address: str, hello: Hello) -> None:
-        """A peer has answered at one of the given addresses."""
-        runtime = self._alive
-        if hello.node_id == self.node_id:
-            return
-        if hello.cluster_id == runtime.identity.cluster_id:
-            runtime.note_hello(hello)
-            runtime.address_book.answered(hello)
-            return
-        if self._may_join and runtime.driver.founding and self._has_begun(hello):
-            self._other_cluster = True
-            self._rejoin_reason = f"{hello.node_id} at {address} belongs to a cluster that exists already"
-            self._refused.set()
 
     # -- the store's replicator ----------------------------------------------------------------------------------------
 
@@ -618,7 +535,8 @@ class Peer:
                 f" {self._failure}"
             )
         return ClusterClosedError(
-            f"the cluster of {self.node_id} is not open: use it inside its block, or until it is shut down"
+            f"the cluster of {self.node_id} is not open: use it inside its block, or until it is shut down; after a new"
+            " start, take cluster.store again"
         )
 
     def propose(self, kind: int, payload: bytes, deadline: float | None = None) -> Coroutine[Any, Any, bytes]:
@@ -635,6 +553,18 @@ class Peer:
             return driver.proposals.submit(kind, payload, driver.expect())
         driver.wake()
         return driver.proposals.submit_with_early_deadline(kind, payload, min(deadline, driver.deadline()))
+
+    def propose_as(self, make: type[P], kind: int, payload: bytes, caller: Any) -> P | None:
+        """Queue a proposal of this class, for a caller that is no task. None if this is not the ordinary case."""
+        runtime = self._runtime
+        if not self._open or runtime is None or runtime.removed.is_set() or self.needs_check(payload):
+            return None
+        driver = runtime.driver
+        if len(payload) > ALWAYS_TAKEN_BYTES:
+            driver.sizes.check(len(payload))
+        proposal = make(driver.proposals, kind, payload, caller, driver.expect())
+        driver.proposals.add(proposal)
+        return proposal
 
     async def _propose_removed(self, kind: int, payload: bytes) -> bytes:
         """Propose a command after the removal of this peer. It does not receive the outcome, so it waits briefly."""
@@ -691,6 +621,7 @@ class Peer:
         self._check_caller()
         driver = self._driver
         driver.wake()
+        driver.placement.operations += 1
         await driver.barriers.wait(driver.deadline())
 
     async def ask_of_lease(self, lease: int, *, renew: bool) -> tuple[float, int, int]:
@@ -759,6 +690,11 @@ class Peer:
                 if leader := self._driver.node.raft.leader:
                     return leader
 
+    async def wait_disconnected(self, node_id: str) -> None:
+        """Return when this peer has no connection to the member."""
+        while (runtime := self._runtime) is not None and runtime.running and runtime.address_book.connected(node_id):
+            await runtime.driver.connection_lost.wait()
+
     async def wait_ready(self) -> None:
         """As :meth:`Cluster.wait_ready`."""
         self._check_caller()
@@ -803,6 +739,7 @@ class Peer:
                     self.check_open()
             if node.raft.leader != successor:
                 raise UnavailableError(f"{successor} did not take leadership over in time: {driver.why()}")
+        driver.placement.keep(successor)
         await trio.lowlevel.checkpoint()
 
     async def snapshot(self) -> None:

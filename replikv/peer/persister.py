@@ -17,7 +17,7 @@ import trio
 
 from replikv.errors import StorageError
 from replikv.logs import get_logger
-from replikv.peer.metrics import Distribution
+from replikv.peer.histograms import Distribution
 from replikv.raft.stable import Write
 from replikv.storage.base import NoDescriptorError, Storage, StorageFullError
 from replikv.threads import NoThreadError, run_in_thread, try_in_thread

@@ -23,14 +23,14 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final
 
-import outcome
 import trio
 
 from replikv.errors import InternalError, OutcomeUnknownError, UnavailableError
 from replikv.machine.envelope import CommandKind, Envelope, Status, pack_commands, pack_head
 from replikv.machine.sessions import WINDOW, Sessions
-from replikv.peer.metrics import Distribution
+from replikv.peer.histograms import Distribution
 from replikv.peer.outcomes import Seals
+from replikv.results import Raised, resume
 
 __all__ = ["Proposal", "Proposals"]
 
@@ -44,7 +44,7 @@ UNSETTLED_MAX: Final = WINDOW // 2
 class Proposal:
     """A command, and the task that waits for its result.
 
-    It is also what the task is rescheduled with: trio unwraps it as an ``outcome.Value``, which takes longer to make.
+    It is also what the task is rescheduled with: trio unwraps it as a ``Returned``, which takes longer to make.
     """
 
     __slots__ = ("attempts", "deadline", "handed_ticks", "kind", "owner", "payload", "result", "sequence", "task")
@@ -73,6 +73,10 @@ class Proposal:
             self.task = None
             self.result = result
             trio.lowlevel.reschedule(task, self)  # type: ignore[arg-type]  # as the docstring of the class says
+
+    def fail(self, task: trio.lowlevel.Task, error: Exception) -> None:
+        """Wake the task, which this proposal has had until now, with an error."""
+        resume(task, Raised(error))
 
     def abandon(self, _: object) -> trio.lowlevel.Abort:
         """The task was cancelled."""
@@ -162,6 +166,10 @@ class Proposals:
         if session == self.session:
             self._unsettled.pop(sequence, None)
         return answer
+
+    def add(self, proposal: Proposal) -> None:
+        """As :meth:`submit`, for a proposal that answers its caller itself."""
+        self._queue.append(proposal)
 
     # -- handing over --------------------------------------------------------------------------------------------------
 
@@ -267,6 +275,11 @@ class Proposals:
         if not self.session:
             return self._registration_handed_ticks is None
         return bool(self._again) or (bool(self._queue) and len(self._handed) < self._in_flight_max)
+
+    @property
+    def idle(self) -> bool:
+        """Whether no caller waits."""
+        return not (self._queue or self._handed or self._seals)
 
     @property
     def in_flight(self) -> int:
@@ -424,7 +437,7 @@ class Proposals:
             self._timed = None
         if task is not None:
             self.failed += 1
-            trio.lowlevel.reschedule(task, outcome.Error(error if isinstance(error, Exception) else error()))
+            proposal.fail(task, error if isinstance(error, Exception) else error())
 
     @staticmethod
     def _unknown(session: int, sequence: int, why: str) -> OutcomeUnknownError:

@@ -39,6 +39,7 @@ __all__ = [
     "FrameKind",
     "LeaseAnswers",
     "LeaseQuestions",
+    "Load",
     "MalformedFrameError",
     "Moved",
     "Part",
@@ -49,6 +50,7 @@ __all__ = [
     "encode_forwarded",
     "encode_lease_answers",
     "encode_lease_questions",
+    "encode_load",
     "encode_message",
     "encode_moved",
     "encode_part",
@@ -79,6 +81,7 @@ class FrameKind(enum.IntEnum):
     MOVED = 34
     DIGEST = 35
     PART = 36
+    LOAD = 37
     LEASE_QUESTIONS = 40
     LEASE_ANSWERS = 41
     SNAPSHOT_HEADER = 64
@@ -104,6 +107,15 @@ class Moved(NamedTuple):
     node_id: str
     incarnation: str
     address: str
+
+
+class Load(NamedTuple):
+    """A word about where the leader of this term should run: see placement.py. Unknown words are ignored."""
+
+    word: int
+    term: int
+    percent: int = 0
+    """Of a core, which the application of the sender uses."""
 
 
 class Digest(NamedTuple):
@@ -152,7 +164,7 @@ class SnapshotHeader(NamedTuple):
 
 
 Content: TypeAlias = (
-    Message | Forwarded | Refusal | Moved | Digest | Part | LeaseQuestions | LeaseAnswers | SnapshotHeader
+    Message | Forwarded | Refusal | Moved | Load | Digest | Part | LeaseQuestions | LeaseAnswers | SnapshotHeader
 )
 """The content of a frame."""
 
@@ -164,6 +176,7 @@ NUMBER_MAX: Final = 1 << 62
 and fits eight bytes."""
 
 _APPEND: Final = struct.Struct(">BQQQQI")  # kind, term, previous index, previous term, commit, entries
+_LOAD: Final = struct.Struct(">BBQB")  # kind, word, term, percent
 _ENTRY_KINDS: Final = frozenset(map(int, EntryKind))
 _ENTRY: Final = struct.Struct(">QBI")  # term, kind, bytes of data; the index follows from the position
 _APPEND_RESPONSE: Final = struct.Struct(">BQQ?QQ")  # kind, term, index, reject, hint index, hint term
@@ -259,6 +272,11 @@ def encode_refusal(batch: int, leader: str) -> bytes:
 def encode_moved(moved: Moved) -> bytes:
     """The frame of :class:`Moved`."""
     return bytes([FrameKind.MOVED]) + json.dumps(moved, separators=(",", ":"), ensure_ascii=False).encode()
+
+
+def encode_load(load: Load) -> bytes:
+    """The frame of :class:`Load`."""
+    return _LOAD.pack(FrameKind.LOAD, load.word, load.term, load.percent)
 
 
 def encode_digest(digest: Digest) -> bytes:
@@ -453,6 +471,11 @@ def _decode_moved(frame: bytes, _sender: str, _to: str) -> Moved:
     return Moved(*words)
 
 
+def _decode_load(frame: bytes, _sender: str, _to: str) -> Load:
+    _, word, term, percent = _LOAD.unpack(frame)
+    return Load(word, term, percent)
+
+
 def _decode_digest(frame: bytes, _sender: str, _to: str) -> Digest:
     _, made, position, state, machine = _DIGEST.unpack_from(frame)  # other formats may have more bytes
     return Digest(made, position, StateDigest(state, machine))
@@ -507,6 +530,7 @@ _DECODERS: Final[Mapping[int, Callable[[bytes, str, str], Content]]] = {
     FrameKind.FORWARDED: _decode_forwarded,
     FrameKind.REFUSAL: _decode_refusal,
     FrameKind.MOVED: _decode_moved,
+    FrameKind.LOAD: _decode_load,
     FrameKind.DIGEST: _decode_digest,
     FrameKind.PART: _decode_part,
     FrameKind.LEASE_QUESTIONS: _decode_lease_questions,

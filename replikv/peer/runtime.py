@@ -1,37 +1,37 @@
 """The runtime of a peer: its parts, from the restore of its state until its end.
 
-A peer usually has one runtime. The exception is a peer without a disk that returns to a cluster which already knows it:
-it ends its first runtime, joins again, and continues with a second one (``peer.py``).
+A peer has one runtime, and another each time that it joins its cluster again (``membership/lifecycle.py``).
 """
 
 from __future__ import annotations
 
+import math
 import random
+from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 
 import trio
 
-from replikv.errors import ClusterClosedError
 from replikv.logs import get_logger
 from replikv.machine.replica import Replica
-from replikv.peer.barriers import Barriers
+from replikv.peer.callers import Callers
 from replikv.peer.doctor import RECENT_S
 from replikv.peer.driver import Driver
-from replikv.peer.leases.client import LeaseClient
 from replikv.peer.membership.addresses import AddressBook
 from replikv.peer.membership.admission import Admission
 from replikv.peer.membership.changes import MembershipChanges
+from replikv.peer.membership.decisions import Decisions, Start
 from replikv.peer.membership.founding import Founding
-from replikv.peer.proposals import Proposals
 from replikv.peer.restoring import Restoring
 from replikv.peer.sizes import entry_bytes_max
 from replikv.peer.snapshots.receiving import SnapshotReceiver
 from replikv.peer.snapshots.sending import SnapshotSender
 from replikv.peer.snapshots.taking import blocking
+from replikv.peer.system import System
 from replikv.raft.core import Config
 from replikv.raft.entries import NO_NODE, EntryKind
 from replikv.raft.membership import Membership
-from replikv.raft.node import RawNode
+from replikv.raft.messages import Message
 from replikv.raft.roles import Role
 from replikv.settings import Settings
 from replikv.storage.base import Identity, Storage
@@ -54,16 +54,13 @@ class Runtime:
         replica: Replica,
         *,
         attributes: Mapping[str, str],
-        proposals: Proposals,
-        barriers: Barriers,
-        lease_client: LeaseClient,
+        callers: Callers,
+        system: System,
         listeners: list[Callable[[], None]],
         release_leases: Callable[[], Awaitable[None]],
         randomness: random.Random,
-        may_replace: bool,
-        removed: Callable[[str], None],
+        start: Start,
     ) -> None:
-        """``may_replace`` as for the peer."""
         assert storage.identity is not None
         self.identity: Identity = storage.identity
         self.storage = storage
@@ -71,6 +68,11 @@ class Runtime:
         self.replica = replica
         self.removed = trio.Event()
         """Set when this peer was removed from the cluster."""
+        self.tick_due = math.inf
+        """When the next tick should come."""
+        self.observe: Callable[[], None] = lambda: None
+        """Called at each tick that is not left out."""
+        self._awaiting_loss = trio.lowlevel.ParkingLot()
         self.running = False
         """Whether all parts are running."""
         self.ended = trio.Event()
@@ -79,6 +81,8 @@ class Runtime:
         """The progress of the restore; None before and after it."""
         self.refusals: dict[str, str] = {}
         """Node id -> the reason of its last refusal of this peer."""
+        self.breaks: Counter[str] = Counter()
+        """Node id -> how often its connection has ended since its log last grew. The health tracker resets it."""
         # Node id of a member -> when this peer last refused it, and the reason.
         self._declined: dict[str, tuple[float, str]] = {}
         self._transport = transport
@@ -94,34 +98,42 @@ class Runtime:
         self.driver = Driver(
             node_id=self.identity.node_id,
             settings=settings,
-            node=RawNode(core_config(self.identity.node_id, settings, snapshot.index), image, randomness),
+            node=system.node(core_config(self.identity.node_id, settings, snapshot.index), image, randomness),
             storage=storage,
             transport=transport,
             replica=replica,
             admission=self.admission,
-            proposals=proposals,
-            barriers=barriers,
-            lease_client=lease_client,
+            callers=callers,
             listeners=listeners,
             send_snapshot=self._send_snapshot,
             membership_applied=self._membership_applied,
             moved=self.address_book.moved,
+            set_back=self._set_back,
             randomness=randomness,
+            make_persister=system.persister,
+            make_applier=system.applier,
+            make_taker=system.taker,
+            clock=system.clock(settings.heartbeat_interval_s),
+            cpu_s=system.cpu_s,
+            make_observer=system.observer,
         )
         self.sender = SnapshotSender(
             storage, transport, settings, self._snapshot_sent, self.driver.sizes.frame_bytes_of
         )
         self.founding: Founding | None = None
         """What this peer knows of the other members while it waits for the start of a new cluster; otherwise None."""
-        if storage.unused and (may_replace or snapshot.membership.voters != {self.identity.node_id}):
+        if storage.unused and (start.replaces or snapshot.membership.voters != {self.identity.node_id}):
             self.founding = Founding(
-                self.identity.node_id, snapshot.membership, settings.founding_timeout_s, asks=may_replace
+                self.identity.node_id,
+                snapshot.membership,
+                settings.founding_timeout_s,
+                asks=start.replaces and not start.expect,
             )
             self.driver.founding = True
         self.admission.is_empty = self._is_empty
         # Whether this peer holds the first election of a new cluster.
         self._campaigns_first = False
-        self._on_removed = removed
+        self.decisions: Decisions = Decisions(self, start, transport, randomness)
         self.receiver = SnapshotReceiver(storage, replica, settings, self.driver.snapshot_lock, self.driver.install)
         self.membership_changes = MembershipChanges(self.identity, self.driver, transport, settings)
         self._log = get_logger("peer", node=self.identity.node_id)
@@ -172,7 +184,8 @@ class Runtime:
                 nursery.start_soon(self._tick)
                 nursery.start_soon(self._end_when_removed)
                 self._follow_membership(self.admission.membership)
-                if self.admission.membership.voters == {self.identity.node_id} and not driver.founding:
+                alone = self.admission.membership.voters == {self.identity.node_id}
+                if alone and not (driver.founding or driver.outdated):
                     driver.node.campaign()  # the only voter need not wait for another leader
                 driver.wake()
                 self.running = True
@@ -268,26 +281,46 @@ class Runtime:
         with trio.CancelScope(shield=True):
             await blocking(self.storage, self.storage.close)
 
-    def fail_waiting(self, error: Callable[[], ClusterClosedError]) -> None:
-        """Raise an error in all callers that wait for an answer."""
-        self.driver.proposals.fail_all(error, "the cluster was closed before an answer came")
-        self.driver.barriers.fail_all(error)
-        self.driver.lease_messages.lease_client.fail_all(error)
-
     @trio.lowlevel.enable_ki_protection
     async def _tick(self) -> None:
+        """The only timer of a peer that has nothing to do."""
+        driver, raft, settings = self.driver, self.driver.node.raft, self.settings
         while True:
-            await trio.sleep(self.settings.heartbeat_interval_s)
-            self.driver.tick()
-            raft = self.driver.node.raft
-            self.address_book.tick(self.driver.ticks, raft.leader, raft.leader_silence)
-            self.found()
-            if self._campaigns_first:
-                self._campaign_first()
-            if self.driver.founding:
-                # Peers send no messages before the cluster starts, so each connected voter counts as alive.
-                connected = filter(self.address_book.connected, self.admission.membership.voters)
-                self.driver.voter_manager.heard.update(dict.fromkeys(connected, self.driver.ticks))
+            self.tick_due = trio.current_time() + settings.heartbeat_interval_s
+            # With lease_reads, the count of ticks is a promise to the leader.
+            if raft.role is Role.FOLLOWER and driver.calm and not settings.lease_reads:
+                self.tick_due = math.inf
+                votes = raft.membership.is_voter(raft.id)
+                ticks, self.tick_due = await driver.rest.wait(votes=votes, silent_ticks=raft.leader_silence + 1)
+                self.decisions.tick()
+                driver.make_up(ticks)
+            await trio.sleep_until(self.tick_due)
+            driver.tick()
+            if not driver.dozing or trio.current_time() > self.tick_due + settings.heartbeat_interval_s:
+                self._look_around()
+
+    def _look_around(self) -> None:
+        driver, raft = self.driver, self.driver.node.raft
+        self.decisions.tick()
+        self.address_book.tick(driver.ticks, raft.leader, 0 if raft.role is Role.LEADER else raft.leader_silence)
+        self.address_book.dial_senders(driver.voter_manager.heard)
+        self.found()
+        if self._campaigns_first:
+            self._campaign_first()
+        if driver.founding:
+            # Peers send no messages before the cluster starts, so each connected voter counts as alive.
+            connected = filter(self.address_book.connected, self.admission.membership.voters)
+            driver.voter_manager.heard.update(dict.fromkeys(connected, driver.ticks))
+        if self.lost:
+            self._awaiting_loss.unpark_all()
+        self.observe()
+
+    async def wait_lost(self) -> bool:
+        """Return when :attr:`lost` is true; whether it was so at once."""
+        if self.lost:
+            return True
+        await self._awaiting_loss.park()
+        return False
 
     @trio.lowlevel.enable_ki_protection
     async def _end_when_removed(self) -> None:
@@ -303,10 +336,12 @@ class Runtime:
             await trio.sleep(2 * self.settings.heartbeat_interval_s)
             if self.identity.node_id in self.admission.membership.ids:
                 self.removed = trio.Event()  # removed and added again before this peer knew of either
-        await self._release_leases()
-        self._on_removed(
-            f"{self.identity.node_id} was removed from the cluster: to add it again, start it with join= or members="
-        )
+        if self.decisions.ends_by_removal:  # a peer that joins again keeps its leases
+            await self._release_leases()
+        self.decisions.removed()
+
+    def _set_back(self, message: Message, evidence: str) -> None:
+        self.decisions.set_back(message, evidence)
 
     def _membership_applied(self, membership: Membership) -> None:
         if self.running:  # before that, entries of the past are applied

@@ -86,10 +86,14 @@ class Sizes:
         self._node_id = node_id
         self._smallest = node_id
         self._taken = entry_bytes_max(settings)
+        self._as_of = -1
         self.find_smallest()
 
     def find_smallest(self) -> None:
         """Find the member with the smallest limit. Called once per tick, and before a command is refused."""
+        if self._as_of == self._admission.changes:
+            return
+        self._as_of = self._admission.changes
         self._smallest, self._taken = self._node_id, entry_bytes_max(self._settings)
         for node_id in self._admission.membership.members:
             attributes = self._admission.attributes_of(node_id)

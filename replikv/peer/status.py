@@ -62,6 +62,9 @@ class Status:
     """The version of the application's StateMachine that is in use; 0 without one."""
     leader_for_s: float = 0.0
     """For how long this peer has known the present leader, or has known of none."""
+    origin: str = ""
+    """The random identity of the cluster, which differs between two clusters with the same ``cluster_id``. Empty until
+    the first leader has recorded it."""
 
 
 def status_of(identity: Identity, driver: Driver, *, leader_for_s: float) -> Status:
@@ -72,7 +75,12 @@ def status_of(identity: Identity, driver: Driver, *, leader_for_s: float) -> Sta
     progress = {
         node_id: each for node_id, each in raft.tracker.progress.items() if leading and node_id != driver.node_id
     }
-    unreachable = {*driver.missing(), *(node_id for node_id, each in progress.items() if not each.recent_active)}
+    # ``recent_active`` alone is cleared at each check of the quorum, until the next answer.
+    heard, lately = driver.voter_manager.heard, driver.ticks - driver.settings.election_ticks
+    active = {
+        node_id for node_id, each in progress.items() if each.recent_active or heard.get(node_id, lately) > lately
+    }
+    unreachable = {*driver.missing(), *(progress.keys() - active)}
     return Status(
         node_id=identity.node_id,
         cluster_id=identity.cluster_id,
@@ -96,11 +104,12 @@ def status_of(identity: Identity, driver: Driver, *, leader_for_s: float) -> Sta
         ),
         progress=MappingProxyType(
             {
-                node_id: Progress(each.match, each.next, each.state.name.lower(), each.recent_active)
+                node_id: Progress(each.match, each.next, each.state.name.lower(), node_id in active)
                 for node_id, each in progress.items()
             }
         ),
         commands_version=driver.replica.governance.versions.commands,
         machine_version=driver.replica.governance.versions.machine,
         leader_for_s=leader_for_s,
+        origin=driver.admission.origin,
     )

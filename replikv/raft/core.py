@@ -17,7 +17,7 @@ import dataclasses
 from random import Random
 
 from replikv.errors import ConfigurationError, InternalError
-from replikv.raft import elections, leader, reads, reconfiguration, replication, transfer
+from replikv.raft import elections, failover, leader, reads, reconfiguration, replication, transfer
 from replikv.raft.entries import NO_NODE, EntryKind, HardState, SnapshotMetadata
 from replikv.raft.errors import ProposalDroppedError
 from replikv.raft.histories import TWO_HISTORIES, two_leaders
@@ -138,6 +138,11 @@ class Raft:
         # Ticks since this node last answered any leader. That leader may hold a lease that depends on the answer, so a
         # restart counts as an answer, and a new term does not reset this.
         self.leader_silence = 0
+        # The leader of this term whose process seems to have ended, the ticks since then, and the last request for a
+        # pre-vote that this node has ignored in this tick: see failover.py.
+        self.gone_leader = NO_NODE
+        self.gone_ticks = 0
+        self.ignored_request: RequestVote | None = None
         # The (term, index) up to which this node has acknowledged entries since the last tick.
         self.acknowledged = (0, 0)
         # The time of the current input, in ticks of the runtime's clock; None while it is unknown.
@@ -162,6 +167,8 @@ class Raft:
         self.uncommitted_bytes = 0
         # The number of heartbeat rounds: learners receive heartbeats in turn.
         self.heartbeats = 0
+        # Whether nothing has happened for a while, as the runtime has told with the last tick.
+        self.quiet = False
         self.reads = ReadQueue()
         self.lease = ReadLease(config.election_ticks)
         # Whether the followers have not been sent the newest commit index yet.
@@ -219,7 +226,7 @@ class Raft:
         self.role = role
         if term != self.term:
             self.term = term
-            self.vote = NO_NODE
+            self.vote = self.gone_leader = NO_NODE
         self.leader = NO_NODE
         self.election_elapsed = 0
         self.randomized_election_ticks = self.random.randint(
@@ -251,6 +258,10 @@ class Raft:
         elif self.election_elapsed >= self.randomized_election_ticks and elections.promotable(self):
             self.election_elapsed = 0
             elections.campaign(self)
+        elif self.leader_silence >= 2 * self.config.election_ticks and self.id in self.membership.learners:
+            self.leader = NO_NODE  # a voter has campaigned by now, and so has given up its leader
+        else:
+            failover.tick(self)
 
     def commit_alone(self) -> None:
         """On the only voter, commit the durable log, up to the next membership change.
@@ -301,6 +312,7 @@ class Raft:
             return
         if isinstance(message, RequestVote):
             elections.handle_request(self, message)
+            failover.answered(self, message)
         elif self.role is Role.LEADER:
             leader.step(self, message)
         else:
@@ -325,6 +337,7 @@ class Raft:
             return False  # damaged data: to follow it would use up the terms on every disk
         if isinstance(message, RequestVote):
             if not message.transfer and elections.sticks_to_leader(self):
+                self.ignored_request = message if message.pre_vote else None
                 return False
             if message.pre_vote:
                 return True  # the candidate has not entered that term yet
@@ -343,6 +356,7 @@ class Raft:
             self.election_elapsed = 0
             self.leader_silence = 0
             self.leader = message.sender
+            self.gone_leader = NO_NODE
             if isinstance(message, AppendEntries):
                 self._handle_append(message)
             elif isinstance(message, Heartbeat):

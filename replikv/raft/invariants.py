@@ -388,7 +388,7 @@ class Invariants:
         before = max((known for known in self._memberships if known <= index), default=None)
         if before is None:
             self._memberships[index] = membership
-        elif self._memberships[before] != membership:  # a snapshot repeats the membership of the last change
+        elif _agreed(self._memberships[before]) != _agreed(membership):  # a snapshot repeats that of the last change
             if before == index or max(self._memberships) > index:
                 _broken(
                     "one configuration", f"{raft.id} has {membership} from entry {index} on, other nodes have another"
@@ -396,6 +396,12 @@ class Invariants:
             if not majorities_meet(self._memberships[before], membership):
                 _broken("quorum overlap", f"majorities may not overlap at entry {index}: {membership} follows {before}")
             self._memberships[index] = membership
+
+
+def _agreed(membership: Membership) -> Membership:
+    """Without the addresses that no entry has recorded yet: those come from the arguments of each peer."""
+    first = {name: one for name, one in membership.members.items() if not (one.attributes or one.bound_index)}
+    return membership.with_records({name: dataclasses.replace(one, address="") for name, one in first.items()})
 
 
 def _check_change_alone(raft: Raft, index: int) -> None:

@@ -43,7 +43,7 @@ def tick(raft: Raft) -> None:
             return
         # A transfer that takes longer than an election timeout is cancelled (thesis 3.10).
         raft.transferee = NO_NODE
-    replication.broadcast_heartbeat(raft)
+    replication.heartbeat_voters(raft)
     replication.heartbeat_learners(raft)
     reconfiguration.leave_if_due(raft)
     if not raft.tracker.membership.is_voter(raft.id):

@@ -24,7 +24,7 @@ from random import Random
 from typing import NamedTuple
 
 from replikv.errors import InternalError
-from replikv.raft import elections, leader, reconfiguration, replication, transfer
+from replikv.raft import elections, failover, leader, reconfiguration, replication, transfer
 from replikv.raft.core import Config, Raft
 from replikv.raft.entries import NO_NODE, Entry, EntryKind, HardState
 from replikv.raft.errors import ProposalDroppedError
@@ -64,8 +64,9 @@ class RawNode:
 
     # -- input ---------------------------------------------------------------------------------------------------------
 
-    def tick(self) -> None:
-        """A tick has passed: one heartbeat interval."""
+    def tick(self, *, quiet: bool = False) -> None:
+        """A tick has passed: one heartbeat interval. The leader of a ``quiet`` cluster sends fewer heartbeats."""
+        self.raft.quiet = quiet
         self.raft.tick()
 
     def step(self, message: Message) -> None:
@@ -152,6 +153,10 @@ class RawNode:
         """Messages to the node, or the connection to it, were lost."""
         if self.raft.role is Role.LEADER:
             replication.report_unreachable(self.raft, node_id)
+
+    def report_gone(self, node_id: str) -> None:
+        """A new connection to the node has failed: its process may have ended (failover.py)."""
+        failover.report_gone(self.raft, node_id)
 
     def report_snapshot(self, node_id: str, *, failed: bool) -> None:
         """The snapshot of an InstallSnapshot was sent, or ``failed``."""

@@ -188,8 +188,13 @@ class Tracker:
     def switch(self, membership: Membership, next_index: int) -> None:
         """Change to a new membership. Members that stay keep their progress; ``next_index`` is the first for new ones.
 
-        A new member counts as active until the next check of the quorum, because it had no time to answer.
+        A new member counts as active until the next check of the quorum, because it had no time to answer. A member
+        with another incarnation is a new one: it does not have what the former one has acknowledged.
         """
+        for node_id, record in self.membership.members.items():
+            later = membership.members.get(node_id)
+            if record.incarnation and later is not None and later.incarnation != record.incarnation:
+                self.progress.pop(node_id, None)
         self.membership = membership
         known, self.progress = self.progress, {}
         for node_id in sorted(membership.ids):

@@ -16,10 +16,10 @@ from replikv.raft.stable import CompactedIndexError
 if TYPE_CHECKING:
     from replikv.raft.core import Raft
 
-__all__: list[str] = []
+__all__ = ["resting_learner_ticks", "resting_voter_ticks"]
 
 LEARNER_HEARTBEATS = 3
-"""Heartbeats to a learner per election timeout. The learner counts as alive if it answers one of them."""
+"""Heartbeats per election timeout to a learner that lacks entries. It counts as alive if it answers one of them."""
 
 
 # -- the leader's log --------------------------------------------------------------------------------------------------
@@ -81,15 +81,38 @@ def broadcast_heartbeat(raft: Raft) -> None:
             send_heartbeat(raft, node_id)
 
 
+def resting_voter_ticks(election_ticks: int) -> int:
+    """The ticks between the heartbeats to the voters of a quiet cluster. An election timeout has at least five."""
+    return 2 if election_ticks >= 10 else 1
+
+
+def heartbeat_voters(raft: Raft) -> None:
+    """Send the heartbeats of a tick to the voters. In a quiet cluster, they are most of the work of all peers."""
+    rests = raft.quiet and not raft.config.read_lease
+    if not rests or raft.heartbeats % resting_voter_ticks(raft.config.election_ticks) == 0:
+        broadcast_heartbeat(raft)
+
+
+def resting_learner_ticks(election_ticks: int) -> int:
+    """The ticks between the heartbeats to a learner that has the whole log. Less than an election timeout."""
+    return max(1, election_ticks * 7 // 10)
+
+
 def heartbeat_learners(raft: Raft) -> None:
     """Send heartbeats to learners, in turn, a few times per election timeout: learners start no election.
 
     A learner that is being probed receives every heartbeat, as a voter does: its answer triggers the next probe.
+    Those with the whole log receive the fewest, and all at one tick, which wakes the leader least often.
     """
     turns = max(1, raft.config.election_ticks // LEARNER_HEARTBEATS)
     raft.heartbeats += 1
+    all_due, last_index = (
+        raft.heartbeats % resting_learner_ticks(raft.config.election_ticks) == 0,
+        raft.log.last_index(),
+    )
     for place, (node_id, progress) in enumerate(raft.tracker.progress.items()):
-        due = (raft.heartbeats + place) % turns == 0 or progress.state is not ProgressState.REPLICATE
+        in_turn = progress.match < last_index and (raft.heartbeats + place) % turns == 0
+        due = all_due or in_turn or progress.state is not ProgressState.REPLICATE
         if due and node_id != raft.id and not raft.tracker.membership.is_voter(node_id):
             send_heartbeat(raft, node_id)
 

@@ -10,6 +10,8 @@ from replikv.recipes.lock import Lock
 from replikv.recipes.queue import DeadItem, Delivery, Queue, QueueStatistics
 from replikv.recipes.read_write_lock import ReadWriteLock
 from replikv.recipes.registry import Balancer, Endpoint, EndpointWatch, NoEndpointError, Registration, ServiceRegistry
+from replikv.recipes.runs import Run
+from replikv.recipes.schedule import Schedule
 from replikv.recipes.semaphore import Semaphore
 
 __all__ = [
@@ -31,6 +33,8 @@ __all__ = [
     "QueueStatistics",
     "ReadWriteLock",
     "Registration",
+    "Run",
+    "Schedule",
     "Semaphore",
     "ServiceRegistry",
 ]

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-import threading
+import sys
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager
 from contextvars import ContextVar
-from types import TracebackType
-from typing import Any, Final, TypeVar
+from types import FrameType, TracebackType
+from typing import Any, Final, Protocol, TypeVar
 
 import trio
 
@@ -19,8 +19,21 @@ __all__ = ["Acquiring", "Holders", "current_user"]
 
 T = TypeVar("T")
 
-current_user: Final[ContextVar[object]] = ContextVar("current_user")
-"""The task of asyncio, or the thread, for which a task of trio uses a recipe. Not set for tasks of trio themselves."""
+
+class User(Protocol):
+    """A block or a call on asyncio or threads, for which a task of trio uses a recipe."""
+
+    kind: str
+    """Either "thread" or "task"."""
+
+    @property
+    def around(self) -> Sequence[object]:
+        """The users whose bodies have called this one."""
+        ...
+
+
+current_user: Final[ContextVar[User | None]] = ContextVar("current_user", default=None)
+"""None for tasks of trio themselves."""
 
 
 class Holders:
@@ -32,14 +45,17 @@ class Holders:
         self._store = store
         # Tasks that hold or wait through this object. A task that entered twice would wait for itself.
         self._tasks: set[object] = set()
+        # Task -> its block, and the frame of its ``async with``. __aexit__ does not get the block that it ends.
+        self._blocks: dict[trio.lowlevel.Task, tuple[AbstractAsyncContextManager[Any], FrameType | None]] = {}
 
     @contextlib.contextmanager
     def once(self) -> Iterator[None]:
         """Run the block. Raises RuntimeError if this task is in such a block already."""
         self._store.check_thread()
-        task = current_user.get(trio.lowlevel.current_task())
-        if task in self._tasks:
-            kind = "thread" if isinstance(task, threading.Thread) else "task"
+        user = current_user.get()
+        task = user or trio.lowlevel.current_task()
+        if not self._tasks.isdisjoint([task] if user is None else user.around):
+            kind = "task" if user is None else user.kind
             raise RuntimeError(
                 f"this {kind} holds {self.contenders.prefix.rstrip('/')} already, or waits for it, and would wait for"
                 " itself: pass the result of the first block to the code that needs it"
@@ -50,15 +66,27 @@ class Holders:
         finally:
             self._tasks.remove(task)
 
-    def own(self, blocks: dict[trio.lowlevel.Task, T]) -> T:
-        """Remove and return the block of this task. Raises RuntimeError if it has none."""
-        block = blocks.pop(trio.lowlevel.current_task(), None)
-        if block is None:
+    async def enter(self, block: AbstractAsyncContextManager[T]) -> T:
+        """Enter a block, in ``__aenter__`` of a recipe."""
+        statement = sys._getframe(1).f_back
+        value = await block.__aenter__()
+        self._blocks[trio.lowlevel.current_task()] = block, statement
+        return value
+
+    def own(self) -> AbstractAsyncContextManager[Any]:
+        """Remove and return the block that ``__aexit__`` of a recipe ends. Raises RuntimeError if there is none.
+
+        Another task closes a generator that was left early. Trio reports that as an error, but the lease must end.
+        """
+        task, statement = trio.lowlevel.current_task(), sys._getframe(1).f_back
+        if task not in self._blocks:
+            task = next((other for other, (_, by) in self._blocks.items() if by is statement), task)
+        if task not in self._blocks:
             raise RuntimeError(
                 f"this task does not hold {self.contenders.prefix.rstrip('/')}: only the task that has entered the"
                 " 'async with' block may leave it"
             )
-        return block
+        return self._blocks.pop(task)[0]
 
     @contextlib.asynccontextmanager
     async def hold(
@@ -92,19 +120,14 @@ class Acquiring:
         self._store = store
         self._limit = limit
         self._owner = owner
-        # Task -> its block. __aexit__ does not get the block that it ends, but runs in the same task.
-        self._blocks: dict[trio.lowlevel.Task, AbstractAsyncContextManager[Claim]] = {}
 
     async def __aenter__(self) -> Claim:
-        block = self._holders.hold(self._in_my_way, self._owner)
-        claim = await block.__aenter__()
-        self._blocks[trio.lowlevel.current_task()] = block
-        return claim
+        return await self._holders.enter(self._holders.hold(self._in_my_way, self._owner))
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool | None:
-        return await self._holders.own(self._blocks).__aexit__(kind, error, traceback)
+        return await self._holders.own().__aexit__(kind, error, traceback)
 
     def acquire_nowait(self) -> AbstractAsyncContextManager[Claim]:
         """As the block itself, but raise trio.WouldBlock instead of waiting.

@@ -5,10 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 from collections.abc import AsyncGenerator, Sequence
-from contextlib import AbstractAsyncContextManager
 from types import TracebackType
-
-import trio
 
 from replikv import Claim, CompactedError, Compare, Entry, LaggedError, Put, Store
 from replikv.recipes.acquiring import Holders
@@ -66,7 +63,6 @@ class Barrier:
         self._contenders = self._holders.contenders
         self._store = store
         self._parties = parties
-        self._blocks: dict[trio.lowlevel.Task, AbstractAsyncContextManager[Passage]] = {}
 
     @property
     def parties(self) -> int:
@@ -84,15 +80,12 @@ class Barrier:
                 return await self._pass(claim)
 
     async def __aenter__(self) -> Passage:
-        block = self._run_block()
-        passage = await block.__aenter__()
-        self._blocks[trio.lowlevel.current_task()] = block
-        return passage
+        return await self._holders.enter(self._run_block())
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool | None:
-        return await self._holders.own(self._blocks).__aexit__(kind, error, traceback)
+        return await self._holders.own().__aexit__(kind, error, traceback)
 
     @contextlib.asynccontextmanager
     async def _run_block(self) -> AsyncGenerator[Passage]:

@@ -49,11 +49,13 @@ from replikv import (
     Operation,
     OutcomeUnknownError,
     Put,
+    QuotaExceededError,
     ReplikvError,
     Store,
     Subscription,
     Txn,
     UnavailableError,
+    ValueTooLargeError,
 )
 from replikv.logs import get_logger
 from replikv.recipes.arguments import check_count, check_seconds
@@ -433,7 +435,7 @@ class Queue:
     async def _attempt(self, number: str, lease: Lease) -> Delivery | None:
         """Claim an item, or else the next one that is still free when the command is applied.
 
-        None if other processes were faster, or if the item was set aside instead.
+        None if other processes were faster, if the item was set aside instead, or if the command was too large.
         """
         if self._items + number not in self._store or self._claims + number in self._store:
             return None  # another process has claimed or acknowledged it since the reservation
@@ -442,7 +444,13 @@ class Queue:
         command = plans[-1].txn
         for plan in reversed(plans[:-1]):
             command = Txn(plan.txn.compares, plan.txn.then, [command])
-        result = await self._store.txn(command.compares, command.then, command.otherwise)
+        try:
+            result = await self._store.txn(command.compares, command.then, command.otherwise)
+        except (ValueTooLargeError, QuotaExceededError):
+            if len(plans) == 1:
+                raise
+            self._breadth = len(plans) // 2  # the limits of a command allow no more
+            return None
         for plan in plans:
             if result.succeeded:
                 self._breadth = max(1, self._breadth // 2) if plan is plans[0] else self._breadth

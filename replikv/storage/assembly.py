@@ -7,6 +7,9 @@ The newest snapshot S has index s and term t (thesis, section 5.1). There are th
   the log recorded it. All entries are dropped, and the log continues after s.
 - The log begins after s + 1: entries are missing, so the directory is damaged.
 
+A lost file does no harm if the others have its content: the log has the identity, and may reach back to an older
+snapshot.
+
 Nothing here reads or writes files.
 """
 
@@ -18,12 +21,13 @@ from pathlib import Path
 from typing import NamedTuple
 
 from replikv.errors import CorruptionError
-from replikv.raft.entries import NO_NODE, Entry, HardState, SnapshotMetadata
+from replikv.raft.entries import NO_NODE, Entry, EntryKind, HardState, SnapshotMetadata
+from replikv.raft.membership import MembershipChange
 from replikv.storage.base import Identity
 from replikv.storage.meta import META_NAME
 from replikv.storage.replay import Replay
 
-__all__ = ["Assembly", "assemble", "check_owner", "encode_owner"]
+__all__ = ["Assembly", "assemble", "encode_owner", "find_owner"]
 
 
 class Assembly(NamedTuple):
@@ -43,20 +47,34 @@ def encode_owner(identity: Identity) -> bytes:
     return json.dumps(fields, separators=(",", ":")).encode()
 
 
-def check_owner(directory: Path, identity: Identity | None, replay: Replay | None, frames_written: int) -> None:
-    """Check that ``meta`` and the log belong to the same peer. Raises CorruptionError.
+def find_owner(
+    directory: Path, meta: Identity | None, drawn: str | None, replay: Replay | None, frames_written: int
+) -> Identity | None:
+    """The peer that the directory belongs to; None if it is empty. Raises CorruptionError.
 
-    Either may be missing. A log without ``meta`` is harmless if only its head was written: then the initialization
-    crashed. Otherwise ``meta`` was lost.
+    ``drawn`` is the incarnation for the next initialization. If ``meta`` was lost, the identity is that in the log.
     """
-    wal_directory = directory / "wal"
-    if identity is None:
-        if replay is not None and frames_written > 1:
-            raise _damage(directory / META_NAME, "it is missing, but the log has entries")
-    elif replay is None:
-        raise _damage(wal_directory, f"the log is missing, but {META_NAME} exists")
-    elif replay.identity != encode_owner(identity):
-        raise _damage(wal_directory, "it contains the log of another peer")
+    if meta is not None:
+        if replay is None:
+            raise _damage(directory / "wal", f"the log is missing, but {META_NAME} exists")
+        if replay.identity != encode_owner(meta):
+            raise _damage(directory / "wal", "it contains the log of another peer")
+        return meta
+    if replay is None or replay.identity is None or replay.marker is None:
+        return None
+    owner = json.loads(replay.identity)
+    cleared = drawn not in (None, owner["incarnation"])
+    initialized = frames_written > 1 or (drawn is None and replay.marker.index > 0)
+    if cleared or not initialized:
+        return None
+    record = replay.marker.membership.members.get(owner["node_id"])
+    address = "" if record is None else record.address
+    for entry in replay.entries:
+        if entry.kind == EntryKind.MEMBERSHIP and entry.index > replay.marker.index:
+            for change in MembershipChange.decode(entry.data).changes:
+                if change.node_id == owner["node_id"]:
+                    address = change.address or address
+    return Identity(**owner, address=address, listen=address)
 
 
 def assemble(directory: Path, replay: Replay, newest: SnapshotMetadata | None) -> Assembly:
@@ -64,12 +82,12 @@ def assemble(directory: Path, replay: Replay, newest: SnapshotMetadata | None) -
     marker, snapshot = replay.marker, newest
     assert marker is not None
     if snapshot is None or snapshot.index < marker.index:
-        if marker.index > 0:
+        snapshot = snapshot or replay.beginning
+        if snapshot is None or not _leads_to(replay, snapshot, marker):
             raise _damage(
                 directory / "snapshots",
                 f"the log needs a snapshot at index {marker.index} or later, and there is none",
             )
-        snapshot = marker
     index, term = snapshot.index, snapshot.term
     first_index = replay.last_index - len(replay.entries) + 1
     if first_index > index + 1:
@@ -85,8 +103,19 @@ def assemble(directory: Path, replay: Replay, newest: SnapshotMetadata | None) -
     if term > hard_state.term:
         # This peer has not voted in term t: it learned of it by the snapshot.
         hard_state = HardState(term, NO_NODE, hard_state.commit)
-    hard_state = hard_state._replace(commit=max(hard_state.commit, index))
+    hard_state = hard_state._replace(commit=max(hard_state.commit, index, marker.index))
     return Assembly(snapshot, following if agrees else [], agrees, hard_state)
+
+
+def _leads_to(replay: Replay, older: SnapshotMetadata, lost: SnapshotMetadata) -> bool:
+    """Whether the log has all entries from the older snapshot to the lost one. Its last entry vouches for those before
+    it (Log Matching, paper 5.3).
+    """
+    first_index = replay.last_index - len(replay.entries) + 1
+    if older.index == lost.index:
+        return True
+    whole = first_index <= older.index + 1 and lost.index <= replay.last_index
+    return whole and replay.entries[lost.index - first_index].term == lost.term
 
 
 def _damage(path: Path, what: str) -> CorruptionError:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import abc
 import contextlib
 import dataclasses
+import uuid
 from collections.abc import Iterator, Sequence
 
 from replikv.errors import StorageError
@@ -12,7 +13,7 @@ from replikv.raft.entries import SnapshotMetadata
 from replikv.raft.stable import MemoryStorage, Write
 from replikv.storage.uring import IoUring
 
-__all__ = ["Identity", "NoDescriptorError", "SnapshotWriter", "Storage", "StorageFullError"]
+__all__ = ["Identity", "NoDescriptorError", "SnapshotWriter", "Storage", "StorageFullError", "random_id"]
 
 
 class StorageFullError(StorageError):
@@ -94,6 +95,13 @@ class Storage(abc.ABC):
         again."""
         return False
 
+    outdated: bool = False
+    """Whether :meth:`mark_outdated` was called after the last :meth:`initialize`, also by an earlier process."""
+
+    def mark_outdated(self) -> None:
+        """Note durably that this storage has lost writes, so that its peer must join again. Raises StorageError."""
+        self.outdated = True
+
     def clear(self) -> None:
         """Delete the identity and all other state. After a crash in the middle, the storage is empty, too.
 
@@ -166,3 +174,8 @@ class Storage(abc.ABC):
     @abc.abstractmethod
     def close(self) -> None:
         """Release the directory. A second call does nothing."""
+
+
+def random_id() -> str:
+    """A new incarnation or cluster id."""
+    return uuid.uuid4().hex

@@ -8,26 +8,29 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import os
-import uuid
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
 from replikv.errors import DataDirInUseError, InternalError, StorageError
+from replikv.logs import get_logger
 from replikv.raft.entries import NO_NODE, HardState, SnapshotMetadata
 from replikv.raft.stable import MemoryStorage, Write
 from replikv.settings import Settings
-from replikv.storage.assembly import assemble, check_owner, encode_owner
-from replikv.storage.base import Identity, SnapshotWriter, Storage
+from replikv.storage.assembly import assemble, encode_owner, find_owner
+from replikv.storage.base import Identity, SnapshotWriter, Storage, random_id
 from replikv.storage.filesystem import TEMPORARY_SUFFIX, File, FileSystem, OsFileSystem, remove_temporaries
 from replikv.storage.meta import (
     INCARNATION_NAME,
     META_NAME,
     forget_incarnation,
+    forget_outdated,
     read_incarnation,
     read_meta,
+    read_outdated,
     write_incarnation,
     write_meta,
+    write_outdated,
 )
 from replikv.storage.snapshotter import Snapshotter
 from replikv.storage.uring import IoUring
@@ -56,7 +59,9 @@ class DiskStorage(Storage):
         snapshots_kept: int = _DEFAULTS.snapshots_kept,
         filesystem: FileSystem | None = None,
         prepare_ahead: bool = True,
+        new_id: Callable[[], str] = random_id,
     ) -> None:
+        self._new_id = new_id
         self._directory = Path(directory)
         self._wal_directory = self._directory / "wal"
         self._filesystem = OsFileSystem() if filesystem is None else filesystem
@@ -84,7 +89,7 @@ class DiskStorage(Storage):
         """As :meth:`Storage.draw_incarnation`. ``DIR/incarnation`` keeps it until the storage is initialized."""
         incarnation = read_incarnation(self._filesystem, self._directory)
         if incarnation is None:
-            incarnation = uuid.uuid4().hex
+            incarnation = self._new_id()
             write_incarnation(self._filesystem, self._directory, incarnation)
         return incarnation
 
@@ -96,6 +101,9 @@ class DiskStorage(Storage):
         if self.identity is not None:
             raise InternalError(f"{self._directory} belongs to {self.identity.node_id} already")
         self._expect_durable(snapshot)
+        if snapshot.index > 0 and read_incarnation(self._filesystem, self._directory) is None:
+            # Without this file, a crash before ``meta`` is written would look like the loss of ``meta``.
+            write_incarnation(self._filesystem, self._directory, identity.incarnation)
         self._snapshots.remove_after(snapshot.index)
         hard_state = HardState(snapshot.term, NO_NODE, snapshot.index)
         self._wal = Wal.create(
@@ -114,6 +122,9 @@ class DiskStorage(Storage):
             self._wal = None
             raise
         forget_incarnation(self._filesystem, self._directory)
+        if self.outdated:
+            forget_outdated(self._filesystem, self._directory)
+            self.outdated = False
         self.image.install(snapshot)
         self.image.hard_state = hard_state
         self.identity = identity
@@ -122,6 +133,12 @@ class DiskStorage(Storage):
     def abandoned(self) -> bool:
         """As :attr:`Storage.abandoned`."""
         return self.identity is not None and INCARNATION_NAME in self._filesystem.list_directory(self._directory)
+
+    def mark_outdated(self) -> None:
+        """As :meth:`Storage.mark_outdated`."""
+        if self.identity is not None and not self.outdated:
+            write_outdated(self._filesystem, self._directory, self.identity.incarnation)
+            self.outdated = True
 
     def clear(self) -> None:
         """As :meth:`Storage.clear`. ``meta`` is deleted first: a directory without it, but with a drawn incarnation, is
@@ -187,8 +204,9 @@ class DiskStorage(Storage):
                 missing.append(self._directory / META_NAME)
         if missing:
             raise StorageError(
-                f"{missing[0]} was deleted, moved or replaced while this peer was running. Find the cause, then restore"
-                " the directory, or remove this peer from the cluster and let it join again with an empty one"
+                f"{missing[0]} was deleted, moved or replaced while this peer was running. Find the cause, such as a"
+                " cleaner of old files, and start the peer again. If its log is gone, restore the directory first, or"
+                " remove this peer from the cluster and let it join again with an empty one"
             )
 
     @property
@@ -216,7 +234,8 @@ class DiskStorage(Storage):
             if not lock.try_lock():
                 raise DataDirInUseError(
                     f"the data directory {self._directory} is in use by another process, or by another Cluster object"
-                    " of this process: give each peer its own directory, or stop the other peer first"
+                    " of this process: give each peer its own directory, or stop the other peer first; if several"
+                    " workers of a server, or a reloader, run this program, give the Cluster workers=True"
                 )
         except BaseException:
             lock.close()
@@ -230,7 +249,7 @@ class DiskStorage(Storage):
         self._filesystem.unlink(probe)
 
     def _open(self) -> None:
-        identity = read_meta(self._filesystem, self._directory)
+        meta = read_meta(self._filesystem, self._directory)
         opened = Wal.open(
             self._filesystem, self._wal_directory, segment_bytes=self._segment_bytes, ahead=self._prepare_ahead
         )
@@ -239,8 +258,9 @@ class DiskStorage(Storage):
             self._wal, replay = opened
             frames_written = self._wal.frames_written
         drawn = read_incarnation(self._filesystem, self._directory)
-        if identity is not None or drawn is None:
-            check_owner(self._directory, identity, replay, frames_written)
+        identity = find_owner(self._directory, meta, drawn, replay, frames_written)
+        outdated = read_outdated(self._filesystem, self._directory)
+        self.outdated = outdated is not None and (identity is None or identity.incarnation == outdated)
         if identity is None or replay is None:
             wal, self._wal = self._wal, None
             if wal is not None:
@@ -256,6 +276,10 @@ class DiskStorage(Storage):
         self.image.hard_state = assembly.hard_state
         if not assembly.agrees:
             self._initialized().write([Write(snapshot=assembly.snapshot)])
+        if meta is None:
+            write_meta(self._filesystem, self._directory, identity)
+            log = get_logger("storage", node=identity.node_id)
+            log.warning("meta restored from the log", data_dir=str(self._directory))
         self.identity = identity
 
     def _log_for(self, writes: Sequence[Write]) -> Wal:

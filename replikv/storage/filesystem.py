@@ -46,7 +46,7 @@ TEMPORARY_SUFFIX: Final = ".tmp"
 
 _FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 _NO_DESCRIPTOR: Final = frozenset({errno.EMFILE, errno.ENFILE})
-_DENIED: Final = frozenset({errno.EACCES, errno.EPERM, errno.EROFS})
+_DENIED: Final = frozenset({errno.EACCES, errno.EPERM})
 _WRONG_PATH: Final = frozenset({errno.ENOENT, errno.ENOTDIR, errno.EEXIST, errno.EISDIR, errno.ENAMETOOLONG})
 
 DESCRIPTOR_WAIT_S: Final = 5.0
@@ -366,9 +366,15 @@ def refusal(attempt: str, path: Path, error: OSError) -> StorageError:
             f"{reason}; the file would exceed the size limit: raise the limit of the process (ulimit -f, or LimitFSIZE="
             " of systemd), or that of the file system, then restart this peer"
         )
-    if error.errno in _DENIED:
+    if error.errno == errno.EROFS:
         return StorageError(
-            f"{reason}; the process must be able to read and write the data directory: change its permissions"
+            f"{reason}; the file system is mounted read-only, or the kernel has made it so after an error of the disk:"
+            " check the mount and the kernel's log, then restart this peer"
+        )
+    if error.errno in _DENIED:
+        denied = path if os.path.lexists(path) and not os.access(path, os.R_OK | os.W_OK) else path.parent
+        return StorageError(
+            f"{reason}; the process must be able to read and write {denied}: change its permissions, or its owner"
         )
     if error.errno in _WRONG_PATH:
         return StorageError(f"{reason}; check the path: a part of it is missing, or is not a directory")

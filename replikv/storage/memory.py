@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import uuid
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 from replikv.errors import InternalError
 from replikv.raft.entries import NO_NODE, HardState, SnapshotMetadata
 from replikv.raft.stable import MemoryStorage, Write
-from replikv.storage.base import Identity, SnapshotWriter, Storage
+from replikv.storage.base import Identity, SnapshotWriter, Storage, random_id
 
 __all__ = ["VolatileStorage"]
 
@@ -20,16 +19,17 @@ class VolatileStorage(Storage):
 
     blocking = False
 
-    def __init__(self) -> None:
+    def __init__(self, new_id: Callable[[], str] = random_id) -> None:
+        self._new_id = new_id
         self.identity = None
         self.image = MemoryStorage()
-        self._incarnation = uuid.uuid4().hex
+        self._incarnation = self._new_id()
         self._snapshot: tuple[SnapshotMetadata, tuple[bytes, ...]] | None = None
 
     def draw_incarnation(self) -> str:
         """As :meth:`Storage.draw_incarnation`."""
         if self.identity is not None and self.identity.incarnation == self._incarnation:
-            self._incarnation = uuid.uuid4().hex
+            self._incarnation = self._new_id()
         return self._incarnation
 
     def clear(self) -> None:

@@ -1,6 +1,6 @@
 """``DIR/meta``: the identity of the peer that the directory belongs to. One line of JSON, and one with its checksum.
 
-A directory without this file counts as empty. So the file is written last, once everything else is durable.
+The file is written last, once everything else is durable. If it is lost later, the log has the identity (``assembly``).
 """
 
 from __future__ import annotations
@@ -21,15 +21,20 @@ __all__ = [
     "INCARNATION_NAME",
     "META_NAME",
     "forget_incarnation",
+    "forget_outdated",
     "read_incarnation",
     "read_meta",
+    "read_outdated",
     "write_incarnation",
     "write_meta",
+    "write_outdated",
 ]
 
 META_NAME: Final = "meta"
 INCARNATION_NAME: Final = "incarnation"
 """The file with the incarnation of a peer that has begun to join and has no ``meta`` yet."""
+OUTDATED_NAME: Final = "outdated"
+"""The file with an incarnation whose data went back in time. It stays until the peer has joined again."""
 FORMAT: Final = 1
 """The version of all files in the directory. In every version, ``meta`` is a line of JSON and one with its checksum."""
 
@@ -78,6 +83,25 @@ def forget_incarnation(filesystem: FileSystem, directory: Path) -> None:
             filesystem.unlink(directory / INCARNATION_NAME)
 
 
+def read_outdated(filesystem: FileSystem, directory: Path) -> str | None:
+    """The incarnation that is outdated, or None. Raises CorruptionError."""
+    if OUTDATED_NAME not in filesystem.list_directory(directory):
+        return None
+    return _read(filesystem, directory, OUTDATED_NAME).decode(errors="replace")
+
+
+def write_outdated(filesystem: FileSystem, directory: Path, incarnation: str) -> None:
+    """Write the file, durably and atomically."""
+    _write(filesystem, directory, OUTDATED_NAME, incarnation.encode())
+
+
+def forget_outdated(filesystem: FileSystem, directory: Path) -> None:
+    """Delete the file. If it stays, it does no harm: ``meta`` has another incarnation now."""
+    if OUTDATED_NAME in filesystem.list_directory(directory):
+        with contextlib.suppress(StorageFullError):
+            filesystem.unlink(directory / OUTDATED_NAME)
+
+
 def _read(filesystem: FileSystem, directory: Path, name: str) -> bytes:
     """The first line of a file. Raises CorruptionError unless the second line is its checksum."""
     path = directory / name
@@ -113,4 +137,6 @@ def _checksum(line: bytes) -> bytes:
 
 def _damage(path: Path, what: str) -> CorruptionError:
     advice = "Remove this peer from the cluster, and let it join again with an empty directory"
+    if path.name == META_NAME:
+        advice = "Check the disk, and delete this file: the next start writes it again from the log"
     return CorruptionError(f"{path} is damaged at byte 0: {what}. {advice}", str(path), 0)

@@ -30,6 +30,8 @@ class Replay:
         self.hard_state = HardState()
         self.marker: SnapshotMetadata | None = None
         """The newest snapshot that the log names. Unless its index is 0, a durable snapshot at or after it exists."""
+        self.beginning: SnapshotMetadata | None = None
+        """The snapshot at index 0, which has no file, if the log still names it."""
         self.entries: list[Entry] = []
         """Invariant: their indexes have no gap."""
         # The last index of the log while it has no entries. It is exact if a SNAPSHOT record set it: then the first
@@ -66,6 +68,8 @@ class Replay:
                 self.hard_state = record
 
     def _advance(self, marker: SnapshotMetadata) -> None:
+        if marker.index == 0:
+            self.beginning = SnapshotMetadata(*marker)
         if self.marker is None or marker.index >= self.marker.index:
             self.marker = SnapshotMetadata(*marker)
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from replikv.errors import ConfigurationError, CorruptionError, DataDirInUseError
 from replikv.raft.entries import SnapshotMetadata
-from replikv.storage.assembly import Assembly, assemble, check_owner
+from replikv.storage.assembly import Assembly, assemble, find_owner
 from replikv.storage.base import Identity
 from replikv.storage.filesystem import TEMPORARY_SUFFIX, FileSystem, ReadOnlyFileSystem
 from replikv.storage.frames import FIRST_SEQUENCE, Tail
@@ -67,6 +67,8 @@ class Verification:
 
     directory: Path
     identity: Identity | None = None
+    meta_lost: bool = False
+    """Whether the identity is from the log. The next start writes ``meta`` again."""
     incarnation: str | None = None
     """The incarnation that was drawn for the next initialization, if any."""
     segments: list[SegmentFound] = dataclasses.field(default_factory=list)
@@ -109,7 +111,9 @@ def verify(directory: Path, filesystem: FileSystem | None = None) -> Verificatio
         if found.starts:
             with _noting(found):
                 replay = None if scan.replay.identity is None else scan.replay
-                check_owner(directory, found.identity, replay, scan.sequence - FIRST_SEQUENCE)
+                meta = found.identity
+                found.identity = find_owner(directory, meta, found.incarnation, replay, scan.sequence - FIRST_SEQUENCE)
+                found.meta_lost = meta is None and found.identity is not None
                 if found.identity is not None and replay is not None:
                     newest = found.snapshots[-1].metadata if found.snapshots else None
                     found.assembly = assemble(directory, replay, newest)

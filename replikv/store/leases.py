@@ -12,7 +12,7 @@ import contextlib
 import dataclasses
 import enum
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from typing import Final, Literal, Protocol, TypeAlias, runtime_checkable
 
 import trio
@@ -24,12 +24,13 @@ from replikv.errors import (
     ReplikvError,
     UnavailableError,
 )
-from replikv.forks import register_at_fork
+from replikv.forks import ProcessLocal, register_at_fork
 from replikv.machine.keyvalue import no_lease
 from replikv.peer.forked import forked_error
+from replikv.peer.pulse import current_pulse
 from replikv.store.replicator import Replicator
 
-__all__ = ["KEEP", "HeldLease", "Keep", "Lease", "LeaseStatus", "lease_id"]
+__all__ = ["KEEP", "HeldLease", "Keep", "Lease", "LeaseStatus", "held_leases", "lease_id"]
 
 MARGIN: Final = 0.1
 """The part of the granted time that a holder does not use: its clock may be slower than the leader's by this much."""
@@ -83,7 +84,7 @@ class LeaseStatus:
     """The keys attached to it, in order. In a scope: the keys of the scope, relative to it."""
 
 
-class Lease:
+class Lease(ProcessLocal):
     """A lease that this process holds, inside the block that ``store.lease()`` opens."""
 
     __slots__ = (
@@ -94,6 +95,7 @@ class Lease:
         "_loss",
         "_now",
         "_overdue",
+        "_pulse",
         "_replicator",
         "_revoke",
         "_scope",
@@ -113,6 +115,7 @@ class Lease:
         """The time to live in seconds, which each keep-alive grants again."""
         # As trio.current_time, in any thread.
         self._now = trio.lowlevel.current_clock().current_time
+        self._pulse = current_pulse()
         # When the last answered request was sent. The body is cancelled when the time counted from then is up.
         self._sent = sent
         self._scope = trio.CancelScope(deadline=self._expires)
@@ -141,7 +144,7 @@ class Lease:
     @property
     def _lost(self) -> bool:
         """Whether the time is up, or was up once: then the body was cancelled, though an answer may have come since."""
-        return self._scope.cancel_called or trio.current_time() >= self._expires
+        return self._overdue or self._scope.cancel_called or trio.current_time() >= self._expires
 
     @property
     def remaining_s(self) -> float:
@@ -183,12 +186,43 @@ class Lease:
 
     # -- for the block -------------------------------------------------------------------------------------------------
 
+    @contextlib.contextmanager
+    @trio.lowlevel.enable_ki_protection
+    def _hold(self) -> Iterator[None]:
+        """The body runs during this block."""
+        held, task = held_leases(), trio.lowlevel.current_task()
+        held.setdefault(task, []).append(self)
+        self._held = True
+        try:
+            yield
+        finally:
+            held[task].remove(self)
+            if not held[task]:
+                del held[task]
+
+    def _left_s(self) -> float:
+        """The time until the body has to end, for a body in another thread, which does not rely on the event loop.
+
+        Invariant: once this has returned 0, the lease stays lost and its block raises, also if a renewal comes.
+        """
+        if self._overdue or self._loss is not None:
+            return 0.0
+        if self._ended:
+            return math.inf
+        now = self._now()  # first: a renewal between the two readings must not look like a loss
+        if (left_s := self._expires - now) > 0:
+            return left_s
+        self._overdue = True
+        self._replicator.call_soon(self._scope.cancel)
+        return 0.0
+
     async def _renew(self) -> None:
         sent, ttl_ms, _ = await self._replicator.ask_of_lease(self.id, renew=True)
         if not ttl_ms:
             raise LeaseExpiredError(no_lease(self.id))
         # Before the block is entered, the lease may be overdue and then be renewed.
-        self._overdue = self._overdue or (self._held and self._scope.cancel_called)
+        if self._held and self._scope.cancel_called:
+            self._overdue = True
         self._sent = max(self._sent, sent)
         if not self._ended:
             self._scope.deadline = self._expires
@@ -237,14 +271,32 @@ class Lease:
         """
         if not self._lost or (self._ended and not self._scope.cancel_called):
             return None
+        return self._reason()
+
+    def _reason(self) -> ReplikvError:
+        """Why the lease is lost. From any thread."""
+        stall = self._pulse.stall(self.ttl_s)
+        cause = f"; {stall}" if stall else ""
         if isinstance(self._loss, LeaseExpiredError):
             return LeaseExpiredError(
-                f"lease {self.id} does not exist any more: another process has revoked it, or it has expired"
+                f"lease {self.id} does not exist any more: another process has revoked it, or it has expired{cause}"
             )
         return self._loss or LeaseExpiredError(
             f"lease {self.id} could not be kept alive: no leader has answered in the last"
-            f" {self.ttl_s * (1 - MARGIN):g} s; the cluster deletes its keys, if it has not done so yet"
+            f" {self.ttl_s * (1 - MARGIN):g} s; the cluster deletes its keys, if it has not done so yet{cause}"
         )
+
+
+_held: Final = trio.lowlevel.RunVar[dict[trio.lowlevel.Task, list[Lease]]]("held leases")
+
+
+def held_leases() -> dict[trio.lowlevel.Task, list[Lease]]:
+    """Each task of this event loop that is in the block of a lease -> its leases. The dict stays up to date."""
+    try:
+        return _held.get()
+    except LookupError:
+        _held.set({})
+        return _held.get()
 
 
 def _no_time() -> float:

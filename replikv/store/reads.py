@@ -5,19 +5,21 @@ from __future__ import annotations
 from collections.abc import ItemsView, Iterator, KeysView, Mapping, ValuesView
 from typing import Any
 
+from replikv.forks import ProcessLocal
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.recent import fill_cell, keep_cell
 from replikv.machine.record import Record, value_of
 from replikv.machine.values import decode_value
 from replikv.store.arguments import RAISE, check_count, check_key, range_of
 from replikv.store.entry import Entry, entry_of
+from replikv.store.hints import Hints
 from replikv.store.replicator import Replicator
-from replikv.store.settled import count_at, read_settled, scan, settle
+from replikv.store.settled import count_at, count_slowly, read_settled, record_during_change, scan, settle
 
 __all__ = ["LocalMap", "LocalReads"]
 
 
-class LocalReads:
+class LocalReads(Hints, ProcessLocal):
     """Reads of the replica's state at the time of the call, in any thread.
 
     All of them raise ClusterClosedError once the cluster is closed.
@@ -65,7 +67,7 @@ class LocalReads:
 
     def __len__(self) -> int:
         """How many keys there are. O(log n); O(1) without a scope."""
-        return self.count() if self._prefix else read_settled(self._replicator, len)
+        return self.count() if self._prefix else read_settled(self._replicator, len, count_slowly)
 
     def count(
         self, prefix: str = "", *, start: str | None = None, stop: str | None = None, revision: int | None = None
@@ -79,7 +81,9 @@ class LocalReads:
         """
         keys = range_of(self._prefix, prefix, start, stop)
         if revision is None:
-            return read_settled(self._replicator, lambda keyspace: keyspace.count(keys))
+            return read_settled(
+                self._replicator, lambda keyspace: keyspace.count(keys), lambda keyspace: count_slowly(keyspace, keys)
+            )
         return count_at(self._replicator, keys, check_count("revision", revision, 0))
 
     def __iter__(self) -> Iterator[str]:
@@ -208,6 +212,7 @@ class LocalReads:
         """The value under a key, or the default; KeyError if that is RAISE. ``machine/recent.py`` has the rules."""
         name = self._prefix + key if isinstance(key, str) else ""
         cell = self._recent.get(name)
+        fills = cell is not None and not cell and not self._replicator.replica.keyspace.turn & 1
         record = self._record(key)
         if record is None:
             if default is RAISE:
@@ -216,8 +221,7 @@ class LocalReads:
         data = value_of(record)
         if cell is None:
             keep_cell(self._recent, name, data)
-        elif not cell and not self._replicator.replica.keyspace.turn & 1:
-            # The turn is odd for a signal handler that has interrupted a change.
+        elif fills:
             fill_cell(self._recent, cell, data)
         return decode_value(data)
 
@@ -229,8 +233,8 @@ class LocalReads:
                 return None
             keyspace = replicator.replica.keyspace
             turn = keyspace.turn
-            if turn & 1 and settle(replicator, keyspace):
-                continue
+            if turn & 1:
+                return record_during_change(replicator, self._prefix + key)
             record = keyspace.get(self._prefix + key)
             if keyspace.turn == turn and replicator.replica.keyspace is keyspace:  # no change came between
                 return record

@@ -10,7 +10,15 @@ from replikv.peer.leases.blocks import LeaseBlocks
 from replikv.peer.leaving import LeavingTime
 from replikv.settings import Settings
 
-__all__ = ["Replicator"]
+__all__ = ["Propose", "Replicator"]
+
+
+class Propose(Protocol):
+    """:meth:`Replicator.propose`, or a function that checks a command before it calls that."""
+
+    def __call__(self, kind: int, payload: bytes, deadline: float | None = None) -> Awaitable[bytes]:
+        """As :meth:`Replicator.propose`."""
+        ...
 
 
 class Replicator(Protocol):
@@ -91,7 +99,7 @@ class Replicator(Protocol):
         """Call ``listener()`` after commands were applied or a snapshot was installed.
 
         It is called in a turn of the driver: it must be quick, must not raise, and must not call code of the
-        application.
+        application, other than the validators of bound settings.
         """
         ...
 

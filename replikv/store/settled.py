@@ -2,9 +2,10 @@
 
 There is no lock: the event loop never waits for a reader. A reader compares ``Keyspace.turn`` before and after, and
 reads again if there was a change. That is rare: a read takes a fraction of a millisecond, and the interpreter switches
-threads every five. In the thread of the event loop, no change can interrupt a read.
+threads every five. This needs the interpreter's lock, without which no cluster starts.
 
-This needs the interpreter's lock. "Free-threaded" Python is not supported.
+In the thread of the event loop, no change can interrupt a read. But a signal handler or finalizer may interrupt a
+change. It cannot wait, and an error would end the peer. So it reads the revision before the change, in a slower way.
 """
 
 from __future__ import annotations
@@ -14,13 +15,21 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Final, TypeVar
 
-from replikv.errors import UnavailableError, WrongThreadError
+from replikv.errors import ConfigurationError, WrongThreadError
 from replikv.machine.keyspace import SCAN_KEYS_MAX, SCAN_KEYS_MIN, Keyspace, Pin
 from replikv.machine.ranges import KeyRange
 from replikv.machine.record import Record, is_live
 from replikv.store.replicator import Replicator
 
-__all__ = ["count_at", "read_settled", "scan", "settle"]
+__all__ = [
+    "check_interpreter_lock",
+    "count_at",
+    "count_slowly",
+    "read_settled",
+    "record_during_change",
+    "scan",
+    "settle",
+]
 
 T = TypeVar("T")
 
@@ -28,6 +37,15 @@ PAUSE_S: Final = 0.0002
 """Between two looks at a change that is not complete. A change of a thousand keys takes some milliseconds."""
 PAUSES_MAX: Final = 10_000
 """After two seconds the change will not end: its thread waits for the reader."""
+
+
+def check_interpreter_lock() -> None:
+    """Raise ConfigurationError in a free-threaded Python that runs without the lock."""
+    if not getattr(sys, "_is_gil_enabled", lambda: True)():
+        raise ConfigurationError(
+            "replikv needs the global interpreter lock, and this free-threaded Python runs without it: start it with"
+            " PYTHON_GIL=1 or -X gil=1, or use an ordinary build of Python"
+        )
 
 
 def settle(replicator: Replicator, keyspace: Keyspace) -> bool:
@@ -46,11 +64,16 @@ def settle(replicator: Replicator, keyspace: Keyspace) -> bool:
     return False
 
 
-def read_settled(replicator: Replicator, read: Callable[[Keyspace], T], keyspace: Keyspace | None = None) -> T:
+def read_settled(
+    replicator: Replicator,
+    read: Callable[[Keyspace], T],
+    interrupting: Callable[[Keyspace], T],
+    keyspace: Keyspace | None = None,
+) -> T:
     """Call ``read`` on one state of the replica, and return or raise what it does. It may be called several times.
 
-    The default of ``keyspace`` is the present one of the replica. Raises ClusterClosedError, and UnavailableError for a
-    caller that interrupts a change.
+    A caller that interrupts a change calls ``interrupting`` instead. The default of ``keyspace`` is the present one of
+    the replica. Raises ClusterClosedError.
     """
     while True:
         replica = keyspace
@@ -58,15 +81,10 @@ def read_settled(replicator: Replicator, read: Callable[[Keyspace], T], keyspace
             replicator.check_open()
             replica = replicator.replica.keyspace
         turn = replica.turn
-        if turn & 1:
-            if not settle(replicator, replica):
-                raise UnavailableError(
-                    "the map cannot be read in the middle of a change, which this signal handler or finalizer has"
-                    " interrupted: have a task do it, with trio.open_signal_receiver for example"
-                )
+        if turn & 1 and settle(replicator, replica):
             continue
         try:
-            found = read(replica)
+            found = interrupting(replica) if turn & 1 else read(replica)
         except Exception:
             if _settled(replicator, replica, turn, keyspace):
                 raise
@@ -79,12 +97,30 @@ def _settled(replicator: Replicator, read: Keyspace, turn: int, wanted: Keyspace
     return read.turn == turn and (wanted is not None or replicator.replica.keyspace is read)
 
 
+def record_during_change(replicator: Replicator, key: str) -> Record | None:
+    """The record of a key, for a caller that has found a change under way."""
+
+    def read(keyspace: Keyspace) -> Record | None:
+        return keyspace.version_at(key, keyspace.revision)
+
+    return read_settled(replicator, read, read)
+
+
 def scan(
     replicator: Replicator, keys: KeyRange, reverse: bool, limit: int | None, revision: int | None
 ) -> Iterator[tuple[str, Record]]:
     """As :meth:`Keyspace.scan`. The iterator may be used in any thread, and dropped in any."""
-    keyspace, pin = read_settled(replicator, lambda keyspace: (keyspace, keyspace.pin(revision, breakable=True)))
+
+    def begin(keyspace: Keyspace) -> tuple[Keyspace, Pin]:
+        return keyspace, keyspace.pin(revision, breakable=True)
+
+    keyspace, pin = read_settled(replicator, begin, begin)
     return _scan(replicator, keyspace, pin, keys, reverse, sys.maxsize if limit is None else limit)
+
+
+def count_slowly(keyspace: Keyspace, keys: KeyRange | None = None) -> int:
+    """How many keys of the range there are, or of the whole map, for a caller that interrupts a change."""
+    return len(keyspace.search(keys or KeyRange(), keyspace.revision))
 
 
 def count_at(replicator: Replicator, keys: KeyRange, revision: int) -> int:
@@ -97,7 +133,10 @@ def count_at(replicator: Replicator, keys: KeyRange, revision: int) -> int:
         pin = keyspace.pin(revision, breakable=True)
         return keyspace, pin, keyspace.revision, keyspace.count(keys), keyspace.count_retained(keys)
 
-    keyspace, pin, newest, count, retained = read_settled(replicator, begin)
+    begun = read_settled(replicator, begin, lambda _: None)
+    if begun is None:
+        return sum(1 for _ in scan(replicator, keys, False, None, revision))
+    keyspace, pin, newest, count, retained = begun
     if retained < newest - revision:
         return sum(1 for _ in _scan(replicator, keyspace, pin, keys, False, sys.maxsize))
     for _, changes in keyspace.changes_pinned(pin, newest):
@@ -123,8 +162,16 @@ def _scan(
         count, block = block, max(1, block // 2)
         return keyspace.run(pin, keys, after, reverse, count)
 
+    def read_rest(keyspace: Keyspace) -> tuple[list[tuple[str, Record]], str | None]:
+        if not pin.held:  # the interrupted change may be freeing its revision
+            raise keyspace.compacted(pin.revision)
+        rest = keyspace.search(keys, pin.revision)
+        if after is not None:
+            rest = [item for item in rest if (item[0] < after if reverse else item[0] > after)]
+        return rest[::-1] if reverse else rest, None
+
     while True:
-        run, after = read_settled(replicator, read, keyspace)
+        run, after = read_settled(replicator, read, read_rest, keyspace)
         for item in run:
             if keyspace.physical_floor > pin.revision:
                 raise keyspace.compacted(pin.revision)

@@ -35,7 +35,7 @@ from replikv.store.entry import ABSENT, Absent
 from replikv.store.equality import equals_itself, same_values
 from replikv.store.leases import KEEP, HeldLease, Keep, Lease, LeaseStatus, lease_id
 from replikv.store.reads import LocalReads
-from replikv.store.replicator import Replicator
+from replikv.store.replicator import Propose, Replicator
 from replikv.store.transact import Transaction, run_transaction
 from replikv.store.txn import Compare, Delete, Lowering, Operation, Put, Txn, TxnResult, nothing_to_keep, raise_result
 from replikv.store.typed.schema import Schema, Upgrade
@@ -79,13 +79,13 @@ class Store(LocalReads):
 
     __slots__ = ("_hub", "_key_bytes_max", "_propose", "_settings", "_value_bytes_max")
 
-    def __init__(self, replicator: Replicator, hub: WatchHub, prefix: str = "") -> None:
+    def __init__(self, replicator: Replicator, hub: WatchHub, prefix: str = "", propose: Propose | None = None) -> None:
         super().__init__(replicator, prefix)
         self._hub = hub
         self._settings = replicator.settings
         self._key_bytes_max = self._settings.key_bytes_max
         self._value_bytes_max = self._settings.value_bytes_max
-        self._propose = replicator.propose
+        self._propose = propose or replicator.propose
 
     def __repr__(self) -> str:
         return f"<Store {self._prefix!r}>" if self._prefix else "<Store>"
@@ -98,7 +98,7 @@ class Store(LocalReads):
         >>> list(store.scoped("feature/").keys())
         ['dark-mode', 'search']
         """
-        return Store(self._replicator, self._hub, self._prefix + check_text("prefix", prefix))
+        return Store(self._replicator, self._hub, self._prefix + check_text("prefix", prefix), self._propose)
 
     def typed(
         self,
@@ -137,13 +137,23 @@ class Store(LocalReads):
 
     # -- changes of one key --------------------------------------------------------------------------------------------
 
-    async def put(self, key: str, value: Any, *, lease: HeldLease | int | Keep | None = None) -> int:
+    async def put(
+        self, key: str, value: Any, *, lease: HeldLease | int | Keep | None = None, ttl_s: float | None = None
+    ) -> int:
         """Set a key, and return the revision of the change.
 
         With a ``lease`` the key is deleted when the lease ends. Without one it stays, also if it had a lease before.
         With ``lease=replikv.KEEP`` the key keeps its lease, or stays without one. If the key is absent, that raises
         LeaseExpiredError: a key that had a lease must not come back without one.
+
+        With ``ttl_s`` the key gets a lease of its own, which nobody keeps alive: it is deleted after that time, or
+        later if the leader changes. The lease counts against ``settings.leases_max`` until then.
         """
+        if ttl_s is not None:
+            if lease is not None:
+                raise ConfigurationError("a key has one lease: give either lease= or ttl_s=")
+            self._key(key), self._value(key, value)  # what cannot be stored costs no lease
+            lease = await self.grant_lease(ttl_s)
         if lease is KEEP:
             return (await self.txn((), [Put(key, value, KEEP)])).revision
         number = 0 if lease is None else await self._lease(lease)
@@ -367,7 +377,7 @@ class Store(LocalReads):
         All runs share one ``settings.request_timeout_s``. Raises as every operation does; UnavailableError also if what
         the function reads was changed in every run; QuotaExceededError and LeaseExpiredError as ``txn`` does.
         """
-        return await run_transaction(self._replicator, self._prefix, fn, args)
+        return await run_transaction(self._replicator, self._propose, self._prefix, fn, args)
 
     # -- reads that wait -----------------------------------------------------------------------------------------------
 
@@ -614,8 +624,7 @@ class Store(LocalReads):
         lease_blocks = self._replicator.lease_blocks
         lease_blocks.add(lease.id, lease._stop)
         try:
-            with lease._scope:
-                lease._held = True
+            with lease._hold(), lease._scope:
                 yield lease
         finally:
             error = lease._error()
@@ -703,8 +712,8 @@ class Store(LocalReads):
         A local read, as :meth:`keys`. A lease that is being revoked is left out.
         """
         self._replicator.check_open()
-        table = self._replicator.replica.map.leases.table.copy()  # in one piece: another thread may call this
-        return sorted(lease for lease, ttl_ms in table.items() if ttl_ms)
+        table = self._replicator.replica.map.leases.table
+        return sorted(lease for lease in list(table) if table.get(lease))  # a list: another thread may call this
 
     async def attach(self, key: str, lease: HeldLease | int) -> bool:
         """Attach a key to this lease instead of its former one, and return whether the key was there. Its value stays.

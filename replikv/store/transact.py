@@ -15,7 +15,6 @@ from collections.abc import Callable, Container, Iterator
 from operator import itemgetter
 from typing import Any, Final, TypeVar, TypeVarTuple, cast
 
-import outcome
 import trio
 
 from replikv.errors import ConfigurationError, EncodingError, UnavailableError, ValueTooLargeError
@@ -26,11 +25,12 @@ from replikv.machine.ranges import KeyRange
 from replikv.machine.record import Record, lease_of, mod_revision_of, value_of
 from replikv.machine.txn import Choice, Comparison, Relation, Target, decode_transact_result, encode_transact
 from replikv.machine.values import decode_value
+from replikv.results import Raised, Result, Returned
 from replikv.settings import Settings
 from replikv.store.arguments import check_count, check_key, range_of, refusal
 from replikv.store.entry import Entry, entry_of
 from replikv.store.leases import KEEP, HeldLease, Keep
-from replikv.store.replicator import Replicator
+from replikv.store.replicator import Propose, Replicator
 from replikv.store.txn import Lowering, nothing_to_keep
 
 __all__ = ["Transaction", "run_transaction"]
@@ -278,7 +278,7 @@ class Transaction:
 
 
 async def run_transaction(
-    replicator: Replicator, scope: str, fn: Callable[[Transaction, *Ts], T], args: tuple[*Ts]
+    replicator: Replicator, propose: Propose, scope: str, fn: Callable[[Transaction, *Ts], T], args: tuple[*Ts]
 ) -> T:
     """As ``Store.transact``."""
     if inspect.iscoroutinefunction(fn) or not callable(fn):
@@ -295,7 +295,7 @@ async def run_transaction(
         tx = Transaction(replicator.replica.keyspace, scope, settings)
         answer = _run(fn, tx, args)
         runs += 1
-        if isinstance(answer, outcome.Error) or not tx._writes:
+        if isinstance(answer, Raised) or not tx._writes:
             # An exception ("no such account") may come from an old state, too: so the state is confirmed first.
             if not fresh:
                 await _barrier(replicator, deadline, answer)
@@ -309,7 +309,7 @@ async def run_transaction(
                 f" {settings.request_timeout_s} s; the transaction has changed nothing: run fewer of them at the same"
                 " time, or read fewer keys"
             )
-        result = await replicator.propose(_MAP, tx._command(), deadline)
+        result = await propose(_MAP, tx._command(), deadline)
         if result[0]:
             raise refusal(result)
         _, done = decode_transact_result(result[1:])
@@ -318,21 +318,21 @@ async def run_transaction(
         fresh = False
 
 
-def _run(fn: Callable[[Transaction, *Ts], T], tx: Transaction, args: tuple[*Ts]) -> outcome.Value[T] | outcome.Error:
+def _run(fn: Callable[[Transaction, *Ts], T], tx: Transaction, args: tuple[*Ts]) -> Result[T]:
     try:
         value = fn(tx, *args)
     except Exception as exc:  # any exception of the function is for the caller
-        return outcome.Error(exc)
+        return Raised(exc)
     finally:
         tx._end()
     if inspect.iscoroutine(value):
         value.close()
         raise ConfigurationError(f"{fn!r:.100} returned a coroutine: transact takes a plain function")
-    return outcome.Value(value)
+    return Returned(value)
 
 
-async def _barrier(replicator: Replicator, deadline: float, answer: outcome.Value[Any] | outcome.Error) -> None:
-    cause = answer.error if isinstance(answer, outcome.Error) else None
+async def _barrier(replicator: Replicator, deadline: float, answer: Result[Any]) -> None:
+    cause = answer.error if isinstance(answer, Raised) else None
     try:
         with trio.move_on_at(deadline) as scope:
             await replicator.barrier()

@@ -10,7 +10,7 @@ To hold your own implementation to its contract, subclass a suite:
 
 - :mod:`~replikv.testing.machine_suite`: a state machine
 - :mod:`~replikv.testing.transport_suite`: a transport
-- :mod:`~replikv.testing.storage_suite`: a storage
+- :mod:`~replikv.testing.storage_suite`: a storage within replikv; a Cluster takes no other
 
 To inject faults into your own tests:
 

@@ -18,7 +18,7 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from functools import partial
 from random import Random
 from types import TracebackType
-from typing import Any, Final, Generic, Self, TypeVar
+from typing import Final, Generic, Self, TypeVar
 
 import replikv
 from replikv import Settings, StateMachine, aio, blocking
@@ -99,7 +99,7 @@ class ThreadPeers(_FacedPeers[blocking.Cluster, AbstractContextManager[None]]):
         machine: Callable[[], StateMachine] | None = None,
     ) -> None:
         super().__init__(Peers(count, seed=seed, settings=settings, machine=machine))
-        self._caller = Caller()
+        self._caller = Caller(settings)
         self._entered: ThreadBlock[Peers] = ThreadBlock(self._caller, None, lambda: self._own)
         self.aio: Final = AsyncioPeers(self._own)
         """The same peers for a program on asyncio."""
@@ -133,9 +133,7 @@ class ThreadPeers(_FacedPeers[blocking.Cluster, AbstractContextManager[None]]):
             self._caller.close()
 
     def _face(self, cluster: replikv.Cluster) -> blocking.Cluster:
-        face = _made_of(blocking.Cluster, self._caller, cluster)
-        face._entered = None
-        return face
+        return blocking.Cluster._of(cluster, self._caller)
 
     def _block(self, manager: Callable[[], AbstractAsyncContextManager[None]]) -> AbstractContextManager[None]:
         return ThreadBlock(self._caller, None, manager)
@@ -159,7 +157,7 @@ class AsyncioPeers(_FacedPeers[aio.Cluster, AbstractAsyncContextManager[None]]):
     def close(self) -> None:
         """The peers have ended."""
         if self._caller is not None:
-            self._caller.close()
+            self._caller.close(self._caller.home())
 
     async def leader(self) -> str:
         """Wait until a majority of the peers follows one leader, and return its node id."""
@@ -172,19 +170,10 @@ class AsyncioPeers(_FacedPeers[aio.Cluster, AbstractAsyncContextManager[None]]):
         return self[node_id]
 
     def _face(self, cluster: replikv.Cluster) -> aio.Cluster:
-        face = _made_of(aio.Cluster, self._open_caller(), cluster)
-        face._life = None
-        return face
+        return aio.Cluster._of(cluster, self._open_caller())
 
     def _block(self, manager: Callable[[], AbstractAsyncContextManager[None]]) -> AbstractAsyncContextManager[None]:
         return AsyncioBlock(self._open_caller(), manager)
-
-
-def _made_of(kind: type[ClusterT], caller: Any, cluster: replikv.Cluster) -> ClusterT:
-    """A face of a cluster that runs already: the constructor would make a new one."""
-    face: Any = object.__new__(kind)
-    face._caller, face._own = caller, cluster
-    return face  # type: ignore[no-any-return]
 
 
 @contextlib.asynccontextmanager

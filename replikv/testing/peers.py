@@ -30,7 +30,7 @@ from replikv.machine.base import StateMachine
 from replikv.peer.failures import is_cancellation, sole_error
 from replikv.peer.peer import Peer, own_identity
 from replikv.peer.persister import Persister
-from replikv.peer.runtime import Runtime
+from replikv.peer.system import System
 from replikv.raft.stable import Write
 from replikv.settings import Settings
 from replikv.startup import Startup
@@ -369,7 +369,10 @@ class _Startup(Startup):
             listen=own_identity(storage).listen,
             machine=self._machine,
             version=__version__,
-            randomness=Random(self._host.random.getrandbits(64)),  # noqa: S311  # a function of the seed
+            system=System(
+                random=lambda: Random(self._host.random.getrandbits(64)),  # noqa: S311  # a function of the seed
+                persister=_Persister,
+            ),
             addresses=self._others(),
         )
 
@@ -393,12 +396,6 @@ class _Peer(Peer):
         super().__init__(storage, *arguments, **options)
         self._host = storage.host
         self._former_leases = tuple(storage.host.leases)
-
-    def _new_runtime(self) -> Runtime:
-        runtime = super()._new_runtime()
-        driver = runtime.driver
-        driver.persister = _Persister(self._storage, driver.wake, self.settings.shutdown_timeout_s)
-        return runtime
 
     async def _leave(self) -> None:
         if self._host.current_process().killed:

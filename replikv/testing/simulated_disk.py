@@ -21,7 +21,7 @@ import dataclasses
 import errno
 import fnmatch
 import os
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 from random import Random
 from typing import Final
@@ -66,6 +66,8 @@ class SimulatedDisk(FileSystem):
         missing directory) and ``sync_directory``. A test may clear it at any time."""
         self.syncs_after_failure: list[Call] = []
         """Syncs of a file after an earlier sync of it has failed in the same process. There must be none."""
+        self.on_stop: Callable[[], None] = lambda: None
+        """Called when :meth:`stop` ends the process, before the call raises."""
         self._ignored = frozenset(ignored)
         self._faults: list[_Fault] = []
         self._root = _Directory()
@@ -157,6 +159,7 @@ class SimulatedDisk(FileSystem):
         """
         other = SimulatedDisk(random, capacity_bytes=self.capacity_bytes, ignored=self._ignored)
         other._root = copy.deepcopy(self._root)
+        other._process = self._process + 1
         other._root.unlock()
         return other
 
@@ -272,6 +275,7 @@ class SimulatedDisk(FileSystem):
         if fault.error is not None:
             return refusal(attempt, path, OSError(fault.error, os.strerror(fault.error)))
         self._off = True
+        self.on_stop()
         return PowerCut()
 
     def _absent(self, fault: _Fault | None, attempt: str, path: Path) -> BaseException:

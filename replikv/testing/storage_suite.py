@@ -1,5 +1,7 @@
 """The contract of a storage, as tests: subclass a suite, say how to open your storage, and run it with pytest.
 
+It is for work on the storages of replikv itself: a Cluster takes no other.
+
 ::
 
     class TestMyStorage(DurableStorageSuite):

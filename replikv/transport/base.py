@@ -87,6 +87,13 @@ class Receiver(Protocol):
         """The connection that carries our frames to this peer is closed. Frames in transit may be lost."""
         ...
 
+    def unreachable(self, node_id: str) -> None:
+        """A dial has found no peer at the address. If that peer leads, an election begins without the timeout.
+
+        A transport need not report this. One that does should dial at once when a connection was closed.
+        """
+        ...
+
     def refused(self, node_id: str, reason: str) -> None:
         """A peer that we dialed rejected our hello.
 
@@ -139,6 +146,13 @@ class Transport(abc.ABC):
         None also closes all connections and channels that the peer has opened to us, so that it notices. If it dials
         again, ``admit`` is called again. Channels of :meth:`call` stay open, because they do not belong to a member.
         """
+
+    def dial_rarely(self, node_id: str, rarely: bool) -> None:  # noqa: B027  # optional: only saves work
+        """Whether the pauses between failed dials of this peer may grow long: it dials this one when it returns."""
+
+    def is_connected(self, node_id: str) -> bool:
+        """Whether the connection that carries our frames to the peer is open. By default from :meth:`statistics`."""
+        return bool(self.statistics().get(node_id, {}).get("connected"))
 
     def check_address(self, address: str) -> None:  # noqa: B027  # optional: any string may be an address
         """Raise ConfigurationError if the address is invalid. By default, every string is valid."""

@@ -2,15 +2,47 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import ipaddress
 import socket
 from collections.abc import Iterable
 
+import trio
+
 from replikv.errors import AddressError
 from replikv.transport.addresses import Address, is_ip_address
 
-__all__ = ["is_exposed", "listen_failure", "may_succeed_later"]
+__all__ = ["is_exposed", "listen_failure", "may_succeed_later", "open_listeners", "socket_for_both"]
+
+
+async def open_listeners(host: str, port: int) -> list[trio.SocketListener]:
+    """Listen at an IP address. ``::`` takes IPv4, too, which trio's listeners turn off. Raises OSError."""
+    if host != "::":
+        return await trio.open_tcp_listeners(port, host=host)
+    try:
+        both = socket_for_both()
+    except OSError as exc:
+        if exc.errno != errno.EAFNOSUPPORT:
+            raise
+        return await trio.open_tcp_listeners(port, host="0.0.0.0")  # noqa: S104  # all addresses were asked for
+    try:
+        await both.bind((host, port))
+        both.listen(socket.SOMAXCONN)
+        return [trio.SocketListener(both)]
+    except BaseException:
+        both.close()
+        raise
+
+
+def socket_for_both() -> trio.socket.SocketType:
+    """A socket for IPv6 and IPv4, not bound yet. Raises OSError."""
+    both = trio.socket.socket(socket.AF_INET6, socket.SOCK_STREAM)
+    with contextlib.suppress(OSError):  # some systems have no sockets for both
+        if not hasattr(socket, "SO_EXCLUSIVEADDRUSE"):  # on Windows, this would let others take the port
+            both.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        both.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+    return both
 
 
 def listen_failure(address: Address, exc: OSError) -> str:
@@ -20,7 +52,8 @@ def listen_failure(address: Address, exc: OSError) -> str:
     if exc.errno == errno.EADDRINUSE:
         return (
             "the port is taken, by another process or by another peer of this process; stop that one ('ss -ltnp' shows"
-            " it), or give this peer another port"
+            " it), or give this peer another port; if several workers of a server, or a reloader, run this program,"
+            " give the Cluster workers=True"
         )
     if exc.errno == errno.EADDRNOTAVAIL:
         return (

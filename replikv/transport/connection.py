@@ -19,6 +19,7 @@ from replikv.transport.authentication import SealedFrameDecoder, Sealer
 from replikv.transport.base import Channel, Hello
 from replikv.transport.certificates import Validity
 from replikv.transport.handshake import HANDSHAKE_BYTES_MAX, MAGIC, REFUSAL_WITHOUT_TLS, Handshake
+from replikv.transport.sending import QuietStream
 from replikv.transport.tls import TlsSession
 from replikv.transport.wire import (
     HEADER_BYTES,
@@ -58,12 +59,17 @@ def close_inherited(socket: trio.socket.SocketType) -> None:
         os.close(descriptor)
 
 
+DEAD_AFTER_MAX_S: Final = 86_400.0
+"""Linux rejects keep-alive times above 32,767 s, and a third of this is below."""
+
+
 def tune(stream: trio.SocketStream, dead_after_s: float) -> None:
     """Set TCP options, so that the kernel ends a connection whose other side has not answered for ``dead_after_s``.
 
     Without them, a connection to a machine that vanished stays open, and so does the memory of its queue. Raises
     ConnectionLostError.
     """
+    dead_after_s = min(dead_after_s, DEAD_AFTER_MAX_S)
     probe_s = max(1, math.ceil(dead_after_s / 3))
     try:
         stream.setsockopt(stdlib_socket.IPPROTO_TCP, stdlib_socket.TCP_NODELAY, 1)
@@ -90,7 +96,7 @@ class Connection:
     """
 
     def __init__(self, stream: trio.SocketStream) -> None:
-        self._stream = stream
+        self._stream = QuietStream(stream)
         self._tls: TlsSession | None = None
         self._plain = b""
         """Decrypted bytes that ``receive`` has not returned yet."""
@@ -128,7 +134,7 @@ class Connection:
         Must not be called while ``send`` runs. Returns 0 if the connection is broken. ``receive`` raises the error.
         """
         try:
-            return os.write(self._stream.socket.fileno(), encoded)
+            return self._stream.send_nowait(encoded)
         except OSError:
             return 0
 

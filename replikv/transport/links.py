@@ -22,6 +22,9 @@ STRANGERS_MAX: Final = 16
 changes of the membership run one by one, so more would only wait. Connections of members have separate limits.
 """
 
+RARE_PAUSE_MAX_S: Final = 60.0
+"""The longest pause for a peer that is dialed rarely. Below that, it is half of the time since the peer was lost."""
+
 JITTER: Final = 0.5
 """Each pause is shortened by a random part of up to this share. So peers that lost their connections at the same time
 do not dial at the same time."""
@@ -39,17 +42,18 @@ class Backoff:
     def pause_s(self) -> float:
         """The next pause, in seconds."""
         pause_s, self._next_s = self._next_s, min(2 * self._next_s, self._max_s)
-        return self._jittered(pause_s)
+        return self.jittered(pause_s)
 
     def longest_s(self) -> float:
         """The longest pause, used after a refusal."""
-        return self._jittered(self._max_s)
+        return self.jittered(self._max_s)
 
     def reset(self) -> None:
         """Start again with the shortest pause."""
         self._next_s = self._first_s
 
-    def _jittered(self, pause_s: float) -> float:
+    def jittered(self, pause_s: float) -> float:
+        """The pause, shortened by a random part."""
         return pause_s * (1 - JITTER * self._random.random())
 
 
@@ -81,6 +85,12 @@ class Link(abc.ABC):
         self.received_frames = 0
         self.objection = ""
         """Why we rejected the peer that answered last. Empty if we admitted it, or if none answered."""
+        self.rarely = False
+        """As set by :meth:`Transport.dial_rarely`."""
+        self._seen_at = trio.current_time()
+        """When the peer was last connected, has dialed us, or has got its address."""
+        self._fault = ""
+        """Why the last attempt has failed. Each cause is logged once."""
         self._receiver = receiver
         self._settings = settings
         self._backoff = Backoff(settings, chance)
@@ -103,12 +113,14 @@ class Link(abc.ABC):
         if address == self._address:
             return
         self._address = address
+        self._seen_at = trio.current_time()
         self._backoff.reset()
         self._drop()
         self._attempt.cancel()
 
     def dial_now(self) -> None:
         """End a pause between two dials. The next pauses are short again."""
+        self._seen_at = trio.current_time()
         self._pause.cancel()
 
     def send(self, frame: bytes) -> bool:
@@ -130,6 +142,9 @@ class Link(abc.ABC):
             self._attempt = trio.CancelScope()
             with self._attempt:
                 pause_s = await self._attempt_once(address)
+                if self.rarely:
+                    away_s = trio.current_time() - self._seen_at
+                    pause_s = max(pause_s, self._backoff.jittered(min(away_s / 2, RARE_PAUSE_MAX_S)))
                 self._pause = trio.CancelScope()
                 with self._pause:
                     await trio.sleep(pause_s)
@@ -155,7 +170,7 @@ class Link(abc.ABC):
 
     def _up(self) -> None:
         self.connected = True
-        self.objection = ""
+        self.objection = self._fault = ""
         self._up_since = trio.current_time()
         self._log.debug("connected to peer", peer=self.node_id, address=self._address)
         self._receiver.connected(self.node_id)
@@ -176,17 +191,23 @@ class Link(abc.ABC):
             if isinstance(exc, UnauthenticatedError):  # so that receivers do not take it for an authenticated refusal
                 fault = f"not authenticated: {exc}"
         finally:
+            was_up = self._up_since is not None
             held_s = self._down()
         self.objection = fault if declined else ""
         if refused:
             self._receiver.refused(self.node_id, fault)  # which logs it
-        else:
+        elif fault != self._fault:
             self._log.info("not connected to peer", peer=self.node_id, address=address, reason=fault)
+        self._fault = fault
         if refused or declined:
             return self._backoff.longest_s()
         # Only after a long connection: a peer that accepts and closes at once must not be dialed without pauses.
         if held_s > self._settings.reconnect_delay_max_s:
             self._backoff.reset()
+        if held_s > self._settings.reconnect_delay_s:
+            return 0.0  # the next dial shows whether the process has ended, or only this connection
+        if not was_up and hasattr(self._receiver, "unreachable"):  # receivers of applications may be older than it
+            self._receiver.unreachable(self.node_id)
         return self._backoff.pause_s()
 
     def _down(self) -> float:
@@ -194,7 +215,8 @@ class Link(abc.ABC):
         self._drop()
         if self._up_since is None:
             return 0.0
-        held_s = trio.current_time() - self._up_since
+        self._seen_at = trio.current_time()
+        held_s = self._seen_at - self._up_since
         self._up_since = None
         self._receiver.disconnected(self.node_id)
         return held_s
@@ -229,6 +251,19 @@ class LinkedTransport(Transport):
         """As :meth:`Transport.send`."""
         link = self._links.get(node_id)
         return link is not None and link.send(frame)
+
+    def dial_rarely(self, node_id: str, rarely: bool) -> None:
+        """As :meth:`Transport.dial_rarely`."""
+        link = self._links.get(node_id)
+        if link is not None and link.rarely != rarely:
+            link.rarely = rarely
+            if not rarely:
+                link.dial_now()
+
+    def is_connected(self, node_id: str) -> bool:
+        """As :meth:`Transport.is_connected`. O(1)."""
+        link = self._links.get(node_id)
+        return link is not None and link.connected
 
     def statistics(self) -> Mapping[str, Mapping[str, int]]:
         """As :meth:`Transport.statistics`."""

@@ -21,7 +21,7 @@ from replikv.settings import Settings
 from replikv.transport.addresses import Address, is_ip_address, parse_address
 from replikv.transport.authentication import SharedSecret
 from replikv.transport.base import Channel, Hello, Receiver
-from replikv.transport.binding import is_exposed, listen_failure, may_succeed_later
+from replikv.transport.binding import is_exposed, listen_failure, may_succeed_later, open_listeners
 from replikv.transport.certificates import Validity, expiring
 from replikv.transport.connection import Connection, ConnectionLostError, StreamChannel, close_inherited, tune
 from replikv.transport.dialing import Dialer
@@ -563,7 +563,7 @@ async def _listen_on_each(hosts: list[str], port: int) -> list[trio.SocketListen
     try:
         for host in hosts:
             try:
-                listeners += await trio.open_tcp_listeners(port, host=host)
+                listeners += await open_listeners(host, port)
             except OSError as exc:
                 if exc.errno not in {errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL}:
                     raise

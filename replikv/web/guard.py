@@ -71,5 +71,6 @@ def host_name(host: str) -> str:
 
 
 def has_token(headers: Headers, token: str) -> bool:
-    """Whether a request has the token, as ``Authorization: Bearer TOKEN``."""
-    return hmac.compare_digest(headers.get("authorization", "").encode(), f"Bearer {token}".encode())
+    """Whether a request has the token, as ``Replikv-Token: TOKEN`` or ``Authorization: Bearer TOKEN``."""
+    expected = {"replikv-token": token, "authorization": f"Bearer {token}"}
+    return any(hmac.compare_digest(headers.get(name, "").encode(), text.encode()) for name, text in expected.items())

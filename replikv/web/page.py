@@ -50,30 +50,49 @@ PREVIEW_CHARACTERS: Final = 300
 
 
 def status_page(
-    data_dir: str | os.PathLike[str], *, token: str | None = None, hosts: Collection[str] = LOCAL_HOSTS
+    data_dir: str | os.PathLike[str],
+    *,
+    token: str | None = None,
+    hosts: Collection[str] = LOCAL_HOSTS,
+    private: bool = False,
+    read_only: bool = False,
 ) -> ASGIApp:
     """The status page of the peer that runs in a directory, as an ASGI application to mount or to serve.
 
-    The peer need not run yet: the page says so, and shows it when it does. Whoever reaches the page can read the whole
-    map, so an application that others can reach mounts it behind its own login.
+    The peer need not run yet: the page says so, and shows it when it does. Unless it is ``private``, whoever reaches
+    the page can read the whole map, so an application that others can reach mounts it behind its own login.
 
     Args:
         data_dir: the ``data_dir`` of the peer, or the path of its control socket.
         token: a secret of at least 16 characters. With it, the page can put and delete keys, for those who open it with
             ``#token=...`` at the end of its address. By default, it only reads.
         hosts: the host names under which browsers reach the page, without ports. Requests to others are refused.
+        private: whether reading needs the token, too.
+        read_only: whether nothing can be changed, not even with the token.
 
-    Raises ConfigurationError if the token is too short.
+    Raises ConfigurationError if the token is too short, or a private page has none.
     """
     if token is not None and len(token) < TOKEN_CHARACTERS_MIN:
         raise ConfigurationError(f"a token has at least {TOKEN_CHARACTERS_MIN} characters: secrets.token_urlsafe()")
-    calls = Calls(Path(data_dir), token)
+    if private and token is None:
+        raise ConfigurationError("a private page needs a token: token=secrets.token_urlsafe()")
+    calls = Calls(Path(data_dir), None if read_only else token)
+
+    def reading(read: Callable[[Request], Response]) -> Callable[[Request], Response]:
+        def checked(request: Request) -> Response:
+            if private and not (token and has_token(request.headers, token)):
+                return JSONResponse({"message": "This page is private: open it by the link with its token"}, 401)
+            return read(request)
+
+        return checked
+
     routes = [
-        Route("/api/overview", calls.overview),
-        Route("/api/keys", calls.keys),
-        Route("/api/key", calls.key),
+        Route("/api/overview", reading(calls.overview)),
+        Route("/api/keys", reading(calls.keys)),
+        Route("/api/key", reading(calls.key)),
         Route("/api/put", calls.put, methods=["POST"]),
         Route("/api/delete", calls.delete, methods=["POST"]),
+        Route("/api/job", calls.job, methods=["POST"]),
         Mount("/", StaticFiles(directory=Path(__file__).parent / "static", html=True)),
     ]
     return Guard(Starlette(routes=routes, exception_handlers={ReplikvError: _refused}), hosts)
@@ -107,8 +126,14 @@ class Calls:
     def _look(self) -> dict[str, Any]:
         with self._connect(answer_s=READ_S) as peer:
             metrics = peer.call("metrics")
+            try:
+                jobs = peer.call("jobs")
+            except ConfigurationError:  # a peer of a release without this call
+                jobs = []
             return {
                 "at": time.monotonic(),
+                "now": time.time(),
+                "jobs": jobs,
                 "status": peer.call("status"),
                 "latency": metrics["commit_latency_s"],
                 "doctor": peer.call("doctor"),
@@ -161,6 +186,15 @@ class Calls:
             return bool(peer.call("delete", key=key))
 
         return await self._change(request, delete, key=str)
+
+    async def job(self, request: Request) -> Response:
+        """Have a job run now, pause or resume."""
+
+        def steer(peer: ControlClient, name: str, action: str) -> bool:
+            peer.call("steer_job", name=name, action=action)
+            return True
+
+        return await self._change(request, steer, name=str, action=str)
 
     async def _change(self, request: Request, change: Callable[..., bool], **expected: type) -> Response:
         if self._token is None or not has_token(request.headers, self._token):

@@ -43,6 +43,7 @@ def report(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     return found
 
 
+@pytest.mark.slow
 def test_all_operations_are_measured_for_each_member(report: dict[str, Any]) -> None:
     """The first table has the rates of the leader and a follower, on trio, asyncio and threads, and of the pipeline."""
     rows = {(row["system"], row["called on"]): row for row in report["sections"][0]["rows"]}
@@ -54,6 +55,7 @@ def test_all_operations_are_measured_for_each_member(report: dict[str, Any]) -> 
         assert all(rows["pipeline", role][column] > 0 for column in ("put 1", "put 8"))
 
 
+@pytest.mark.slow
 def test_latencies_fit_the_rates(report: dict[str, Any]) -> None:
     """By Little's law, the rate bounds the mean latency, and no median is more than twice the mean."""
     tables = {section["title"]: section["rows"] for section in report["sections"]}
@@ -62,6 +64,7 @@ def test_latencies_fit_the_rates(report: dict[str, Any]) -> None:
             assert rates[column] * latencies[column] / 1e3 <= 2 * in_flight, (rates, latencies)
 
 
+@pytest.mark.slow
 def test_a_system_that_is_not_installed_is_a_line(report: dict[str, Any]) -> None:
     """The notes say how to install etcd, which was not on the PATH."""
     (note,) = [note for note in report["sections"][0]["notes"] if "etcd" in note]
@@ -69,6 +72,7 @@ def test_a_system_that_is_not_installed_is_a_line(report: dict[str, Any]) -> Non
     assert note.startswith("etcd is not installed. To compare it: install etcd")
 
 
+@pytest.mark.slow
 def test_the_machine_is_named(report: dict[str, Any]) -> None:
     """The report has the machine, and the sync latency of its disk."""
     assert report["host"]["cpu"]

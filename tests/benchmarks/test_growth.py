@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from benchmarks.failover import measure_failover
+import pytest
+
+from benchmarks.embedded import measure_embedded, measure_failover
 from benchmarks.growth import constant, linear, measure_growth
 from benchmarks.restart import measure_restart
 from benchmarks.tails import measure_tails
@@ -23,6 +25,7 @@ def test_a_linear_cost_is_expected_on_the_line_through_the_first_points() -> Non
     assert [None, None, 4.0] == [point.expected for point in linear([(0, 4.0), (1, 3.0), (2, 5.0)], 2)]
 
 
+@pytest.mark.slow
 def test_growth_has_a_curve_for_each_quantity(tmp_path: Path) -> None:
     """Each curve has the points that were asked for, with positive values."""
     counts = (0, 1, 2)
@@ -41,22 +44,31 @@ def test_growth_has_a_curve_for_each_quantity(tmp_path: Path) -> None:
     assert all(point.value > 0 for curve in section.curves for point in curve.points), str(section)
 
 
+@pytest.mark.slow
 def test_a_restarted_peer_has_its_log(tmp_path: Path) -> None:
     """The time of a start is measured for each length of the log."""
     assert [1, 10, 100] == [point.x for point in measure_restart(tmp_path, puts=(1, 10, 100)).points]
 
 
+@pytest.mark.slow
 def test_failover_has_a_row_for_kills_and_one_for_stops(tmp_path: Path) -> None:
-    """A killed leader costs about an election timeout, and the cluster acknowledges puts again after each end."""
-    killed, stopped = measure_failover(tmp_path, kills=1, stops=1).rows
+    """The cluster acknowledges puts again after each end of its leader."""
+    rows = measure_failover(tmp_path, kills=1, stops=1).rows
 
-    assert ("kill -9", 1) == killed[:2]
-    assert ("clean stop", 1) == stopped[:2]
-    assert isinstance(killed[2], float)
-    assert killed[2] > 500, "the leader was not killed"
+    assert [("replikv", end, 1) for end in ("kill -9", "clean stop", "replaced")] == [row[:3] for row in rows[:3]]
+    assert all(row[3] > 0 for row in rows)
 
 
-def test_tails_tell_what_happened_meanwhile(tmp_path: Path) -> None:
+@pytest.mark.long
+def test_the_figures_inside_an_application_are_measured(tmp_path: Path) -> None:
+    """A callback, two quiet clusters, and two busy leaders."""
+    rows = measure_embedded(tmp_path, seconds=0.2, learners=1).rows
+
+    assert 5 == sum(system == "replikv" and value > 0 for system, _, value in rows)
+
+
+@pytest.mark.slow
+def test_tail_latencies_include_a_snapshot_and_a_garbage_collection(tmp_path: Path) -> None:
     """A snapshot and a full garbage collection are part of the measured time, and the notes say so."""
     section = measure_tails(tmp_path, seconds=1.0, rate=100, keys=1000)
 

@@ -22,6 +22,7 @@ def test_one_good_attempt_is_enough(measured: list[float], expected: float, left
     assert left == len(list(ratios))
 
 
+@pytest.mark.slow
 def test_fast_puts_pass(tmp_path: Path) -> None:
     """The result has the measured ratio beside the bound."""
     ((ratio, bound),) = guard(tmp_path, seconds=0.05, rounds=1, ratio_min=0.0001).rows
@@ -31,6 +32,7 @@ def test_fast_puts_pass(tmp_path: Path) -> None:
     assert 0.0001 == bound
 
 
+@pytest.mark.slow
 def test_slow_puts_end_the_program(tmp_path: Path) -> None:
     """The exit has one sentence with the ratio and the bound. Python then exits with status 1."""
     with pytest.raises(SystemExit, match=r"^Puts are too slow: .* replikv reaches \d.* and must reach 1000\. "):

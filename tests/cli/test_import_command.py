@@ -52,13 +52,13 @@ def read(data: str | bytes, name: str = "-", **how: object) -> dict[str, object]
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
 @pytest.mark.parametrize("end", ["\n", "\r\n"])
 @pytest.mark.parametrize("name", FILES)
-def test_a_file_as_editors_save_it(name: str, end: str, encoding: str) -> None:
+def test_files_are_read_as_editors_save_them(name: str, end: str, encoding: str) -> None:
     """The result does not depend on the encoding, the byte-order mark or the line ends."""
     text, expected = FILES[name]
     assert expected == read(text.replace("\n", end).encode(encoding), name)
 
 
-def test_a_code_page() -> None:
+def test_a_code_page_is_read_only_if_it_is_named() -> None:
     """It is read if it is named. If it is not, the error says how the text would look in the most frequent one."""
     assert TREE == read(YAML.encode("cp1252"), "a.yaml", encoding="cp1252")
     assert {"motd": "Grüße"} == read(EXPORT.encode("cp1252"), encoding="cp1252")
@@ -68,7 +68,7 @@ def test_a_code_page() -> None:
         read(YAML, "a.yaml", encoding="ansi-x")
 
 
-def test_dumps_of_other_systems() -> None:
+def test_dumps_of_other_systems_are_read() -> None:
     """Text is text, other bytes are bytes, and a key with a lease is left out."""
     expected = {"empty": "", "flags/dark-mode": "true", "flags/limit": "250", "motd": "Grüße", "raw": b"\xff\x00\x01"}
     assert expected | {"users/ann": '{"name": "Ann"}'} == read((DUMPS / "etcdctl.json").read_bytes())
@@ -78,7 +78,7 @@ def test_dumps_of_other_systems() -> None:
     assert {"header/cluster_id": 1} == read('{"header": {"cluster_id": 1}}', format="json")
 
 
-def test_names_of_nested_objects() -> None:
+def test_names_of_nested_objects_become_keys() -> None:
     """They are joined to keys, or stay in the value. A prefix is put before the key."""
     assert {"a/b/c": 1, "a/d": 2} == read('{"a": {"b": {"c": 1}, "d": 2}}')
     for text, name in (('{"a": {"b": 1}}', ""), ("a: {b: 1}", "a.yml"), ("a.b = 1", "a.toml")):
@@ -87,7 +87,7 @@ def test_names_of_nested_objects() -> None:
     assert {"a": 1, "b": {"c": 2}} == read('[{"key": "a", "value": 1}, {"key": "b", "value": {"c": 2}}]')
 
 
-def test_yaml_is_what_pyyaml_makes_of_it() -> None:
+def test_yaml_values_have_the_types_of_yaml_1_1() -> None:
     """Values have the types of YAML 1.1. Names are text, and merged mappings are merged."""
     text = "a: no\nb: 1e3\nc: 2024-02-29\nd: 'no'\nno: 1\n2: &two {x: 1, y: 2}\ne: {<<: *two, y: 3}\nf: *two\n"
     expected = {"a": False, "b": "1e3", "c": datetime.date(2024, 2, 29), "d": "no", "no": 1, "2/x": 1, "2/y": 2}
@@ -157,13 +157,13 @@ BOMB = "a0: &a0 {a: 1, b: 1}\n" + "".join(f"a{n}: &a{n} {{a: *a{n - 1}, b: *a{n 
         ("a.conf", "a = 1", "neither its name nor its beginning shows the format: add --format"),
     ],
 )
-def test_what_is_wrong_is_named(name: str, text: str, reason: str) -> None:
+def test_a_syntax_error_names_its_line_and_cause(name: str, text: str, reason: str) -> None:
     """The error has the line and the cause. A file that is too deep or multiplies itself is refused at once."""
     with pytest.raises(ReplikvError, match=f"(?s)^{reason}"):
         read(text, name)
 
 
-def test_a_file_that_is_too_large() -> None:
+def test_a_file_that_is_too_large_is_refused() -> None:
     """It is refused before it is parsed."""
     with pytest.raises(EncodingError, match="this is larger than 4 MiB"):
         read(b"#" * (5 * MIB), "a.yaml")
@@ -179,7 +179,7 @@ def test_a_missing_package_is_named(package: str, name: str, monkeypatch: pytest
         read("a: 1", name)
 
 
-def test_a_new_cluster(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_import_creates_a_new_cluster(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """A dry run writes nothing, and is refused where the import would be. Notes on the file are printed."""
     words = ["import", str(DUMPS / "consul.json"), "--data-dir", str(tmp_path / "a"), "--node-id", "a"]
     assert 0 == main([*words, "--dry-run"])
@@ -200,7 +200,7 @@ async def running(directory: Path, **settings: int):
     async with Cluster("a", data_dir=directory / "a", settings=Settings(**settings)) as cluster:
         await cluster.wait_leader()
         await cluster.store.put("first", 1)
-        with trio.fail_after(10):
+        with trio.fail_after(60):
             while not (directory / "a" / "control.sock").exists():  # noqa: ASYNC110 - the peer makes it by itself
                 await trio.sleep(0.01)
 
@@ -213,7 +213,9 @@ async def running(directory: Path, **settings: int):
         yield cluster, run
 
 
-async def test_a_running_cluster(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_an_import_into_a_running_cluster_writes_only_differences(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     """Only what differs is written, and a dry run tells what that is. 1 and true differ."""
     async with running(tmp_path) as (cluster, run):
         store = cluster.store
@@ -234,7 +236,9 @@ async def test_a_running_cluster(tmp_path: Path, capsys: pytest.CaptureFixture[s
         assert "--listen is for a new cluster" in capsys.readouterr().err
 
 
-async def test_a_running_cluster_that_refuses_a_part(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_an_import_reports_keys_that_the_cluster_refuses(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     """What is too large for the peer is refused before anything is written. After an interruption in between, the error
     says how many keys were written, and the same import continues."""
     async with running(tmp_path, operations_per_command_max=2, keys_max=5, value_bytes_max=1000) as (cluster, run):
@@ -249,7 +253,9 @@ async def test_a_running_cluster_that_refuses_a_part(tmp_path: Path, capsys: pyt
         assert "imported: 1 new, 0 changed, 4 the same\n" == capsys.readouterr().out
 
 
-def test_no_peer(tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_import_without_a_peer_explains_how_to_create_a_cluster(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Without a running peer, the error says how to make a new cluster. That is never made in the directory that an
     environment variable names for other commands."""
     monkeypatch.setenv("REPLIKV_DATA_DIR", str(tmp_path))

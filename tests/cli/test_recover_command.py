@@ -66,7 +66,7 @@ def words(text: str) -> str:
     return " ".join(text.split())
 
 
-def test_the_whole_command(directory: Path) -> None:
+def test_recover_leaves_a_peer_that_starts(directory: Path) -> None:
     """Run as a process, the command has exit code 0, the recovered peer starts as the output describes, and the copy
     exists."""
     done = subprocess.run(
@@ -103,7 +103,7 @@ def test_the_whole_command(directory: Path) -> None:
     trio.run(look)
 
 
-def test_without_anybody_to_ask_it_only_says(
+def test_recover_without_a_terminal_changes_nothing(
     directory: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Without a terminal and ``--yes``, it describes the survivor on standard output, changes nothing, and exits with
@@ -118,7 +118,7 @@ def test_without_anybody_to_ask_it_only_says(
 
 
 @pytest.mark.parametrize(("answer", "code"), [("yes\n", 0), ("YES \n", 0), ("y\n", 1), ("\n", 1), ("", 1)])
-def test_at_a_terminal_it_asks(
+def test_recover_asks_for_confirmation_at_a_terminal(
     directory: Path,
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
@@ -142,7 +142,7 @@ def test_at_a_terminal_it_asks(
         (["a", "b=127.0.0.1:7001"], "'a' and 'b' have the same address"),
     ],
 )
-def test_what_is_wrong_is_one_sentence(
+def test_an_error_is_one_sentence_without_a_traceback(
     directory: Path, capsys: pytest.CaptureFixture[str], members: list[str], reason: str
 ) -> None:
     """An error is one sentence on standard error, with exit code 1 and without a traceback."""
@@ -153,14 +153,14 @@ def test_what_is_wrong_is_one_sentence(
     assert (1, "") == (said.err.count("\n"), said.out)
 
 
-def test_a_path_that_is_none(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_missing_path_is_an_error(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """A path that does not exist is an error, and is not created."""
     assert 1 == main(["recover", str(tmp_path / "typo"), "--members", "a", "--yes"])
     assert "nothing to recover" in capsys.readouterr().err
     assert [] == list(tmp_path.iterdir())
 
 
-def test_a_directory_with_an_applications_machine(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_recover_handles_a_custom_machine(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """The command does not have the application's code, and explains how to recover from Python."""
 
     async def write() -> None:
@@ -180,12 +180,12 @@ def test_a_directory_with_an_applications_machine(tmp_path: Path, capsys: pytest
         (["a", "b=h:1", "c=[::1]:7001"], {"a": None, "b": "h:1", "c": "[::1]:7001"}),
     ],
 )
-def test_members_with_and_without_addresses(given: list[str], expected: dict[str, str | None]) -> None:
+def test_members_with_and_without_addresses_are_parsed(given: list[str], expected: dict[str, str | None]) -> None:
     """Members may be separated by commas or by spaces."""
     assert expected == parse_members(given)
 
 
-def test_an_address_that_is_none() -> None:
+def test_an_empty_address_is_refused() -> None:
     """An equals sign must be followed by an address."""
     with pytest.raises(ConfigurationError, match="address ''"):
         parse_members(["a="])

@@ -46,7 +46,7 @@ def read(directory: Path) -> dict[str, object]:
     return items
 
 
-def test_check(backup: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_check_describes_a_backup_or_its_damage(backup: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """It describes the backup and confirms that it is undamaged, or reports the damage."""
     assert 0 == main(["restore", str(backup), "--check"])
     said = words(capsys.readouterr().out)
@@ -58,7 +58,7 @@ def test_check(backup: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert f"replikv restore: the backup {backup} is damaged at byte" in capsys.readouterr().err
 
 
-def test_restore(backup: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_restored_peer_starts(backup: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """The peer starts as the output describes."""
     directory = tmp_path / "new"
     assert 0 == main(["restore", str(backup), "--data-dir", str(directory), "--node-id", "n"])
@@ -74,7 +74,9 @@ def test_restore(backup: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str
     assert {"a": 1, "b": b"\xff", "ü": "ß"} == read(directory)
 
 
-def test_restore_of_several(backup: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_restore_names_the_other_peers_to_restore(
+    backup: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     """The output names the other peers to restore. The peer's own address may be in either argument."""
     members = ["--members", "a=127.0.0.1:7001,b=127.0.0.1:7002", "c=127.0.0.1:7003"]
     assert 0 == main(["restore", str(backup), "--data-dir", str(tmp_path / "a"), "--node-id", "a", *members])
@@ -104,7 +106,7 @@ def test_restore_of_several(backup: Path, tmp_path: Path, capsys: pytest.Capture
         (["--data-dir", ".", "--node-id", "a"], "is not empty, it has 'the.backup' in it"),
     ],
 )
-def test_what_is_wrong_is_one_sentence(
+def test_an_error_is_one_sentence_without_a_traceback(
     backup: Path,
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
@@ -139,7 +141,7 @@ def test_each_kind_of_file_has_its_command(backup: Path, tmp_path: Path, capsys:
     assert not (tmp_path / "new").exists()
 
 
-def test_export_and_import(
+def test_an_export_can_be_imported(
     backup: Path, tmp_path: Path, capsysbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Lines are written and read, from a file or standard input. The directory that an import creates can be
@@ -167,7 +169,7 @@ def values_of(lines: bytes) -> list[object]:
     ]
 
 
-def test_import_of_lines_that_are_wrong(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_import_of_lines_that_are_wrong_fails(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """The error names the file and the line, and no directory is created."""
     lines = tmp_path / "lines"
     lines.write_text('{"format": "replikv-export", "format-version": 1}\n{"key": "a", "value": {"$x": 1}}\n')
@@ -184,7 +186,7 @@ def test_import_of_lines_that_are_wrong(tmp_path: Path, capsys: pytest.CaptureFi
     assert [lines] == list(tmp_path.iterdir())
 
 
-def test_whoever_reads_an_export_may_stop(tmp_path: Path) -> None:
+def test_export_ends_quietly_on_a_closed_pipe(tmp_path: Path) -> None:
     """When the reader closes the pipe, as ``head`` does, there is no traceback."""
     path = tmp_path / "large.backup"
 

@@ -108,7 +108,7 @@ def test_a_torn_write_is_no_damage(directory: Path, capsys: pytest.CaptureFixtur
     assert "TORN" not in verified(directory, capsys, 0)
 
 
-def test_all_damage_is_told_with_file_and_byte(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_all_damage_is_reported_with_file_and_offset(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """Every segment and snapshot is checked, also after the first damage. The output explains each damage and what to
     do."""
     first, second, *_ = sorted((directory / "wal").iterdir())
@@ -137,7 +137,7 @@ def test_all_damage_is_told_with_file_and_byte(directory: Path, capsys: pytest.C
     assert said.endswith("Damaged.")
 
 
-def test_an_older_snapshot_is_no_reason_not_to_start(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_damaged_older_snapshot_does_not_prevent_a_start(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """A damaged older snapshot is reported as damage, although the peer starts without it."""
     change(min((directory / "snapshots").iterdir()), 40, b"\xff")
     said = verified(directory, capsys, 1)
@@ -151,7 +151,7 @@ def test_parts_that_do_not_belong_together_are_damage(directory: Path, capsys: p
     """Missing files, and files of another peer, are reported with the error that a start would raise."""
     meta = (directory / "meta").read_bytes()
     (directory / "meta").unlink()
-    expect(verified(directory, capsys, 1), ["has no readable meta.", "meta is damaged: it is missing"])
+    expect(verified(directory, capsys, 0), ["The file meta is missing. No data is lost"])
     (directory / "meta").write_bytes(meta[:-2])
     expect(verified(directory, capsys, 1), ["has no readable meta.", "the second line is not the checksum"])
     (directory / "meta").write_bytes(meta)
@@ -161,12 +161,14 @@ def test_parts_that_do_not_belong_together_are_damage(directory: Path, capsys: p
     (directory / "kept").rename(segments[1])
     for snapshot in (directory / "snapshots").iterdir():
         snapshot.unlink()
+    verified(directory, capsys, 0)  # the log has all entries
+    segments[0].unlink()
     expect(verified(directory, capsys, 1), ["the log needs a snapshot at index 4 or later, and there is none"])
     shutil.rmtree(directory / "wal")
     expect(verified(directory, capsys, 1), ["wal is damaged: the log is missing"])
 
 
-def test_a_directory_without_a_peer(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_uninitialized_directory_is_undamaged(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """A directory that was created but never initialized is undamaged."""
     with open_disk(tmp_path / "b") as storage:
         incarnation = storage.draw_incarnation()
@@ -175,7 +177,9 @@ def test_a_directory_without_a_peer(tmp_path: Path, capsys: pytest.CaptureFixtur
     assert said.endswith("Sound.")
 
 
-def test_what_cannot_be_judged(directory: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_directory_that_cannot_be_verified_exits_with_2(
+    directory: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     """The exit code is 2 if the directory is in use, is missing, is not a data directory, or was written by a newer
     version."""
     with open_disk(directory):

@@ -45,7 +45,7 @@ def ask(path, call, /, **arguments):
         return client.call(call, **arguments)
 
 
-async def test_the_calls(tmp_path):
+async def test_calls_match_the_methods_of_cluster_and_store(tmp_path):
     """Each call does what the method of the cluster or its store does."""
     async with peer(tmp_path / "a") as cluster:
         store = cluster.store
@@ -111,7 +111,7 @@ async def test_a_lock_lasts_as_long_as_its_call(tmp_path):
                 await trio.sleep(0.01)
 
 
-async def test_a_lock_says_for_how_long_it_is_held(tmp_path):
+async def test_a_lock_reports_its_remaining_time(tmp_path):
     """A client that asks for it gets the time again and again, until another thread ends the call or the client."""
     async with peer(tmp_path / "a"):
 
@@ -136,7 +136,7 @@ async def test_a_lock_says_for_how_long_it_is_held(tmp_path):
         assert NoPeerError is ended[1]
 
 
-async def test_a_cluster_that_is_open_can_be_asked(tmp_path):
+async def test_the_socket_answers_as_soon_as_the_cluster_is_open(tmp_path):
     """Also when it has no leader yet. A socket that cannot be made does not keep the peer from starting."""
     transport = MemoryTransport(MemoryNetwork())
     async with Cluster("a", data_dir=tmp_path / "a", members={"a": "a:1", "b": "b:1"}, transport=transport):
@@ -166,7 +166,7 @@ async def test_a_left_over_socket_is_replaced(tmp_path):
         assert await in_thread(ask, path, "doctor") == []
 
 
-async def test_the_setting(tmp_path):
+async def test_a_setting_moves_or_disables_the_socket(tmp_path):
     """An empty path turns the socket off. A peer in memory has one only at an absolute path."""
     async with Cluster("a", data_dir=tmp_path / "a", settings=Settings(control_socket="")) as cluster:
         await cluster.wait_leader()
@@ -209,7 +209,7 @@ async def test_broken_requests_end_the_connection(tmp_path, data, reason):
         await cluster.store.put("a", 1)
 
 
-async def test_a_client_that_does_not_read(tmp_path):
+async def test_a_client_that_does_not_read_is_disconnected(tmp_path):
     """It loses its connection, and costs the peer no more than one answer."""
     async with peer(tmp_path / "a") as cluster:
         await cluster.store.put("large", "x" * 1_000_000)
@@ -223,7 +223,7 @@ async def test_a_client_that_does_not_read(tmp_path):
             assert await in_thread(ask, path, "doctor") == []
 
 
-async def test_the_most_clients(tmp_path):
+async def test_the_number_of_clients_is_limited(tmp_path):
     """One client too many is told so. The others go on."""
     async with peer(tmp_path / "a"):
         path = tmp_path / "a" / "control.sock"
@@ -239,7 +239,7 @@ async def test_the_most_clients(tmp_path):
         await in_thread(use)
 
 
-async def test_many_calls_of_one_client(tmp_path):
+async def test_calls_above_the_limit_of_a_client_wait(tmp_path):
     """Above the limit, its requests wait, and all are answered."""
     async with peer(tmp_path / "a"):
         count = 3 * CALLS_MAX
@@ -285,7 +285,7 @@ def _fork_and_wait(read, write):
     return child
 
 
-async def test_looking_at_the_map(tmp_path):
+async def test_a_client_can_inspect_keys_history_and_holders(tmp_path):
     """Searching keys, the newest changes, the history of a key, and who holds what. Large values are left out."""
     async with peer(tmp_path / "a") as cluster:
         store = cluster.store

@@ -148,7 +148,7 @@ class Call:
 
     async def send(self, message, *, end=False):
         """Send a request; with ``end``, the last one."""
-        data = message.encode()
+        data = message.SerializeToString()
         await self.send_bytes(b"\0" + len(data).to_bytes(4) + data, end=end)
 
     async def send_bytes(self, data, *, end=False):
@@ -179,7 +179,7 @@ class Call:
         size = int.from_bytes(self.buffer[1:5])
         data = bytes(self.buffer[5 : 5 + size])
         del self.buffer[: 5 + size]
-        return response_type.decode(data, values_max=10_000_000)
+        return response_type.FromString(data)
 
     async def receive_event(self):
         """Take one event. Raises GrpcError if the call has failed."""

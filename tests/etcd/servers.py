@@ -9,14 +9,16 @@ import sys
 import time
 
 from etcdctl import etcdctl
+from json_client import JsonClient
 
+from benchmarks.go_client import running_cluster
 from replikv.demo.ports import HOST, free_ports
 
-__all__ = ["running_etcd", "running_peer"]
+__all__ = ["running_etcd", "running_members", "running_peer", "wait_until"]
 
 
 @contextlib.contextmanager
-def running_peer(*arguments):
+def running_peer(*arguments, may_log=False):
     """``replikv run``: the node id and the gateway's address. SIGTERM ends the process without an error."""
     command = [sys.executable, "-m", "replikv", "run", f"--etcd={HOST}:0", *map(str, arguments)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
@@ -27,7 +29,8 @@ def running_peer(*arguments):
         finally:
             process.send_signal(signal.SIGTERM)
             output = process.communicate()
-        assert (0, ("", "")) == (process.returncode, output), (process.returncode, output)
+        assert (0, "") == (process.returncode, output[0]), (process.returncode, output)
+        assert "Traceback" not in output[1] if may_log else not output[1], output
 
 
 @contextlib.contextmanager
@@ -51,3 +54,25 @@ def running_etcd(directory):
             yield address
         finally:
             process.terminate()
+
+
+@contextlib.contextmanager
+def running_members(system, directory):
+    """Address for clients -> process, for three members that list each other."""
+
+    def is_complete(address):
+        with contextlib.suppress(OSError):
+            members = JsonClient(address).call("cluster/member/list")[1].get("members", ())
+            return {f"http://{one}" for one in processes} == {url for m in members for url in m.get("clientURLs", ())}
+
+    with running_cluster(system, directory) as processes:
+        wait_until(lambda: all(map(is_complete, processes)))
+        yield processes
+
+
+def wait_until(condition):
+    """Fails after two minutes."""
+    deadline = time.monotonic() + 120
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.1)

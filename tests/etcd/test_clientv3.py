@@ -11,6 +11,7 @@ from go_programs import build_go
 from servers import running_etcd, running_peer
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("etcd") is None, reason="etcd is not installed")
 def test_clientv3_sees_no_difference(tmp_path):
     """Its transactions, locks, elections, caches and watches print the same."""

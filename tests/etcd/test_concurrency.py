@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 import trio
-from clusters import running
 from gateways import connected
+from support.clusters import running
 
 from replikv import Cluster, Put
 from replikv.etcd.grpc import GrpcError
@@ -24,7 +24,7 @@ from replikv.recipes import Election, Lock
 
 
 async def grant(client, ttl=60):
-    return (await client.call("Lease/LeaseGrant", LeaseGrantRequest(ttl))).id
+    return (await client.call("Lease/LeaseGrant", LeaseGrantRequest(ttl=ttl))).id
 
 
 async def test_locks_are_taken_in_turn(autojump_clock):
@@ -32,11 +32,11 @@ async def test_locks_are_taken_in_turn(autojump_clock):
     order = []
 
     async def hold(client, name):
-        lock = await client.call("Lock/Lock", LockRequest(b"locks/job", await grant(client)))
+        lock = await client.call("Lock/Lock", LockRequest(name=b"locks/job", lease=await grant(client)))
         order.append(name)
         await trio.sleep(1)
         order.append(name)
-        await client.call("Lock/Unlock", UnlockRequest(lock.key))
+        await client.call("Lock/Unlock", UnlockRequest(key=lock.key))
 
     async def hold_in_python(store, name):
         async with Lock(store, "job"):
@@ -61,26 +61,26 @@ async def test_locks_are_taken_in_turn(autojump_clock):
 async def test_a_client_that_stops_waiting_leaves_the_line(autojump_clock):
     """Its deadline is over, or it has cancelled the call."""
     async with Cluster("a") as cluster, connected(cluster) as client:
-        await client.call("Lock/Lock", LockRequest(b"l", await grant(client)))
+        await client.call("Lock/Lock", LockRequest(name=b"l", lease=await grant(client)))
         with pytest.raises(GrpcError, match="deadline"):
-            await client.call("Lock/Lock", LockRequest(b"l", await grant(client)), grpc_timeout="1S")
+            await client.call("Lock/Lock", LockRequest(name=b"l", lease=await grant(client)), grpc_timeout="1S")
         assert 1 == len(list(cluster.store.keys("l/")))
 
 
 async def test_a_client_that_waits_loses_its_place_with_its_lease(autojump_clock):
     """The call ends with the error for a lease that is gone."""
     async with Cluster("a") as cluster, connected(cluster) as client:
-        await client.call("Lock/Lock", LockRequest(b"l", await grant(client)))
+        await client.call("Lock/Lock", LockRequest(name=b"l", lease=await grant(client)))
         lease = await grant(client)
 
         async def revoke():
             await trio.sleep(1)
-            await client.call("Lease/LeaseRevoke", LeaseRevokeRequest(lease))
+            await client.call("Lease/LeaseRevoke", LeaseRevokeRequest(id=lease))
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(revoke)
             with pytest.raises(GrpcError, match="requested lease not found"):
-                await client.call("Lock/Lock", LockRequest(b"l", lease))
+                await client.call("Lock/Lock", LockRequest(name=b"l", lease=lease))
 
 
 async def test_a_lock_of_python_survives_a_put_from_outside(autojump_clock):
@@ -104,40 +104,44 @@ async def test_an_election_has_one_leader_that_others_observe(autojump_clock):
     """Campaign, proclaim, observe, resign."""
     async with Cluster("a") as cluster, connected(cluster) as client:
         with pytest.raises(GrpcError, match="election: no leader"):
-            await client.call("Election/Leader", LeaderRequest(b"elections/e"))
+            await client.call("Election/Leader", LeaderRequest(name=b"elections/e"))
         observer = await client.client.start("/v3electionpb.Election/Observe")
-        await observer.send(LeaderRequest(b"elections/e"))
+        await observer.send(LeaderRequest(name=b"elections/e"))
         await observer.end()
 
         async def observed():
             return (await observer.receive(LeaderResponse)).kv.value
 
-        first = await client.call("Election/Campaign", CampaignRequest(b"elections/e", await grant(client), b"one"))
+        first = await client.call(
+            "Election/Campaign", CampaignRequest(name=b"elections/e", lease=await grant(client), value=b"one")
+        )
         assert b"one" == await observed()
-        await client.call("Election/Proclaim", ProclaimRequest(first.leader, b"two"))
+        await client.call("Election/Proclaim", ProclaimRequest(leader=first.leader, value=b"two"))
         assert b"two" == await observed()
         assert "two" == (await Election(cluster.store, "e").leader()).value
 
         async def campaign():
-            second = await client.call("Election/Campaign", CampaignRequest(b"elections/e", await grant(client), b"3"))
-            await client.call("Election/Resign", ResignRequest(second.leader))
+            second = await client.call(
+                "Election/Campaign", CampaignRequest(name=b"elections/e", lease=await grant(client), value=b"3")
+            )
+            await client.call("Election/Resign", ResignRequest(leader=second.leader))
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(campaign)
             await trio.sleep(1)
-            found = await client.call("Election/Leader", LeaderRequest(b"elections/e"))
+            found = await client.call("Election/Leader", LeaderRequest(name=b"elections/e"))
             assert b"two" == found.kv.value
-            await client.call("Election/Resign", ResignRequest(first.leader))
+            await client.call("Election/Resign", ResignRequest(leader=first.leader))
             assert b"3" == await observed()
         with pytest.raises(GrpcError, match="election: not leader"):
-            await client.call("Election/Proclaim", ProclaimRequest(first.leader, b"late"))
+            await client.call("Election/Proclaim", ProclaimRequest(leader=first.leader, value=b"late"))
 
 
 async def test_a_second_campaign_of_a_leader_proclaims():
     """With the same lease it is the same candidate."""
     async with Cluster("a") as cluster, connected(cluster) as client:
         lease = await grant(client)
-        first = await client.call("Election/Campaign", CampaignRequest(b"e", lease, b"one"))
-        second = await client.call("Election/Campaign", CampaignRequest(b"e", lease, b"two"))
+        first = await client.call("Election/Campaign", CampaignRequest(name=b"e", lease=lease, value=b"one"))
+        second = await client.call("Election/Campaign", CampaignRequest(name=b"e", lease=lease, value=b"two"))
         assert first.leader == second.leader
         assert ["two"] == list(cluster.store.values("e/"))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 from gateways import connected
+from support.clusters import running
 
 from replikv import Cluster
 from replikv.etcd.grpc import GrpcError, Status
@@ -21,28 +22,28 @@ from replikv.etcd.rpc import (
 async def test_a_client_may_choose_the_id():
     """Once, as long as the lease is there."""
     async with Cluster("a") as cluster, connected(cluster) as client:
-        granted = await client.call("Lease/LeaseGrant", LeaseGrantRequest(5, 1234))
+        granted = await client.call("Lease/LeaseGrant", LeaseGrantRequest(ttl=5, id=1234))
         assert (1234, 5, "") == (granted.id, granted.ttl, granted.error)
         with pytest.raises(GrpcError) as raised:
-            await client.call("Lease/LeaseGrant", LeaseGrantRequest(5, 1234))
+            await client.call("Lease/LeaseGrant", LeaseGrantRequest(ttl=5, id=1234))
         assert (Status.FAILED_PRECONDITION, "etcdserver: lease already exists") == raised.value.args
-        other = await client.call("Lease/LeaseGrant", LeaseGrantRequest(5))
+        other = await client.call("Lease/LeaseGrant", LeaseGrantRequest(ttl=5))
         listed = await client.call("Lease/LeaseLeases", LeaseLeasesRequest())
         assert {1234, other.id} <= {lease.id for lease in listed.leases}
-        await client.call("Lease/LeaseRevoke", LeaseRevokeRequest(1234))
-        await client.call("Lease/LeaseGrant", LeaseGrantRequest(5, 1234))
+        await client.call("Lease/LeaseRevoke", LeaseRevokeRequest(id=1234))
+        await client.call("Lease/LeaseGrant", LeaseGrantRequest(ttl=5, id=1234))
 
 
 async def test_one_stream_keeps_many_leases_alive(autojump_clock):
     """An answer each; a lease that is not there has no time to live."""
     async with Cluster("a") as cluster, connected(cluster) as client:
         await cluster.wait_leader()
-        leases = [(await client.call("Lease/LeaseGrant", LeaseGrantRequest(3))).id for _ in range(2)]
+        leases = [(await client.call("Lease/LeaseGrant", LeaseGrantRequest(ttl=3))).id for _ in range(2)]
         await client.put(b"a", b"1", lease=leases[0])
         stream = await client.client.start("/etcdserverpb.Lease/LeaseKeepAlive")
         for _ in range(10):
             for lease in [*leases, 99, -1]:
-                await stream.send(LeaseKeepAliveRequest(lease))
+                await stream.send(LeaseKeepAliveRequest(id=lease))
             answers = [await stream.receive(LeaseKeepAliveResponse) for _ in range(4)]
             assert [(leases[0], 3), (leases[1], 3), (99, 0), (-1, 0)] == [(one.id, one.ttl) for one in answers]
             await trio.sleep(1)
@@ -51,7 +52,7 @@ async def test_one_stream_keeps_many_leases_alive(autojump_clock):
         assert "a" in cluster.store
         await trio.sleep(10)
         assert "a" not in cluster.store
-        left = await client.call("Lease/LeaseTimeToLive", LeaseTimeToLiveRequest(leases[0], keys=True))
+        left = await client.call("Lease/LeaseTimeToLive", LeaseTimeToLiveRequest(id=leases[0], keys=True))
         assert (-1, 0, []) == (left.ttl, left.granted_ttl, list(left.keys))
 
 
@@ -59,7 +60,29 @@ async def test_a_lease_with_hidden_keys_is_not_revoked():
     """Clients do not see its hidden keys, and do not delete them."""
     async with Cluster("a") as cluster, cluster.leading("job") as leadership, connected(cluster) as client:
         with pytest.raises(GrpcError, match="keys that clients of this gateway do not see"):
-            await client.call("Lease/LeaseRevoke", LeaseRevokeRequest(leadership.lease.id))
-        left = await client.call("Lease/LeaseTimeToLive", LeaseTimeToLiveRequest(leadership.lease.id, keys=True))
+            await client.call("Lease/LeaseRevoke", LeaseRevokeRequest(id=leadership.lease.id))
+        left = await client.call("Lease/LeaseTimeToLive", LeaseTimeToLiveRequest(id=leadership.lease.id, keys=True))
         assert [] == list(left.keys)
         assert leadership.key in cluster.store
+
+
+async def test_a_single_peer_grants_a_negative_id(autojump_clock):
+    """Also when it has been quiet, and greets no other member."""
+    async with Cluster("a") as cluster, connected(cluster) as client:
+        await trio.sleep(5)
+        assert -1 == (await client.call("Lease/LeaseGrant", LeaseGrantRequest(ttl=5, id=-1))).id
+
+
+async def test_the_first_negative_id_brings_new_commands_into_effect(autojump_clock):
+    """Until then, peers of earlier versions can join. Such a lease expires as others do."""
+    async with running() as peers:
+        leader = await peers.leader()
+        follower = next(cluster for cluster in peers.all if cluster is not leader)
+        async with connected(follower) as client:
+            await client.call("Lease/LeaseGrant", LeaseGrantRequest(ttl=5, id=1))
+            assert 2 == follower.status().commands_version
+            await client.call("Lease/LeaseGrant", LeaseGrantRequest(ttl=5, id=-1))
+            await client.put(b"a", b"", lease=-1)
+            assert (3, -1) == (follower.status().commands_version, (await client.get(b"a")).kvs[0].lease)
+            await trio.sleep(10)
+            assert 0 == (await client.get(b"a")).count

@@ -11,6 +11,7 @@ import pytest
 from gateways import connected
 
 from replikv import Cluster
+from replikv.etcd.backend import FIRST_CHANGE
 from replikv.etcd.grpc import GrpcError
 from replikv.etcd.rpc import Compare, CompareResult, CompareTarget, DeleteRangeRequest, PutRequest, RequestOp
 from replikv.etcd.values import to_json
@@ -59,8 +60,8 @@ async def test_json_is_read_back_byte_for_byte(text):
         revision = (await client.put(b"j/a", text)).header.revision
         assert not isinstance(cluster.store["j/a"], bytes)
         assert text == await read(client, b"j/a")
-        same = Compare(CompareResult.EQUAL, CompareTarget.VALUE, b"j/a", value=text)
-        put = RequestOp(request_put=PutRequest(b"j/a", b"[]", prev_kv=True))
+        same = Compare(result=CompareResult.EQUAL, target=CompareTarget.VALUE, key=b"j/a", value=text)
+        put = RequestOp(request_put=PutRequest(key=b"j/a", value=b"[]", prev_kv=True))
         done = await client.txn([same], [put])
         assert text == done.responses[0].response_put.prev_kv.value
         assert text == await read(client, b"j/a", revision=revision)
@@ -69,12 +70,12 @@ async def test_json_is_read_back_byte_for_byte(text):
         assert b"[]" == await read(client, b"j/a")
 
 
-async def test_a_text_ends_with_its_value():
+async def test_stored_json_text_is_dropped_with_its_value():
     """Python changes and deletes values without their texts. Stale texts are deleted later."""
     async with Cluster("a") as cluster, connected(cluster, json=["j/"]) as client:
         for key in b"j/a", b"j/b", b"j/c":
             await client.put(key, b"[1, 2]")
-        await client.call("KV/Put", PutRequest(b"j/c", ignore_value=True))
+        await client.call("KV/Put", PutRequest(key=b"j/c", ignore_value=True))
         await cluster.store.put("j/a", [1, 2])
         await cluster.store.delete("j/b")
         assert b"[1,2]" == await read(client, b"j/a")
@@ -83,15 +84,15 @@ async def test_a_text_ends_with_its_value():
         await values.delete_stale_texts()
         assert [TEXTS + "j/c"] == list(cluster.store.keys(TEXTS))
         assert b"[1, 2]" == await read(client, b"j/c")
-        assert 2 == (await client.call("KV/DeleteRange", DeleteRangeRequest(b"\0", b"\0"))).deleted
+        assert 2 == (await client.call("KV/DeleteRange", DeleteRangeRequest(key=b"\0", range_end=b"\0"))).deleted
         await values.delete_stale_texts()
         assert [] == list(cluster.store)
 
 
 @pytest.mark.parametrize("text", [b"", b"no", b"NaN", b"'a'", b"\xff", b"[" * 100_000, b"1 2"])
-async def test_what_is_not_json_is_refused(text):
+async def test_invalid_json_is_refused(text):
     """With a sentence, and nothing is changed."""
     async with Cluster("a") as cluster, connected(cluster, json=["j/"]) as client:
         with pytest.raises(GrpcError, match=r"are JSON for clients, and .+ is not JSON"):
             await client.put(b"j/a", text)
-        assert [] == list(cluster.store)
+        assert [FIRST_CHANGE] == list(cluster.store)

@@ -48,6 +48,7 @@ def etcd(tmp_path_factory):
         yield address
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("check", AS_ETCD, ids=lambda check: check.title)
 @pytest.mark.parametrize("server", ["gateway", "etcd"])
 def test_the_gateway_answers_as_etcd_does(server, check, request):
@@ -55,7 +56,8 @@ def test_the_gateway_answers_as_etcd_does(server, check, request):
     check.run(request.getfixturevalue(server))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("check", OF_GATEWAY, ids=lambda check: check.title)
-def test_what_only_a_gateway_does(gateway, check):
+def test_gateway_specific_behaviour_matches_its_transcript(gateway, check):
     """What a transcript states."""
     check.run(gateway)

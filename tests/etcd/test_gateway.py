@@ -8,9 +8,10 @@ import ssl
 import pytest
 import trio
 import trustme
-from clusters import running
 from gateways import connected
 from grpc_client import GrpcClient
+from json_client import HttpClient
+from support.clusters import peer_of, running
 
 from replikv import AddressError, Cluster, ConfigurationError
 from replikv.etcd import EtcdGateway
@@ -20,7 +21,9 @@ from replikv.etcd.rpc import (
     Compare,
     DeleteRangeRequest,
     HashKVRequest,
+    HealthCheckRequest,
     LeaseGrantRequest,
+    LeaseLeasesRequest,
     LockRequest,
     MemberListRequest,
     PutRequest,
@@ -30,6 +33,7 @@ from replikv.etcd.rpc import (
     StatusRequest,
     TxnRequest,
 )
+from replikv.etcd.urls import urls_of
 
 LOCAL = "127.0.0.1:0"
 RANGE = "/etcdserverpb.KV/Range"
@@ -40,12 +44,12 @@ async def connect(gateway):
     return await trio.open_tcp_stream(host, int(port))
 
 
-async def test_it_serves_while_its_block_runs():
+async def test_the_gateway_serves_while_its_block_runs():
     """Then nothing listens any more, and the map has no trace of it."""
     async with Cluster("a") as cluster:
         await cluster.store.put("a", "1")
         async with EtcdGateway(cluster, LOCAL) as gateway, GrpcClient.connected(await connect(gateway)) as client:
-            found = await client.unary(RANGE, RangeRequest(b"a"), RangeResponse)
+            found = await client.unary(RANGE, RangeRequest(key=b"a"), RangeResponse)
             assert b"1" == found.kvs[0].value
         with pytest.raises(OSError, match="connect"):
             await connect(gateway)
@@ -53,7 +57,7 @@ async def test_it_serves_while_its_block_runs():
 
 
 @pytest.mark.parametrize("error", [ZeroDivisionError, KeyboardInterrupt])
-async def test_errors_leave_the_block_as_they_are(error):
+async def test_errors_of_the_body_are_not_wrapped(error):
     """Those of the body, and an address that is taken."""
 
     async def fail(cluster):
@@ -82,7 +86,7 @@ async def test_calls_end_when_the_cluster_closes():
         async with EtcdGateway(cluster, LOCAL) as gateway, GrpcClient.connected(await connect(gateway)) as client:
             await cluster.shutdown()
             with pytest.raises(GrpcError) as raised:
-                await client.unary(RANGE, RangeRequest(b"a"), RangeResponse)
+                await client.unary(RANGE, RangeRequest(key=b"a"), RangeResponse)
             assert (Status.UNAVAILABLE, "etcdserver: server stopped") == raised.value.args
 
 
@@ -103,10 +107,10 @@ async def test_with_tls_clients_need_a_certificate():
             stream = trio.SSLStream(await connect(gateway), context, server_hostname="127.0.0.1")
             async with GrpcClient.connected(stream) as client:
                 if has_certificate:
-                    assert 0 == (await client.unary(RANGE, RangeRequest(b"a"), RangeResponse)).count
+                    assert 0 == (await client.unary(RANGE, RangeRequest(key=b"a"), RangeResponse)).count
                 else:
                     with pytest.raises((GrpcError, trio.BrokenResourceError)):
-                        await client.unary(RANGE, RangeRequest(b"a"), RangeResponse)
+                        await client.unary(RANGE, RangeRequest(key=b"a"), RangeResponse)
 
 
 async def test_the_log_names_the_clients_that_can_connect(caplog):
@@ -126,26 +130,26 @@ async def test_a_prefix_is_all_that_clients_see(autojump_clock):
         await client.put(b"b", b"3")
         found = await client.get(b"\0", range_end=b"\0")
         assert [(b"a", b"2"), (b"b", b"3")] == [(kv.key, kv.value) for kv in found.kvs]
-        assert 2 == (await client.call("KV/DeleteRange", DeleteRangeRequest(b"\0", b"\0"))).deleted
+        assert 2 == (await client.call("KV/DeleteRange", DeleteRangeRequest(key=b"\0", range_end=b"\0"))).deleted
         assert ["secret"] == list(cluster.store)
         with pytest.raises(GrpcError, match="the history is that of the whole map"):
-            await client.call("KV/Compact", CompactionRequest(1))
+            await client.call("KV/Compact", CompactionRequest(revision=1))
 
 
 async def test_a_read_only_gateway_changes_nothing():
     """Reads, also those of transactions, work."""
     async with Cluster("a") as cluster, connected(cluster, read_only=True) as client:
         await cluster.store.put("a", "1")
-        read = RequestOp(request_range=RangeRequest(b"a"))
+        read = RequestOp(request_range=RangeRequest(key=b"a"))
         assert 1 == (await client.txn([Compare(key=b"b")], [read])).responses[0].response_range.count
         revision = cluster.store.revision
         for method, request in [
-            ("KV/Put", PutRequest(b"a")),
-            ("KV/DeleteRange", DeleteRangeRequest(b"a")),
-            ("KV/Txn", TxnRequest(failure=[RequestOp(request_put=PutRequest(b"a"))])),
-            ("KV/Compact", CompactionRequest(1)),
-            ("Lease/LeaseGrant", LeaseGrantRequest(5)),
-            ("Lock/Lock", LockRequest(b"l")),
+            ("KV/Put", PutRequest(key=b"a")),
+            ("KV/DeleteRange", DeleteRangeRequest(key=b"a")),
+            ("KV/Txn", TxnRequest(failure=[RequestOp(request_put=PutRequest(key=b"a"))])),
+            ("KV/Compact", CompactionRequest(revision=1)),
+            ("Lease/LeaseGrant", LeaseGrantRequest(ttl=5)),
+            ("Lock/Lock", LockRequest(name=b"l")),
         ]:
             with pytest.raises(GrpcError) as raised:
                 await client.call(method, request)
@@ -159,14 +163,19 @@ async def test_keys_of_replikv_itself_are_out_of_reach():
         await cluster.store.update({"A": "", "z": ""})
         found = await client.get(b"\0", range_end=b"\0", sort_order=2, limit=5)
         assert ([b"z", b"A"], 2, False) == ([kv.key for kv in found.kvs], found.count, found.more)
-        assert 2 == (await client.call("KV/DeleteRange", DeleteRangeRequest(b"\0", b"\0", prev_kv=True))).deleted
+        assert (
+            2
+            == (
+                await client.call("KV/DeleteRange", DeleteRangeRequest(key=b"\0", range_end=b"\0", prev_kv=True))
+            ).deleted
+        )
         assert [leadership.key] == list(cluster.store)
 
 
 # -- the cluster -------------------------------------------------------------------------------------------------------
 
 
-async def test_members_are_the_same_for_all(autojump_clock):
+async def test_all_gateways_agree_on_members_and_leader(autojump_clock):
     """Each names the leader by an id of the member list, and their hashes are equal."""
     async with running() as peers:
         leader = await peers.leader()
@@ -203,3 +212,79 @@ async def test_the_member_list_has_the_urls_of_all_gateways():
                     if expected == {member.name: list(member.client_urls) for member in members}:
                         break
                     await trio.sleep(0.01)
+
+
+async def test_urls_take_no_revision_and_go_with_their_gateway(autojump_clock):
+    """A new leader keeps them."""
+    async with running() as peers, connected(peers["c"]) as client:
+        await peers.leader()
+        async with EtcdGateway(peers["a"], LOCAL) as gateway:
+            for leader in "abc":
+                await (await peers.leader()).transfer_leadership(leader)
+                await trio.sleep(3)
+                assert [f"http://{gateway.address}"] == urls_of(client.backend, "a")
+        await trio.sleep(3)
+        assert ([], 0, []) == (urls_of(client.backend, "a"), peers["c"].store.revision, peers["c"].store.leases())
+
+
+@pytest.mark.interpreted
+async def test_urls_are_in_the_map_while_a_member_reads_no_announcements(autojump_clock, monkeypatch):
+    """Its gateway looks for them there. Clients do not see their leases."""
+    monkeypatch.setattr("replikv.machine.replica.KNOWN_VERSION", 2)
+    async with running() as peers, EtcdGateway(peers["a"], LOCAL) as gateway, connected(peers["a"]) as client:
+        await peers.leader()
+        await trio.sleep(3)
+        url = f"http://{gateway.address}"
+        assert {f"_replikv/gateways/read-write/ca978112ca1bbdca/{url}": url} == dict(peers["b"].store.local)
+        assert [] == list((await client.call("Lease/LeaseLeases", LeaseLeasesRequest())).leases)
+        with pytest.raises(GrpcError, match="upgrade all members"):
+            await client.call("Lease/LeaseGrant", LeaseGrantRequest(ttl=5, id=-1))
+        await peers["a"].change_members(remove=["b", "c"])
+        await trio.sleep(3)
+        assert ([], [url]) == (list(peers["a"].store), urls_of(client.backend, "a"))
+
+
+async def test_an_isolated_leader_fails_calls_that_require_a_leader_at_once(autojump_clock):
+    """A client that requires a leader does not wait for a timeout. The probe of gRPC still finds the server."""
+    async with running() as peers, connected(leader := await peers.leader()) as client:
+        await client.call("KV/Put", PutRequest(key=b"a"), hasleader="true")
+        for node_id in leader.status().progress:
+            await peers.kill(node_id)
+        await trio.sleep(0.1)
+        with pytest.raises(GrpcError, match="etcdserver: no leader"):
+            await client.call("KV/Put", PutRequest(key=b"a"), hasleader="true")
+        assert 1 == (await client.call("Health/Check", HealthCheckRequest())).status
+
+
+async def test_the_application_adds_host_names():
+    """For clients of the JSON API."""
+    async with (
+        Cluster("a") as cluster,
+        EtcdGateway(cluster, LOCAL, hosts=["etcd.example"]) as gateway,
+        await connect(gateway) as stream,
+    ):
+        http = HttpClient(stream)
+        for host, status in ("etcd.example", 200), ("other.example", 403):
+            assert status == (await http.call("/version", method="GET", host=host))[0]
+
+
+async def test_clients_do_not_make_the_leader_hand_over(autojump_clock):
+    """The same processor time does, when it is the application's."""
+    async with running() as peers, connected(leader := await peers.leader()) as client:
+        peer_of(leader)._driver.placement.cpu_s = trio.current_time
+        for _ in range(250):
+            await client.get(b"a", range_end=b"b")
+            await trio.sleep(0.02)
+        assert leader.is_leader
+        await trio.sleep(5)
+        assert not leader.is_leader
+
+
+async def test_a_gateway_that_starts_on_a_quiet_leader_is_listed(autojump_clock):
+    """No hello arrives that would make the leader look for something to record."""
+    async with running() as peers:
+        leader = await peers.leader()
+        await trio.sleep(5)
+        async with EtcdGateway(leader, LOCAL) as gateway, connected(peers.without(leader)[0]) as client:
+            await trio.sleep(1)
+            assert [f"http://{gateway.address}"] == urls_of(client.backend, leader.status().node_id)

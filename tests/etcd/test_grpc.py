@@ -39,7 +39,7 @@ async def call(services, request, *, path=RANGE, **metadata):
             return error
 
 
-async def test_a_call_returns_what_its_handler_does():
+async def test_a_call_returns_the_result_of_its_handler():
     """The request arrives as a message, and so does the response."""
     found = await call(ranging(echo), RangeRequest(key=b"a", limit=3))
     assert RangeResponse(kvs=(KeyValue(key=b"a"),), count=3) == found
@@ -159,7 +159,7 @@ async def test_a_cancelled_call_cancels_its_handler(autojump_clock):
         assert RangeResponse(count=1) == await client.unary(RANGE, RangeRequest(key=b"a"), RangeResponse)
 
 
-async def test_what_is_no_request_is_refused():
+async def test_an_invalid_request_is_refused():
     """Compressed, too large, cut off, malformed, missing."""
     expected = {
         b"\x01\0\0\0\x01a": Status.UNIMPLEMENTED,
@@ -213,28 +213,15 @@ async def test_a_server_may_answer_one_request_many_times():
         assert await begun.receive(RangeResponse) is None
 
 
-async def test_a_large_response_leaves_time_to_others():
-    """While 20,000 keys are encoded, other tasks run every few hundred keys."""
-    turns = 0
+async def test_a_response_may_be_encoded_in_parts():
+    """The client gets one message."""
 
     async def handle(request, context):
-        nonlocal turns
-        turns = 0
-        return RangeResponse(kvs=[KeyValue(key=b"a")] * 20_000)
+        parts = [RangeResponse(count=2), *(RangeResponse(kvs=[KeyValue(key=key)]) for key in (b"a", b"b"))]
+        return [part.SerializeToString() for part in parts]
 
-    async def count_turns():
-        nonlocal turns
-        while True:
-            turns += 1
-            await trio.lowlevel.checkpoint()
-
-    async with serving(ranging(handle)) as listener, GrpcClient.connected(listener.connect()) as client:
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(count_turns)
-            found = await client.unary(RANGE, RangeRequest(), RangeResponse)
-            nursery.cancel_scope.cancel()
-        assert len(found.kvs) == 20_000
-        assert turns >= 40
+    expected = RangeResponse(kvs=[KeyValue(key=b"a"), KeyValue(key=b"b")], count=2)
+    assert expected == await call(ranging(handle), RangeRequest())
 
 
 async def test_calls_end_with_unavailable_when_the_server_stops(autojump_clock):

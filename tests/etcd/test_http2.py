@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import random
 import ssl
 
 import h2.errors
+import hpack
 import pytest
 import trio
 import trio.testing
@@ -13,8 +15,9 @@ import trustme
 from grpc_client import GrpcClient, MemoryListener, serving
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
+from support.tiers import examples
 
-from replikv.etcd import http2
+from replikv.etcd import header_tables, http2
 from replikv.etcd.grpc import GrpcError, serve_grpc, unary
 from replikv.etcd.rpc import KeyValue, RangeRequest, RangeResponse
 
@@ -47,6 +50,7 @@ async def works(client):
 # -- what may last -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_a_client_may_ping_for_hours(autojump_clock):
     """Watches do so every ten seconds. Other servers take it for abuse after the third ping."""
     async with connected() as client:
@@ -209,7 +213,7 @@ async def test_frames_are_handled_a_few_at_a_time():
         frame(1, 0, 1, b"") + frame(9, 0, 1, bytes(16_000)) * 2,
     ],
 )
-async def test_what_is_too_large_ends_the_connection(data, autojump_clock):
+async def test_an_oversized_frame_or_header_ends_the_connection(data, autojump_clock):
     """A frame above the limit, and headers without end (CVE-2024-27316)."""
     async with connected() as client:
         await client.send_raw(data)
@@ -231,7 +235,7 @@ async def test_a_client_of_another_protocol_is_disconnected(data, reason, caplog
     assert reason in caplog.text
 
 
-async def test_a_connection_must_begin(autojump_clock):
+async def test_a_connection_without_a_preface_times_out(autojump_clock):
     """Within ten seconds, so that idle sockets do not use up the server's connections."""
     async with serving(SERVICES) as listener:
         stream = listener.connect()
@@ -267,11 +271,11 @@ async def test_large_responses_are_refused_when_memory_is_short(monkeypatch, aut
             assert await works(client)
 
 
-@settings(max_examples=200, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=examples(200), suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(
     st.lists(st.tuples(st.integers(0, 11), st.integers(0, 255), st.integers(0, 5), st.binary(max_size=40)), max_size=12)
 )
-def test_no_bytes_are_a_fault_of_the_server(caplog, frames):
+def test_arbitrary_bytes_cause_no_server_error(caplog, frames):
     """Whatever a client sends ends its connection at most. The log has no traceback."""
 
     async def main():
@@ -329,3 +333,15 @@ async def test_a_client_without_certificate_is_refused(caplog):
         with contextlib.suppress(trio.BrokenResourceError):
             assert await stream.receive_some() == b""
     assert "PEER_DID_NOT_RETURN_A_CERTIFICATE" in caplog.text
+
+
+def test_remembered_headers_are_those_of_hpack():
+    """Also after other headers, or another size, have changed the table."""
+    chance = random.Random(1)
+    ours, theirs, decoder = header_tables.Encoder(), hpack.Encoder(), header_tables.Decoder(1000)
+    for _ in range(2000):
+        headers = [("name", str(int(chance.expovariate(1))))]
+        if chance.random() < 0.05:
+            ours.header_table_size = theirs.header_table_size = chance.choice([0, 80, 200])
+        block = theirs.encode(headers)
+        assert (block, headers) == (ours.encode(headers), decoder.decode(block))

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import itertools
 import operator
 
 import pytest
 import trio
-from clusters import running
 from gateways import connected
+from support.clusters import running
 
 from replikv import Cluster
 from replikv.etcd.grpc import GrpcError, Status
+from replikv.etcd.keys import LAST, decode_key, encode_key
 from replikv.etcd.rpc import (
     Compare,
     CompareResult,
@@ -26,7 +28,7 @@ ALL = {"key": b"\0", "range_end": b"\0"}
 
 
 def putting(key, value=b"", **fields):
-    return RequestOp(request_put=PutRequest(key, value, **fields))
+    return RequestOp(request_put=PutRequest(key=key, value=value, **fields))
 
 
 async def keys_of(client, **fields):
@@ -44,13 +46,13 @@ async def test_headers_have_the_member_and_the_revision():
         assert 0 not in (got.header.cluster_id, got.header.member_id, got.header.raft_term)
 
 
-async def test_the_revision_of_an_empty_map_is_not_0(autojump_clock):
-    """To clients, 0 is no revision. The map stays empty, and a watch from the next revision on misses no put."""
-    async with Cluster("a") as cluster, connected(cluster, read_only=True) as client:
-        before = (await client.get(**ALL)).header.revision
-        assert 0 < before
-        assert [] == list(cluster.store)
-        assert before < await cluster.store.put("a", "1")
+async def test_the_revision_of_an_empty_map_is_1(autojump_clock):
+    """To clients, 0 is no revision. The first put has revision 2, and leaves no other key in the map."""
+    async with Cluster("a") as cluster, connected(cluster) as client:
+        found = await client.get(**ALL)
+        assert (1, 0) == (found.header.revision, found.count)
+        assert 2 == (await client.put(b"a", b"1")).header.revision
+        assert ["a"] == list(cluster.store)
 
 
 async def test_bounds_need_not_be_text():
@@ -67,11 +69,34 @@ async def test_bounds_need_not_be_text():
         assert [] == await keys_of(client, key=b"b", range_end=b"a")
 
 
-async def test_a_key_must_be_text():
-    """The error is a sentence."""
-    async with Cluster("a") as cluster, connected(cluster) as client:
-        with pytest.raises(GrpcError, match="keys are UTF-8"):
-            await client.put(b"\xff", b"")
+PIECES = [*(bytes([byte]) for byte in b"\0001a\x7f\x80\xa0\xbf\xc2\xed\xf4\x8f\xff"), LAST.encode(), 3 * LAST.encode()]
+
+
+def test_any_bytes_are_a_key_and_keep_their_order():
+    """All keys of up to three pieces, among them cut characters, surrogates and the escape itself."""
+    keys = sorted({b"".join(pieces) for size in (1, 2, 3) for pieces in itertools.product(PIECES, repeat=size)})
+    stored = [decode_key(key).encode().decode() for key in keys]
+    assert sorted(set(stored)) == stored
+    assert keys == [encode_key(key) for key in stored]
+
+
+async def test_a_large_range_does_not_block_other_tasks():
+    """While 20,000 keys are encoded, other tasks run every few hundred keys."""
+    turns = 0
+
+    async def count_turns():
+        nonlocal turns
+        while True:
+            turns += client.backend.turn.locked()
+            await trio.lowlevel.checkpoint()
+
+    async with Cluster("a") as cluster, connected(cluster) as client, trio.open_nursery() as nursery:
+        for start in range(0, 20_000, 1000):
+            await cluster.store.update({str(number): "" for number in range(start, start + 1000)})
+        nursery.start_soon(count_turns)
+        assert 20_000 == len(await keys_of(client, **ALL))
+        assert turns >= 40
+        nursery.cancel_scope.cancel()
 
 
 async def test_filters_by_revision_leave_the_count_alone():
@@ -103,7 +128,7 @@ async def test_a_large_range_is_deleted_in_steps():
         for start in range(0, 3000, 1000):
             await cluster.store.update({f"{number:04}": "" for number in range(start, start + 1000)})
         await cluster.store.put("a", "")
-        deleted = await client.call("KV/DeleteRange", DeleteRangeRequest(b"0", b"a", prev_kv=True))
+        deleted = await client.call("KV/DeleteRange", DeleteRangeRequest(key=b"0", range_end=b"a", prev_kv=True))
         assert (3000, 3000, cluster.store.revision) == (
             deleted.deleted,
             len(deleted.prev_kvs),
@@ -137,7 +162,7 @@ async def test_values_are_compared_as_clients_read_them(stored, read):
         for operand in b"", read[:-1], read, read + b"0", b"\xff\xff":
             for result, compare in holds.items():
                 for end in b"", b"b":
-                    asked = Compare(result, CompareTarget.VALUE, b"a", value=operand, range_end=end)
+                    asked = Compare(result=result, target=CompareTarget.VALUE, key=b"a", value=operand, range_end=end)
                     assert compare(read, operand) == (await client.txn([asked])).succeeded, (result, operand)
 
 
@@ -148,7 +173,9 @@ async def test_a_range_compares_if_all_its_keys_do():
         await cluster.store.put("r/b", 2)
 
         async def holds(result, target, end=b"r0", key=b"r/", **operand):
-            return (await client.txn([Compare(result, target, key, range_end=end, **operand)])).succeeded
+            return (
+                await client.txn([Compare(result=result, target=target, key=key, range_end=end, **operand)])
+            ).succeeded
 
         assert await holds(CompareResult.GREATER, CompareTarget.VERSION, version=0)
         assert not await holds(CompareResult.EQUAL, CompareTarget.VERSION, version=1)
@@ -166,8 +193,8 @@ async def test_transactions_nest_and_see_what_was_written_before():
     """All comparisons are of the state before."""
     async with Cluster("a") as cluster, connected(cluster) as client:
         inner = TxnRequest(
-            [Compare(CompareResult.EQUAL, CompareTarget.VERSION, b"a", version=0)],
-            [RequestOp(request_range=RangeRequest(**ALL, sort_order=2)), putting(b"b", b"2")],
+            compare=[Compare(result=CompareResult.EQUAL, target=CompareTarget.VERSION, key=b"a", version=0)],
+            success=[RequestOp(request_range=RangeRequest(**ALL, sort_order=2)), putting(b"b", b"2")],
         )
         done = await client.txn([], [putting(b"a", b"1"), RequestOp(request_txn=inner)])
         nested = done.responses[1].response_txn
@@ -181,9 +208,9 @@ async def test_transactions_nest_and_see_what_was_written_before():
         assert ([b"a"], 2, True) == ([kv.key for kv in found.kvs], found.count, found.more)
 
 
-async def test_a_key_that_is_to_be_kept_matters_only_where_it_is_put():
+async def test_a_kept_key_is_checked_only_in_the_branch_that_runs():
     """The other branch does not miss it."""
-    missing = [Compare(CompareResult.EQUAL, CompareTarget.VERSION, b"a", version=0)]
+    missing = [Compare(result=CompareResult.EQUAL, target=CompareTarget.VERSION, key=b"a", version=0)]
     keep = [putting(b"a", ignore_value=True)]
     async with Cluster("a") as cluster, connected(cluster) as client:
         assert (await client.txn(missing, [putting(b"b")], keep)).succeeded
@@ -199,6 +226,11 @@ async def test_large_transactions_are_refused():
         await client.txn([], [putting(b"%d" % number) for number in range(128)])
         with pytest.raises(GrpcError, match="too many operations in txn request"):
             await client.txn([], [putting(b"%d" % number) for number in range(129)])
+        nested = RequestOp(request_range=RangeRequest(key=b"a"))
+        for _ in range(3):
+            nested = RequestOp(request_txn=TxnRequest(success=[nested] * 30))
+        with pytest.raises(GrpcError, match="too many operations in txn request"):
+            await client.txn([], [nested])
         with pytest.raises(GrpcError, match="request is too large"):
             await client.put(b"a", bytes(1600 * 1024))
 
@@ -210,7 +242,7 @@ async def test_concurrent_changes_of_a_type_do_not_mislead_a_comparison(autojump
         for _ in range(20):
             while True:
                 value = (await client.get(b"count")).kvs[0].value
-                compare = Compare(CompareResult.EQUAL, CompareTarget.VALUE, b"count", value=value)
+                compare = Compare(result=CompareResult.EQUAL, target=CompareTarget.VALUE, key=b"count", value=value)
                 if (await client.txn([compare], [putting(b"count", b"%d" % (int(value) + 1))])).succeeded:
                     break
 
@@ -242,4 +274,26 @@ async def test_without_a_quorum_only_serializable_reads_are_answered(autojump_cl
                     await request
                 assert (Status.UNAVAILABLE, "etcdserver: request timed out") == raised.value.args
             with pytest.raises(GrpcError, match="etcdserver: no leader"):
-                await client.call("KV/Range", RangeRequest(b"a", serializable=True), hasleader="true")
+                await client.call("KV/Range", RangeRequest(key=b"a", serializable=True), hasleader="true")
+
+
+async def test_a_new_map_answers_serializable_reads_without_a_quorum(autojump_clock):
+    """They do not wait for the change that brings it to revision 1."""
+    async with running() as peers:
+        await peers.leader()
+        await peers.kill("b")
+        await peers.kill("c")
+        await trio.sleep(5)
+        async with connected(peers["a"]) as client:
+            assert [] == await keys_of(client, key=b"a", serializable=True)
+
+
+@pytest.mark.parametrize("json", [(), ("1",)])
+async def test_a_range_has_the_entries_of_single_gets(json):
+    """It takes text and bytes as they are stored, whatever their length."""
+    values = [1, None, ["a"], *(one * size for one in ("a", b"\xff") for size in (0, 23, 24, 255, 256, 65536)), "é"]
+    async with Cluster("a") as cluster, connected(cluster, prefix="p/", json=json) as client:
+        lease = await cluster.store.grant_lease(600)
+        await cluster.store.update({f"p/{number:02}": value for number, value in enumerate(values)}, lease=lease)
+        expected = [(await client.get(b"%02d" % number)).kvs[0] for number in range(len(values))]
+        assert expected == list((await client.get(**ALL)).kvs)

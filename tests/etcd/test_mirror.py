@@ -51,18 +51,20 @@ async def change(address, number):
     async with client(address) as connected:
         for count in range(CHANGES):
             prefix = f"client/{number}/{count % 50}/".encode()
-            puts = [RequestOp(request_put=PutRequest(prefix + bytes([97 + n]), b"%d" % count)) for n in range(3)]
-            delete = RequestOp(request_delete_range=DeleteRangeRequest(prefix + b"x", prefix + b"z"))
+            puts = [
+                RequestOp(request_put=PutRequest(key=prefix + bytes([97 + n]), value=b"%d" % count)) for n in range(3)
+            ]
+            delete = RequestOp(request_delete_range=DeleteRangeRequest(key=prefix + b"x", range_end=prefix + b"z"))
             await connected.unary("/etcdserverpb.KV/Txn", TxnRequest(success=[*puts, delete]), TxnResponse)
             if count % 7 == 0:
-                delete = RequestOp(request_delete_range=DeleteRangeRequest(prefix, prefix + b"c"))
+                delete = RequestOp(request_delete_range=DeleteRangeRequest(key=prefix, range_end=prefix + b"c"))
                 await connected.unary("/etcdserverpb.KV/Txn", TxnRequest(success=[delete]), TxnResponse)
 
 
 async def content(address):
     """The keys that clients see, with their values."""
     async with client(address) as connected:
-        found = await connected.unary("/etcdserverpb.KV/Range", RangeRequest(b"\0", b"\0"), RangeResponse)
+        found = await connected.unary("/etcdserverpb.KV/Range", RangeRequest(key=b"\0", range_end=b"\0"), RangeResponse)
         return {kv.key: kv.value for kv in found.kvs}
 
 
@@ -87,14 +89,17 @@ def mirroring(source, destination):
             process.terminate()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("direction", ["to etcd", "from etcd"])
 def test_a_mirror_follows_under_load(direction, tmp_path):
     """Keys that were there before, those that are put and deleted meanwhile, and those that end with a lease."""
 
     async def load(source, destination):
         async with client(source) as connected:
-            lease = await connected.unary("/etcdserverpb.Lease/LeaseGrant", LeaseGrantRequest(3600), LeaseGrantResponse)
-            put = RequestOp(request_put=PutRequest(b"leased", b"", lease.id))
+            lease = await connected.unary(
+                "/etcdserverpb.Lease/LeaseGrant", LeaseGrantRequest(ttl=3600), LeaseGrantResponse
+            )
+            put = RequestOp(request_put=PutRequest(key=b"leased", value=b"", lease=lease.id))
             await connected.unary("/etcdserverpb.KV/Txn", TxnRequest(success=[put]), TxnResponse)
         async with trio.open_nursery() as nursery:
             for number in range(CLIENTS):
@@ -115,6 +120,7 @@ def test_a_mirror_follows_under_load(direction, tmp_path):
         trio.run(load, *([gateway, etcd] if direction == "to etcd" else [etcd, gateway]))
 
 
+@pytest.mark.slow
 def test_an_application_moves_to_etcd(tmp_path):
     """It leaves its data to a peer that stays. Its locks end with it, in etcd too."""
     address, bridge_address = (f"{HOST}:{port}" for port in free_ports(2))

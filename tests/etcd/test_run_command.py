@@ -20,12 +20,12 @@ ANY = f"{HOST}:0"
 
 async def put(address, key, value):
     async with client(address) as connected:
-        await connected.unary("/etcdserverpb.KV/Put", PutRequest(key, value), PutResponse)
+        await connected.unary("/etcdserverpb.KV/Put", PutRequest(key=key, value=value), PutResponse)
 
 
 async def get(address, key):
     async with client(address) as connected:
-        found = await connected.unary("/etcdserverpb.KV/Range", RangeRequest(key), RangeResponse)
+        found = await connected.unary("/etcdserverpb.KV/Range", RangeRequest(key=key), RangeResponse)
         return [kv.value for kv in found.kvs]
 
 
@@ -47,7 +47,8 @@ def test_a_directory_is_enough(tmp_path):
         assert [b"this is etcd"] == trio.run(get, address, b"myKey")
 
 
-def test_others_join(tmp_path):
+@pytest.mark.slow
+def test_further_peers_join_and_serve_the_same_map(tmp_path):
     """Each serves the same map."""
     a, b = (f"{HOST}:{port}" for port in free_ports(2))
     with running_peer("--data-dir", tmp_path / "a", "--address", a) as (_, first):
@@ -90,6 +91,9 @@ def test_wrong_arguments_are_explained(arguments, expected, tmp_path, capsys):
     [
         ("dir = 'a'", "there is no argument 'dir': choose from address, data-dir"),
         ("a", "is not TOML: "),
+        ("data-dir = 'a'\netcd = '127.0.0.1:0'\n[users.ann]", "the user 'ann' needs a password"),
+        ("data-dir = 'a'\netcd = '127.0.0.1:0'\netcd-cert = 'no.pem'", "cannot load the certificate no.pem"),
+        ("data-dir = 'a'\netcd = '127.0.0.1:0'\netcd-client-ca = 'ca.pem'", "need --etcd-cert"),
         ("data-dir = 'a'\nset = { keys = 1 }", "--set keys=1: there is no setting 'keys'"),
         ("data-dir = 'a'\nnode-id = 'a'\naddress = '127.0.0.1:2'\njoin = ['1']", "'1'"),
     ],

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 import trio
 from go_programs import build_go
-from programs import with_free_ports
+from support.programs import with_free_ports
 
 from replikv import Cluster
 from replikv.demo.ports import HOST, free_ports
@@ -31,6 +31,7 @@ c's lease has run out +a: 30  d: 30
 """
 
 
+@pytest.mark.slow
 def test_the_example_finds_the_servers_that_run(tmp_path):
     """Its calls are shared equally by the servers that are listed. A server that was killed fails a call or two."""
     shutil.copy(EXAMPLE / "server.py", tmp_path)
@@ -53,9 +54,15 @@ async def wait_listed(registry, addresses):
             return
 
 
-async def test_go_and_python_find_each_others_servers(tmp_path, monkeypatch):
+@pytest.fixture
+def program(tmp_path):
+    """The server in Go. It is a fixture, because a skip inside an async test loses its reason."""
+    return build_go(EXAMPLE / "go" / "main.go", tmp_path)
+
+
+@pytest.mark.slow
+async def test_go_and_python_find_each_others_servers(program, monkeypatch):
     """Through etcd's resolver for gRPC in Go, and through a ServiceRegistry in Python."""
-    program = build_go(EXAMPLE / "go" / "main.go", tmp_path)
     monkeypatch.syspath_prepend(EXAMPLE)
     import server  # noqa: PLC0415 - it is not on the path before
 

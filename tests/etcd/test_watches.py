@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import pytest
 import trio
-from clusters import running
-from gateways import connected
+from gateways import Client, connected
+from grpc_client import GrpcClient
+from support.clusters import running
 
-from replikv import Cluster
+from replikv import Cluster, Settings
 from replikv.etcd import watches
 from replikv.etcd.grpc import GrpcError
 from replikv.etcd.rpc import EventType, FilterType
@@ -77,8 +78,8 @@ async def test_events_have_the_entry_and_the_one_before():
         first = await cluster.store.put("a", 1, lease=lease)
         second = await cluster.store.put("a", 2, lease=lease)
         await cluster.store.revoke_lease(lease)
-        made, changed, expired = [(await stream.receive()).events[0] for _ in range(3)]
-        assert made.prev_kv is None
+        made, changed, expired = await stream.events(3)
+        assert not made.HasField("prev_kv")
         assert made.kv == changed.prev_kv
         assert (first, second, 2, b"2", lease) == (
             changed.kv.create_revision,
@@ -169,7 +170,7 @@ async def test_a_watch_of_the_future_is_silent_until_then(autojump_clock):
         assert [(EventType.PUT, b"a", b"3")] == short(await stream.receive())
 
 
-async def test_a_watch_of_what_is_compacted_ends():
+async def test_a_watch_of_a_compacted_revision_ends():
     """The response has the first revision that can be watched. The other watches go on."""
     async with Cluster("a") as cluster, connected(cluster) as client:
         for value in "1234":
@@ -184,6 +185,7 @@ async def test_a_watch_of_what_is_compacted_ends():
         assert [(EventType.PUT, b"a", b"4")] == short(await stream.receive())
 
 
+@pytest.mark.slow
 async def test_a_slow_client_misses_nothing(autojump_clock):
     """What does not fit into buffers is read from the history."""
     async with Cluster("a") as cluster, connected(cluster) as client:
@@ -197,7 +199,7 @@ async def test_a_slow_client_misses_nothing(autojump_clock):
         client.client.h2.increment_flow_control_window(10_000_000)
         client.client.h2.increment_flow_control_window(10_000_000, stream.call.id)
         await client.client.flush()
-        numbers = [int((await stream.receive()).events[0].kv.value.split()[0]) for _ in range(5000)]
+        numbers = [int(event.kv.value.split()[0]) for event in await stream.events(5000)]
         assert list(range(5000)) == numbers
 
 
@@ -217,3 +219,78 @@ async def test_a_stream_that_requires_a_leader_ends_without_one(autojump_clock):
             await peers["b"].store.put("a", "1")
             with trio.fail_after(10):
                 assert [(EventType.PUT, b"a", b"1")] == short(await patient.receive())
+
+
+async def test_watches_of_the_same_keys_share_their_events(autojump_clock):
+    """One watch of the map serves them, also those that began in the past. It ends with the last of them."""
+    async with Cluster("a") as cluster, connected(cluster) as client:
+        streams = []
+        for number in range(300):
+            if not number % 30:
+                streams.append(await client.watch())
+                await streams[-1].create(b"a", start_revision=1)
+            await cluster.store.put("a", str(number))
+            await cluster.store.put("other", "")
+        for stream in streams:
+            assert list(range(300)) == [int(event.kv.value) for event in await stream.events(300)]
+        await trio.sleep(1)
+        assert 1 == cluster.metrics().watches
+        for stream in streams:
+            await stream.call.cancel()
+        await trio.sleep(1)
+        assert 0 == cluster.metrics().watches
+
+
+async def test_events_that_have_gathered_are_one_response():
+    """Its header has the revision of the last one."""
+    async with Cluster("a") as cluster, connected(cluster) as client:
+        revisions = [await cluster.store.put("a", "") for _ in range(50)]
+        stream = await client.watch()
+        await stream.create(b"a", start_revision=1)
+        response = await stream.receive()
+        assert (revisions, 50) == ([event.kv.mod_revision for event in response.events], response.header.revision)
+
+
+async def test_a_client_that_does_not_read_delays_no_other_watch(autojump_clock):
+    """Little waits for it: when the history is compacted meanwhile, its watch ends without a gap."""
+    async with (
+        Cluster("a") as cluster,
+        connected(cluster) as client,
+        GrpcClient.connected(client.listener.connect(), reads=False) as connection,
+    ):
+        slow, quick = await Client(connection, None).watch(), await client.watch()
+        for stream in slow, quick:
+            await stream.create(b"a")
+        for _ in range(30):
+            revision = await cluster.store.put("a", "x" * 100_000)
+            assert revision == (await quick.receive()).header.revision
+        await cluster.store.compact(revision)
+        for stream_id in None, slow.call.id:
+            connection.h2.increment_flow_control_window(10_000_000, stream_id)
+        await connection.flush()
+        versions = []
+        while not (response := await slow.receive()).canceled:
+            versions += [event.kv.version for event in response.events]
+        assert 0 < len(versions) < 15
+        assert (list(range(1, len(versions) + 1)), revision + 1) == (versions, response.compact_revision)
+
+
+async def test_shared_watches_are_limited_too():
+    """By watches_max."""
+    async with Cluster("a", settings=Settings(watches_max=3)) as cluster, connected(cluster) as client:
+        stream = await client.watch()
+        assert [False, False, False, True] == [(await stream.create(b"a")).canceled for _ in range(4)]
+
+
+async def test_watches_end_when_the_cluster_closes(autojump_clock):
+    """With the error after which clients try another gateway."""
+    cluster = Cluster("a")
+    async with trio.open_nursery() as nursery:
+        await nursery.start(cluster.run)
+        async with connected(cluster) as client:
+            stream = await client.watch()
+            for key in b"a", b"a", b"b":
+                await stream.create(key)
+            await cluster.shutdown()
+            with pytest.raises(GrpcError, match="etcdserver: server stopped"):
+                await stream.receive()

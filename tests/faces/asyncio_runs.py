@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from typing import Any
 
 import trio
-from cancelling import tables_of
+from support.cancelling import tables_of
 
 from replikv import MemoryNetwork, Settings
 from replikv.aio import Cluster, MemoryTransport

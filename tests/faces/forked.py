@@ -12,6 +12,7 @@ import sys
 import threading
 import warnings
 from collections.abc import Callable, Iterator, Mapping, MappingView
+from contextlib import AbstractAsyncContextManager
 from typing import Any
 
 from replikv import ClusterClosedError
@@ -84,6 +85,8 @@ def use_now(value: Any) -> Any:
     """As ``use``, for threads."""
     if hasattr(value, "__enter__"):
         return value.__enter__()
+    if isinstance(value, AbstractAsyncContextManager):
+        return asyncio.run(use(value))
     if hasattr(value, "__next__"):
         return next(value)
     if inspect.iscoroutine(value):
@@ -96,6 +99,8 @@ def answers(things: list[Any]) -> Iterator[str]:
     for thing in things:
         for name in sorted(dir(type(thing))):
             if name.startswith("_") and (name not in SPECIAL or name == OF_ANOTHER_FACE):
+                continue
+            if name in ("from_env", "bind"):  # they prepare a later start
                 continue
             try:
                 if FACE == "aio":

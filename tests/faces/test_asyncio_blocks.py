@@ -127,15 +127,18 @@ def test_a_time_limit_works_inside_and_outside(block: Block) -> None:
                 await until(cluster.store.leases)
                 raise ZeroDivisionError
 
+            async def in_a_group() -> None:
+                async with asyncio.TaskGroup() as group:
+                    group.create_task(stay())
+                    group.create_task(fail())
+
             with pytest.raises(TimeoutError):
                 async with asyncio.timeout(0.05):
                     await stay()
             with pytest.raises(TimeoutError):
                 await asyncio.wait_for(stay(), 0.05)
-            with pytest.raises(ExceptionGroup) as caught:  # noqa: PT012
-                async with asyncio.TaskGroup() as group:
-                    group.create_task(stay())
-                    group.create_task(fail())
+            with pytest.raises(ExceptionGroup) as caught:
+                await asyncio.create_task(in_a_group())  # on Python 3.11.2, it breaks later timeouts of its task
             assert caught.group_contains(ZeroDivisionError)
             gathered = asyncio.gather(stay(), stay())
             await until(cluster.store.leases)
@@ -151,7 +154,7 @@ def test_a_time_limit_works_inside_and_outside(block: Block) -> None:
     run(main)
 
 
-def test_two_blocks_that_are_lost_together() -> None:
+def test_the_outer_error_wins_when_two_blocks_are_lost_together() -> None:
     """The outer block raises its error, and the task is not cancelled afterwards."""
 
     async def main() -> None:
@@ -166,7 +169,7 @@ def test_two_blocks_that_are_lost_together() -> None:
     run(main)
 
 
-def test_an_exception_of_a_body_leaves_as_it_is(block: Block) -> None:
+def test_an_exception_of_the_body_is_not_wrapped(block: Block) -> None:
     """It is the same object, and its traceback has only lines of the caller."""
 
     async def main() -> None:

@@ -15,8 +15,12 @@ from replikv import MemoryNetwork
 from replikv.aio import Cluster, MemoryTransport
 
 ELSEWHERE = {
+    # Declarations, which the tests of bound settings and of jobs use on every face
+    *("Cluster.bind", "Schedule.cron", "Schedule.every"),
+    # test_short_forms.py
+    *("Cluster.from_env", "Cluster.lifespan", "Cluster.lead", "Cluster.lock"),
     # A peer's life: test_asyncio_clusters.py
-    *("Cluster.run", "Cluster.start", "Cluster.shutdown", "Cluster.__aenter__"),
+    *("Cluster.run", "Cluster.start", "Cluster.shutdown", "Cluster.shutdown_all", "Cluster.__aenter__"),
     # It listens at a port: test_asyncio_clusters.py
     *("EtcdGateway.__aenter__", "EtcdGateway.address", "EtcdGateway.run"),
 }
@@ -33,7 +37,7 @@ def public_names() -> Iterator[str]:
                         yield f"{cls.__name__}.{member}"
 
 
-def test_no_call_is_forgotten() -> None:
+def test_the_cases_cover_every_public_call() -> None:
     """The cases cover exactly the public names."""
     tested = {name for case in CASES for name in case.covers}
     assert set() == tested & ELSEWHERE

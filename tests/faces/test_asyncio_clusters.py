@@ -37,7 +37,7 @@ async def work(cluster: Cluster) -> None:
         assert list(range(1, 101)) == [(await anext(changes)).value for _ in range(100)]
 
 
-def test_it_works_under_uvloop() -> None:
+def test_a_cluster_works_under_uvloop() -> None:
     """Another event loop makes no difference."""
     uvloop = pytest.importorskip("uvloop")
 
@@ -67,7 +67,7 @@ def test_a_program_may_run_several_loops() -> None:
 # -- start and shutdown ------------------------------------------------------------------------------------------------
 
 
-def test_a_cluster_without_a_block(tmp_path: Path) -> None:
+def test_start_and_shutdown_work_without_a_block(tmp_path: Path) -> None:
     """``start`` returns when the cluster can be used, and ``shutdown`` when everything is on disk."""
 
     async def main() -> None:
@@ -107,6 +107,7 @@ def test_run_lasts_as_long_as_the_peer() -> None:
     run(main)
 
 
+@pytest.mark.sampled(every=4)
 @pytest.mark.parametrize("turns", [0, 2, 10, 100])
 @pytest.mark.parametrize("begin", [Cluster.__aenter__, Cluster.start, Cluster.run])
 def test_a_cancelled_start_leaves_no_peer(begin: Callable[[Cluster], object], turns: int, tmp_path: Path) -> None:
@@ -128,7 +129,7 @@ def test_a_cancelled_start_leaves_no_peer(begin: Callable[[Cluster], object], tu
     run(main)
 
 
-def test_a_program_that_forgets_the_shutdown() -> None:
+def test_a_peer_stops_cleanly_if_shutdown_is_forgotten() -> None:
     """The end of ``asyncio.run`` stops the peer in good order."""
 
     async def main() -> None:

@@ -6,8 +6,8 @@ import re
 from pathlib import Path
 
 import pytest
-from programs import run_program
-from test_examples import EXAMPLES, EXPECTED
+from support.examples import EXAMPLES, EXPECTED
+from support.programs import run_program
 
 CHANGES = {
     r"^import trio$": "import asyncio",
@@ -21,6 +21,7 @@ CHANGES = {
 """What is written in another way on asyncio."""
 
 
+@pytest.mark.sampled(every=5)
 @pytest.mark.parametrize("name", ["quickstart.py", "history.py", "transactions.py", "typed_map.py", "watch_index.py"])
 def test_an_example_works_on_asyncio(name: str, tmp_path: Path) -> None:
     """It prints the same lines."""

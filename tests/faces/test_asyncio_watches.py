@@ -45,7 +45,7 @@ def test_a_watch_gives_every_change_in_order() -> None:
     run(main)
 
 
-def test_a_slow_reader_is_told_where_to_go_on() -> None:
+def test_a_slow_reader_gets_the_revision_to_resume_from() -> None:
     """A watch whose buffer is full raises LaggedError, and ``since=`` continues without a gap."""
 
     async def main() -> None:
@@ -118,7 +118,7 @@ def test_a_watch_that_is_left_gives_nothing_more() -> None:
     run(main)
 
 
-def test_a_value_that_does_not_fit_is_told() -> None:
+def test_a_value_of_the_wrong_type_raises_schema_error() -> None:
     """Without ``on_error``, the step raises SchemaError, and the next one goes on."""
 
     @dataclasses.dataclass
@@ -201,7 +201,7 @@ async def cancel_itself(change: Change) -> None:
 
 
 @pytest.mark.parametrize("callback", [raise_error, raise_later, cancel_itself])
-def test_a_callback_that_fails_harms_nobody(callback: Callable[[Change], object]) -> None:
+def test_a_failing_callback_does_not_affect_others(callback: Callable[[Change], object]) -> None:
     """The next change comes, others get theirs, and ``on_error`` is told of errors."""
 
     async def main() -> None:
@@ -224,7 +224,7 @@ def test_a_callback_that_fails_harms_nobody(callback: Callable[[Change], object]
     run(main)
 
 
-def test_a_slow_callback_delays_nobody_else() -> None:
+def test_a_slow_callback_does_not_delay_others() -> None:
     """Its own calls come one at a time. Its end is awaited when the cluster closes."""
 
     async def main() -> None:
@@ -292,5 +292,28 @@ def test_a_callback_may_end_its_cluster(stop: str) -> None:
         await cluster.store.put("key", 1)
         await cluster.run()
         await asyncio.gather(*stopping)
+
+    run(main)
+
+
+def test_a_batch_of_changes_survives_an_error_and_ends_with_its_subscription() -> None:
+    """The changes of one update reach the loop together, and so share a task until a call fails."""
+
+    async def main() -> None:
+        async with Cluster("a") as cluster:
+            seen, tasks = [], set()
+
+            def callback(change) -> None:
+                seen.append(change.value)
+                tasks.add(asyncio.current_task())
+                if change.value == 3:
+                    raise ValueError
+                if change.value == 7:
+                    subscription.cancel()
+
+            subscription = cluster.store.subscribe(callback, on_error=lambda _: seen.append("error"))
+            await cluster.store.update({str(number): number for number in range(10)})
+            await until(lambda: 7 in seen)
+        assert ([0, 1, 2, 3, "error", 4, 5, 6, 7], 2) == (seen, len(tasks))
 
     run(main)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import dataclasses
 import inspect
@@ -15,8 +16,8 @@ from types import CodeType, FrameType
 from typing import Any
 
 import pytest
-from test_blocking_map import outcome, steps
-from test_same_names import CLASSES, face_class, public
+from face_names import CLASSES, face_class, public
+from mapping_steps import outcome, steps
 
 from replikv.blocking import (
     ABSENT,
@@ -39,6 +40,7 @@ from replikv.blocking.recipes import (
     Lock,
     Queue,
     ReadWriteLock,
+    Schedule,
     Semaphore,
     ServiceRegistry,
 )
@@ -235,6 +237,24 @@ def use_start_and_end(cluster: Cluster) -> None:
     thread.join()
 
 
+def use_short_forms(cluster: Cluster) -> None:
+    @dataclasses.dataclass
+    class Shop:
+        discount: int = 0
+
+    async def serve() -> None:
+        async with other.lifespan():
+            await asyncio.to_thread(ran.wait)
+
+    with cluster.lock("short"):
+        assert 1 == cluster.lead("short", lambda: 1)
+    other, ran = Cluster("b"), threading.Event()
+    assert Shop() == other.bind("shop/", Shop())
+    Schedule(other).every(hours=1)(ran.set)
+    Schedule(other).cron("@yearly")(ran.clear)
+    asyncio.run(serve())
+
+
 def use_locks(cluster: Cluster) -> None:
     store = cluster.store
     lock, semaphore = Lock(store, "lock", owner="me"), Semaphore(store, "semaphore", 2, owner="me")
@@ -328,7 +348,7 @@ def use_gateway(cluster: Cluster) -> None:
     thread.join()
 
 
-def test_every_method_answers() -> None:
+def test_every_public_method_can_be_called() -> None:
     """Each use runs without an error, and together they call every public function of the face."""
     called: set[CodeType] = set()
 

@@ -65,6 +65,26 @@ def test_a_watch_that_is_still_referenced_does_not_delay_the_end() -> None:
     assert ("a\n", "", 0) == (ended.stdout, ended.stderr, ended.returncode)
 
 
+WATCHING_IN_A_DAEMON = """
+import atexit, threading
+from replikv.blocking import Cluster
+
+cluster = Cluster("a")
+cluster.start()
+atexit.register(lambda: thread.join(0.2))  # after the finalizers of weakref, and before the end of the peer
+watch = cluster.store.watch().__enter__()
+thread = threading.Thread(target=next, args=[watch], daemon=True)
+thread.start()
+"""
+
+
+def test_a_daemon_thread_that_waits_for_changes_prints_no_error_at_the_end() -> None:
+    command = [sys.executable, "-c", WATCHING_IN_A_DAEMON]
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
+    assert ("", 0) == (ended.stderr, ended.returncode)
+
+
+@pytest.mark.sampled(every=4)
 @pytest.mark.parametrize("program", ["wait_in_a_call", "wait_to_enter", "work_in_a_body", "leave"])
 def test_control_c_ends_a_program_wherever_it_is(program: str, cluster: Cluster) -> None:
     """It ends by KeyboardInterrupt alone. Its locks are released at once."""
@@ -82,6 +102,7 @@ def test_stop_on_signal_ends_the_block_without_an_error(number: int, cluster: Cl
     assert [] == left_behind(cluster)
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize(("program", "expected"), [("forget", 0), ("leave_by_exit", 3), ("fail", 1)])
 def test_a_program_that_does_not_close_its_cluster_ends_in_order(program: str, expected: int, cluster: Cluster) -> None:
     """Its peer releases the lock that the program still holds."""

@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 import trio
-from test_cluster_lifecycle import FailingDisk
+from support.faults import FailingDisk
 
 from replikv.blocking import (
     Cluster,
@@ -89,7 +89,7 @@ def test_one_thread_holds_a_lock_at_a_time(cluster: Cluster) -> None:
         lock.__exit__(None, None, None)
 
 
-def test_a_thread_is_told_that_it_no_longer_leads(cluster: Cluster) -> None:
+def test_a_thread_is_notified_when_it_loses_leadership(cluster: Cluster) -> None:
     """``lost`` is set, and the end of the block raises the reason, unless the body raises an error of its own."""
     with pytest.raises(LeaseExpiredError), cluster.leading("job") as leadership:
         assert not leadership.lost.is_set()
@@ -112,7 +112,7 @@ def test_waiting_ends_after_its_timeout(cluster: Cluster) -> None:
             lambda: Lock(store, "held").wait_released(timeout_s=0.01),
             lambda: Barrier(store, "two", 2).wait(timeout_s=0.01),
             Queue(store, "empty").take(timeout_s=0.01).__enter__,
-            lambda: store.get("a", timeout_s=0),
+            lambda: Lock(store, "held").wait_released(timeout_s=0),
         ):
             with pytest.raises(TimeoutError, match=r"no answer within 0(\.01)? s"):
                 wait()
@@ -254,8 +254,8 @@ def test_a_cluster_runs_in_a_thread_until_another_one_ends_it() -> None:
         cluster.store["a"] = 1
         cluster.shutdown()
         assert running.result() is None
-    with pytest.raises(ClusterClosedError, match="runs once"):
-        cluster.run()
+    with cluster:
+        assert "a" not in cluster.store
 
 
 class Interruption(BaseException):
@@ -271,7 +271,8 @@ def test_an_interruption_at_any_moment_leaves_nothing_behind(cluster: Cluster) -
 
     def interrupt(number: int, frame: FrameType | None) -> None:
         nonlocal armed
-        if armed:
+        # No Python code can handle an exception that comes before the first statement of ``__exit__``.
+        if armed and not (frame.f_code.co_name == "__exit__" and frame.f_lineno == frame.f_code.co_firstlineno):
             armed = False
             raise Interruption
 

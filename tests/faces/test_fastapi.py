@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from programs import ADDRESS, with_free_ports
+from support.programs import ADDRESS, with_free_ports
 
 from replikv.blocking import Cluster
 from replikv.demo.ports import HOST, free_ports
@@ -46,7 +46,7 @@ class Service:
                 self.processes[name] = subprocess.Popen(
                     [*command, "--timeout-graceful-shutdown", "1", "--ws", "none"],
                     cwd=self.directory,
-                    env={**os.environ, "NODE": name},
+                    env={**os.environ, "REPLIKV_NODE": name},
                     stdout=log,
                     stderr=log,
                 )
@@ -85,7 +85,8 @@ def service(tmp_path: Path) -> Iterator[Service]:
             process.wait()
 
 
-def test_flags_survive_what_happens_to_processes(service: Service) -> None:
+@pytest.mark.slow
+def test_flags_survive_kills_and_restarts(service: Service) -> None:
     """A flag that is changed through one process is read by all. The leader is killed, and the others go on. A clean
     stop of all loses nothing. A process whose peer fails ends."""
     service.start("a", "b", "c")

@@ -12,7 +12,7 @@ PATIENCE_S = 60.0
 """No program here takes so long, however busy the machine is."""
 
 SILENT = {
-    *("Cluster.close", "Cluster.shutdown"),  # nothing to end
+    *("Cluster.close", "Cluster.shutdown", "Cluster.shutdown_all"),  # nothing to end
     *("Cluster.store", "Store.scoped", "Store.typed", "TypedStore.scoped", "TypedStore.untyped"),
     *("Semaphore.limit", "Barrier.parties", "Counter.key", "Queue.name", "Queue.__iter__", "ServiceRegistry.balancer"),
     *("Lease.id", "Lease.ttl_s", "Lease.lost", "Cluster.lost", "Lease.cleanup", "Subscription.run"),
@@ -33,7 +33,7 @@ def run(face: str, program: str) -> str:
 
 
 @pytest.mark.parametrize("face", ["aio", "blocking"])
-def test_every_call_in_a_child_says_what_to_do(face: str) -> None:
+def test_every_call_in_a_forked_child_raises_with_advice(face: str) -> None:
     """This includes plain reads, and blocks, watches and recipes that were made before the fork."""
     assert set() == {*run(face, "calls").split()} - SILENT
 

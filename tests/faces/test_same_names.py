@@ -5,21 +5,17 @@ from __future__ import annotations
 import ast
 import importlib
 import inspect
-import sys
-from pathlib import Path
 
 import pytest
+from face_names import CLASSES, face_class, generator, public
 
-import replikv
+from replikv import recipes
 
-sys.path.insert(0, str(Path(replikv.__file__).parents[1] / "tools"))
-generator = importlib.import_module("faces")
-
-CLASSES = [*generator.HOME, "Watch"]
 FACES = ["aio", "blocking"]
 
 MISSING = {
     ("blocking", "Lease", "cleanup"),  # a thread is not cancelled, so it needs no shield
+    *((face, "Cluster", "accompany") for face in FACES),  # for recipes, which run on trio
     *((face, "Store", "check_thread") for face in FACES),  # for recipes with locks of their own
     *((face, "TypedStore", "check_thread") for face in FACES),
     *((face, "Lease", "after_fork_in_child") for face in FACES),  # not for applications
@@ -30,6 +26,7 @@ MISSING = {
 
 ADDED = {
     ("aio", "Cluster", "start"),  # for frameworks, in place of ``await nursery.start(cluster.run)``
+    *((face, "Cluster", "shutdown_all") for face in FACES),  # on trio, no peer outlives its nursery
     ("blocking", "Cluster", "start"),
     ("blocking", "Cluster", "close"),
     ("blocking", "Cluster", "lost"),
@@ -57,18 +54,6 @@ def definitions(text):
 def test_the_generated_modules_are_those_of_the_generator(path, text):
     """``python tools/faces.py`` was run after the last change of a signature or docstring."""
     assert definitions(path.read_text("utf-8")) == definitions(text)
-
-
-def face_class(face, name):
-    """The class of a face, as applications import it."""
-    package = generator.package_of(name) if name in generator.HOME else "replikv"
-    return getattr(importlib.import_module(package.replace("replikv", f"replikv.{face}", 1)), name)
-
-
-def public(cls):
-    """The public names of a class, and the fields of its objects."""
-    fields = {field for field, *_ in generator.fields_of(cls.__name__, cls)} if cls.__module__.count(".") else set()
-    return {name for name in dir(cls) if not name.startswith("_")} | fields
 
 
 def parameters(function, *, without=()):
@@ -111,3 +96,10 @@ def test_a_face_has_all_public_names(face):
         here = importlib.import_module(package.replace("replikv", f"replikv.{face}", 1))
         assert set(there.__all__) <= set(here.__all__)
         assert all(hasattr(here, name) for name in here.__all__)
+
+
+def test_a_recipe_that_the_tool_does_not_know_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise programs on asyncio would get the class for trio."""
+    monkeypatch.setattr("replikv.recipes.__all__", [*recipes.__all__, "RateLimiter"])
+    with pytest.raises(LookupError, match="does not know the recipes RateLimiter"):
+        list(generator.modules())

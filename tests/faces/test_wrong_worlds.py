@@ -33,7 +33,7 @@ def test_async_with_names_the_faces_for_event_loops(run):
     run(main)
 
 
-def test_a_process_of_gevent_is_told_to_use_threads(monkeypatch):
+def test_a_gevent_process_gets_advice_to_use_threads(monkeypatch):
     """Gevent removes epoll from the module ``select``. The cluster starts when it is back."""
     cluster = blocking.Cluster("a")
     with monkeypatch.context() as patches:

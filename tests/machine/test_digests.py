@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.tiers import examples
 
 from replikv.machine import commands
 from replikv.machine.base import StateMachine
@@ -62,16 +63,16 @@ LOG = [UPGRADE, REGISTER, *map(put, range(3 * INTERVAL))]
 MACHINE_LOG = [envelope(CommandKind.CLUSTER, encode_upgrade(Versions(1, 1))), *LOG[1:]]
 
 
-def test_it_is_noted_at_every_64th_position_behind_the_first_upgrade() -> None:
+def test_a_digest_is_recorded_every_64_positions_after_the_first_upgrade() -> None:
     """All replicas note digests at the same positions, but none before the first UPGRADE."""
     found = noted(Replica(), [*map(put, range(100)), *LOG])
     assert [2 * INTERVAL, 3 * INTERVAL, 4 * INTERVAL] == [position for position, digest in found.items() if digest]
     assert 3 == len({digest for digest in found.values() if digest})
 
 
-@settings(max_examples=60)
+@settings(max_examples=examples(60))
 @given(upgrade_at=st.integers(0, 150), cuts=st.lists(st.integers(1, 130), max_size=20), restore_at=st.integers(0, 300))
-def test_it_does_not_depend_on_how_the_log_is_cut(upgrade_at: int, cuts: list[int], restore_at: int) -> None:
+def test_digests_do_not_depend_on_entry_boundaries(upgrade_at: int, cuts: list[int], restore_at: int) -> None:
     """Entries, slices and snapshots that differ between peers do not change the digests."""
     log = [*map(put, range(250))]
     log.insert(upgrade_at, UPGRADE)
@@ -91,7 +92,7 @@ def test_it_does_not_depend_on_how_the_log_is_cut(upgrade_at: int, cuts: list[in
     assert [] == [position for position in range(restored + 1) if restored and cut.notes.get(position) is not None]
 
 
-def test_what_was_noted_of_another_state_is_forgotten() -> None:
+def test_digests_of_a_replaced_state_are_dropped() -> None:
     """After a snapshot is installed, or a new log begins, the digests of the former state are dropped."""
     source, restored, ahead = Replica(), Replica(), Replica()
     for replica in (source, restored, ahead):
@@ -114,7 +115,7 @@ def test_what_was_noted_of_another_state_is_forgotten() -> None:
         pytest.param(REGISTER, id="a session"),
     ],
 )
-def test_whatever_differs_shows(odd: bytes) -> None:
+def test_any_difference_changes_the_next_digest(odd: bytes) -> None:
     """The next digest differs, even if all later commands are equal."""
     log = [UPGRADE, *map(put, range(2 * INTERVAL))]
     one, other = noted(Replica(), log), noted(Replica(), [*log[:60], odd, *log[61:]])
@@ -155,7 +156,7 @@ def test_a_lost_part_of_the_state_changes_the_digest(lose: Callable[[Replica], o
         (None, True),
     ],
 )
-def test_the_digest_of_a_machine(told: object, shown: bool) -> None:
+def test_the_digest_of_a_machine_is_compared_unless_empty(told: object, shown: bool) -> None:
     """It is compared unless it is empty. If ``digest`` raises on every replica, the digests are equal."""
     digest = noted(Replica(Fixed(told)), MACHINE_LOG)[INTERVAL]
     assert digest is not None
@@ -165,7 +166,7 @@ def test_the_digest_of_a_machine(told: object, shown: bool) -> None:
     assert digest.machine != getattr(noted(Replica(Fixed(b"other")), MACHINE_LOG)[INTERVAL], "machine", None)
 
 
-def test_no_memory_is_no_digest() -> None:
+def test_a_memory_error_in_digest_is_raised() -> None:
     """A MemoryError is raised, because it does not occur on every replica."""
     with pytest.raises(MemoryError):
         Replica(Fixed(MemoryError())).apply_many(MACHINE_LOG)
@@ -184,7 +185,7 @@ def test_a_machine_that_is_not_in_use_has_no_digest():
         (StateDigest(b"1" * 16, b"m" * 16), True),
     ],
 )
-def test_agreeing(other: StateDigest, agrees: bool) -> None:
+def test_machines_are_compared_only_if_both_have_a_digest(other: StateDigest, agrees: bool) -> None:
     """The state is always compared. The machine is compared only if both replicas have its digest."""
     assert agrees == ONE.agrees(other) == other.agrees(ONE)
 

@@ -99,7 +99,7 @@ def test_a_golden_snapshot_is_readable(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", LOGS)
-def test_a_golden_snapshot_is_what_is_written(name: str) -> None:
+def test_written_snapshots_match_the_golden_files(name: str) -> None:
     """The present code writes the same bytes, so a format cannot change by accident."""
     assert written(name) == list(made(LOGS[name]).snapshot())
 

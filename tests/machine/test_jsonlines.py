@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.tiers import examples
 
 from replikv.errors import EncodingError, ValueTooLargeError
 from replikv.machine.json_values import from_json, to_json
@@ -74,9 +75,9 @@ def same(left: Any, right: Any) -> bool:
     return bool(left == right) and (type(left) is int or str(left) == str(right))
 
 
-@settings(max_examples=300)
+@settings(max_examples=examples(300))
 @given(plain)
-def test_whatever_can_be_stored_comes_back(value: Any) -> None:
+def test_every_storable_value_round_trips(value: Any) -> None:
     """An import gives every value with its type."""
     stored = decode_value(encode_value(value, MIB))
     text = json.dumps(to_json(stored), allow_nan=False)
@@ -107,7 +108,7 @@ def test_whatever_can_be_stored_comes_back(value: Any) -> None:
         pytest.param(1 << 20000, {"$int": hex(1 << 20000)}, id="large"),
     ],
 )
-def test_forms(value: Any, expected: Any) -> None:
+def test_the_json_forms_of_values_are_fixed(value: Any, expected: Any) -> None:
     """The forms of values are a released format, which other programs read."""
     assert expected == to_json(value)
     assert same(value, from_json(expected))
@@ -125,7 +126,7 @@ def read(lines: list[bytes], limit: int = MIB) -> dict[str, Any]:
     return {key: decode_value(data) for key, data in found.items()}
 
 
-def test_lines() -> None:
+def test_an_export_has_a_header_and_one_line_per_key() -> None:
     """There is a header, and a line for each key in order, with its revisions."""
     lines = exported({"b": 1, "a": "ü", "line\nfeed\u2028": [b"x"]})
     assert {
@@ -142,7 +143,7 @@ def test_lines() -> None:
     assert 3 == Lines(lines, key_bytes_max=100, value_bytes_max=100).revision
 
 
-def test_lines_that_were_written_by_hand() -> None:
+def test_lines_that_were_written_by_hand_are_accepted() -> None:
     """A minimal header, empty lines, unknown fields and a missing last line feed are accepted."""
     header = b'{"format": "replikv-export", "format-version": 1}\n'
     assert {"a": 1, "": None} == read(
@@ -198,7 +199,7 @@ GOOD = b'{"key": "a", "value": 1}\n'
         (b'{"key": "b", "value": ' + b"1" * 5000 + b"}", "no JSON: Exceeds the limit"),
     ],
 )
-def test_a_line_that_is_wrong(line: bytes, reason: str) -> None:
+def test_an_invalid_line_is_reported_with_its_number(line: bytes, reason: str) -> None:
     """The error has the line number and the reason."""
     with pytest.raises(EncodingError, match=f"(?s)^line 4: .*{reason}"):
         read([HEADER, b"\n", GOOD, line])
@@ -222,7 +223,7 @@ def test_a_line_that_is_wrong(line: bytes, reason: str) -> None:
         (b'{"format": "replikv-export", "format-version": 1, "revision": -1}', '"revision" must be a number, not -1'),
     ],
 )
-def test_a_header_that_is_wrong(header: bytes, reason: str) -> None:
+def test_an_invalid_header_is_refused(header: bytes, reason: str) -> None:
     """A file that is not an export, or that has a later version, is rejected."""
     with pytest.raises(EncodingError, match=reason):
         read([header])
@@ -232,7 +233,7 @@ def test_a_header_that_is_wrong(header: bytes, reason: str) -> None:
     ("text", "value"),
     [("10", 10), ("-10", -10), ("0x10", 16), ("-0X1f", -31), ("010", 10), (hex(2**70), 2**70), (str(2**70), 2**70)],
 )
-def test_an_int_as_people_write_it(text: str, value: int) -> None:
+def test_handwritten_integers_are_read(text: str, value: int) -> None:
     """Large ints may also be decimal. An export writes them in hexadecimal, with ``0x``."""
     assert value == from_json({"$int": text})
 
@@ -267,7 +268,7 @@ def test_an_export_of_a_version_that_had_leased_keys_in_it() -> None:
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
 @pytest.mark.parametrize("end", ["\n", "\r\n"])
-def test_lines_in_another_encoding(encoding: str, end: str) -> None:
+def test_lines_in_another_encoding_are_read(encoding: str, end: str) -> None:
     """UTF-16, byte-order marks and line ends of Windows are accepted. The last line end may be missing."""
     items = {"a": "ü\u010a\u0a0a€", "b": [1, "\u2028"], "c": "\N{GRINNING FACE}"}
     text = b"".join(exported(items)).decode().replace("\n", end)
@@ -275,20 +276,20 @@ def test_lines_in_another_encoding(encoding: str, end: str) -> None:
         assert items == read(list(io.BytesIO(whole.encode(encoding))))
 
 
-def test_lines_in_a_code_page() -> None:
+def test_an_unknown_encoding_is_reported_with_advice() -> None:
     """If the encoding is unknown, the error has the line and explains what to do."""
     with pytest.raises(EncodingError, match=r"^line 2: byte 30 is not UTF-8: save the file as UTF-8$"):
         read([HEADER, '{"key": "ab", "value": "wxyz ü"}\n'.encode("cp1252")])
 
 
-def test_lines_that_are_missing() -> None:
+def test_lines_that_are_missing_are_detected() -> None:
     """The header has the number of keys, so a truncated file is found."""
     lines = exported({"a": 1, "b": 2})
     with pytest.raises(EncodingError, match="line 2: the lines end here, with 1 keys, but the header has 2"):
         read(lines[:2])
 
 
-def test_a_value_that_is_too_large() -> None:
+def test_a_value_that_is_too_large_is_refused() -> None:
     """The limits are those of the new cluster."""
     with pytest.raises(ValueTooLargeError, match="line 2: the value takes more than 10 bytes"):
         read(exported({"a": "." * 20}), limit=10)

@@ -11,6 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
+from support.tiers import examples
 
 from replikv.errors import CompactedError, InternalError
 from replikv.machine.history import KeyspaceRestorer, keyspace_chunks
@@ -190,7 +191,7 @@ class KeyspaceComparison(RuleBasedStateMachine):
             assert all(is_live(record) for record in records_of(keyspace).values())
 
 
-KeyspaceComparison.TestCase.settings = settings(max_examples=60, stateful_step_count=30)
+KeyspaceComparison.TestCase.settings = settings(max_examples=examples(60), stateful_step_count=30)
 TestKeyspaceComparison = KeyspaceComparison.TestCase
 
 
@@ -219,7 +220,7 @@ def test_a_long_scan_is_not_disturbed(reverse: bool) -> None:
 
 
 @pytest.mark.parametrize("reverse", [False, True])
-def test_many_that_are_dead_by_now_among_many_that_live(reverse: bool) -> None:
+def test_a_scan_handles_many_deleted_keys_among_live_ones(reverse: bool) -> None:
     """A scan of a past revision merges deleted and present keys block by block, in both directions."""
     keyspace = filled(600)
     then = keyspace.revision
@@ -231,7 +232,7 @@ def test_many_that_are_dead_by_now_among_many_that_live(reverse: bool) -> None:
     assert expected == [key for key, _ in keyspace.scan(revision=then, reverse=reverse)]
 
 
-def test_a_key_that_comes_and_goes_is_there_in_between() -> None:
+def test_trimming_a_deletion_keeps_later_versions_of_the_key() -> None:
     """If one deletion is trimmed, the versions before a later deletion can still be read."""
     keyspace = Keyspace()
     for value in (b"1", None, b"3", None):
@@ -293,7 +294,7 @@ def test_a_revision_is_held_until_the_last_pin_on_it_is_released(breakable: bool
     assert 2 == keyspace.physical_floor
 
 
-def test_what_a_breakable_pin_may_hold() -> None:
+def test_a_breakable_pin_holds_exactly_its_limit() -> None:
     """It may hold exactly the limit. When it breaks, the memory is free at once."""
     keyspace = filled(1, pinned_bytes_max=2 * (CHANGE_BYTES + len("k00000") + 1))
     pin = keyspace.pin(breakable=True)
@@ -341,7 +342,7 @@ def test_both_ways_to_see_a_change_agree(wanted: KeyRange) -> None:
         assert not keyspace.unchanged_since(wanted, keyspace.revision - 1)  # below the floor
 
 
-def test_the_future_is_an_error_of_its_own() -> None:
+def test_a_future_revision_has_its_own_error() -> None:
     """A revision that this replica has not reached raises a ValueError with both revisions."""
     keyspace = filled(3)
     for read in (lambda: keyspace.get_at("k", 4), lambda: keyspace.changes_since(4), lambda: keyspace.scan(revision=4)):
@@ -382,14 +383,16 @@ def test_a_hot_key_keeps_no_stale_versions() -> None:
     assert {} == keyspace._marks
 
 
-@settings(max_examples=60)
+@settings(max_examples=examples(60))
 @given(
     st.lists(st.integers(0, 400), min_size=1, max_size=30),
     st.integers(0, 30),
     st.integers(0, 8000),
     st.none() | st.integers(0, 30),
 )
-def test_where_the_floor_should_be(sizes: list[int], revisions_max: int, bytes_max: int, exactly: int | None) -> None:
+def test_the_floor_is_the_lowest_that_satisfies_both_limits(
+    sizes: list[int], revisions_max: int, bytes_max: int, exactly: int | None
+) -> None:
     """It is the smallest floor that keeps to both limits, also if the newest revisions exactly fit."""
     keyspace = Keyspace()
     for size in sizes:
@@ -422,7 +425,7 @@ def grown(count: int) -> Keyspace:
     return keyspace
 
 
-def test_the_digest_is_of_the_present_alone() -> None:
+def test_the_digest_ignores_the_history() -> None:
     """Equal states have equal digests, whatever their history. Any difference changes the digest."""
     keyspace = Keyspace()
     assert 0 == keyspace.digest_sum
@@ -491,6 +494,7 @@ def restored(keyspace: Keyspace) -> Keyspace:
     return restorer.finish()
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("build", [grown, lambda count: restored(grown(count))], ids=["grown", "restored"])
 def test_the_garbage_collector_has_nothing_to_walk(build: Callable[[int], Keyspace]) -> None:
     """The number of objects that it tracks does not grow with keys or retained changes."""
@@ -508,7 +512,7 @@ def test_the_garbage_collector_has_nothing_to_walk(build: Callable[[int], Keyspa
 
 
 @pytest.mark.skipif(sys.version_info >= (3, 14), reason="tracks every dict from the start")
-def test_the_garbage_collector_passes_the_records_by() -> None:
+def test_records_are_not_tracked_by_the_garbage_collector() -> None:
     """Dicts with an entry per key stay untracked after puts, deletes, trims and restores."""
     keyspace = grown(200)
     for one in (keyspace, restored(keyspace)):
@@ -529,7 +533,7 @@ def test_loading_into_a_map_that_has_history_is_a_bug() -> None:
         KeyspaceRestorer(pinned_bytes_max=1).finish()
 
 
-def test_revisions_that_are_left_out() -> None:
+def test_revisions_can_be_skipped() -> None:
     """Records stay the same, the history is deleted, and new revisions begin after the gap."""
     keyspace = Keyspace()
     for index in range(20):
@@ -575,7 +579,7 @@ def test_no_revision_is_skipped_while_one_is_pinned(breakable: bool) -> None:
     assert 11 == keyspace.advance(10)
 
 
-def test_the_versions_of_a_key() -> None:
+def test_the_versions_of_a_key_are_listed() -> None:
     """The newest first, with tombstones, and the one that the oldest change in memory has replaced."""
     keyspace = Keyspace()
     for value in (b"1", b"2", None, b"3"):

@@ -40,7 +40,7 @@ def traced_bytes() -> int:
 
 
 @pytest.mark.usefixtures("traced")
-def test_keys_and_changes_take_what_is_stated() -> None:
+def test_keys_and_changes_use_the_documented_memory() -> None:
     """A key takes its characters, its value and KEY_BYTES at most, and a retained change CHANGE_BYTES more. They take
     at least half of that, so that limits in bytes are not reached far too early."""
     before = traced_bytes()

@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.tiers import examples
 
 from replikv.errors import EncodingError, InternalError, ValueTooLargeError
 from replikv.machine import commands
@@ -134,7 +135,7 @@ def test_increment() -> None:
         (1, [1], "the increment is a list, not an int: nothing was added"),
     ],
 )
-def test_increment_of_what_is_no_int(stored: object, by: object, reason: str) -> None:
+def test_increment_of_a_non_integer_is_refused(stored: object, by: object, reason: str) -> None:
     """It is rejected with a reason. A bool does not count as an int."""
     kv = Map({"key": stored})
 
@@ -224,7 +225,7 @@ def test_every_truncation_is_refused(command: bytes) -> None:
         }
 
 
-@settings(max_examples=300)
+@settings(max_examples=examples(300))
 @given(st.sampled_from(GOOD), st.data())
 def test_garbage_never_raises(command: bytes, data: st.DataObject) -> None:
     """Any bytes have a result, and a rejected command does not change the map."""

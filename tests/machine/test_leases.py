@@ -7,6 +7,7 @@ import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
+from support.tiers import examples
 
 from replikv.errors import InternalError
 from replikv.machine import commands
@@ -82,7 +83,7 @@ def test_ids_that_a_lost_log_may_have_granted_are_skipped() -> None:
     assert 1002 == grant(replica)
 
 
-def test_a_lease_takes_its_keys_along() -> None:
+def test_revoking_a_lease_deletes_its_keys() -> None:
     """Its keys are deleted at one revision, with its id in the tombstones. Keys of other leases and detached keys
     stay."""
     replica = upgraded()
@@ -140,7 +141,7 @@ def test_a_compare_that_fails_does_not_look_at_the_lease() -> None:
         assert not commands.decode_outcome_result(ok(replica, payload)).done
 
 
-def test_what_is_compared_and_deleted_has_not_expired() -> None:
+def test_a_conditional_delete_is_not_recorded_as_an_expiry() -> None:
     """If a compare-and-set deletes the key, it is recorded as a delete, not as the end of a lease."""
     replica = upgraded()
     lease = grant(replica)
@@ -150,7 +151,7 @@ def test_what_is_compared_and_deleted_has_not_expired() -> None:
     assert 0 == lease_of(tombstone)
 
 
-def test_attach_and_detach() -> None:
+def test_attach_and_detach_keep_the_value() -> None:
     """The value stays, and the version grows. Attaching to the same lease changes nothing, and a missing key is not
     attached."""
     replica = upgraded()
@@ -205,7 +206,7 @@ def test_leases_have_a_limit() -> None:
         commands.encode_attach(b"key", 1) + b"?",
     ],
 )
-def test_what_is_no_command_fails(payload: bytes) -> None:
+def test_a_malformed_command_fails(payload: bytes) -> None:
     """Any bytes have a result, and nothing is changed."""
     replica = upgraded()
     grant(replica)
@@ -238,19 +239,25 @@ def test_an_id_can_be_chosen_unless_a_lease_has_it() -> None:
     assert [True, True, True] == [choose(replica, lease) for lease in (77, 1, ID_MAX)]
 
 
-def test_what_the_cluster_grants_was_never_chosen() -> None:
+def test_granted_ids_never_collide_with_chosen_ids() -> None:
     """From the first chosen id on, the cluster grants ids that cannot be chosen."""
     replica = upgraded()
     grant(replica)
     choose(replica, 2)
     revoke(replica, 2)
     assert NUMBERS.start + 1 == grant(replica)
-    for lease in (0, NUMBERS.start, NUMBERS.stop - 1, ID_MAX + 1):
+    for lease in (0, NUMBERS.start, NUMBERS.stop - 1):
         assert Status.FAILED == run(replica, commands.encode_grant_chosen(lease, 1000))[0]
     assert [1, NUMBERS.start + 1] == list(replica.map.leases.table)
 
 
-def test_a_number_ends_its_own_lease_only() -> None:
+def test_the_largest_ids_can_be_chosen_from_version_3_on() -> None:
+    """Members that know version 2 only refuse them."""
+    assert Status.FAILED == run(upgraded(version=2), commands.encode_grant_chosen(ID_MAX + 1, 1000))[0]
+    assert all(choose(upgraded(version=3), lease) for lease in (ID_MAX + 1, 2**64 - 1))
+
+
+def test_a_late_revocation_spares_a_new_lease_with_the_same_id() -> None:
     """The leader revokes by number. A command that comes late does not end the next lease with the same id."""
     replica = upgraded()
     choose(replica, 77)
@@ -271,7 +278,7 @@ def test_chosen_ids_count_as_leases() -> None:
     assert Status.OVER_LIMIT == run(replica, commands.encode_grant(1000))[0]
 
 
-def test_ids_cannot_be_chosen_before_every_member_knows_it() -> None:
+def test_ids_cannot_be_chosen_before_version_2() -> None:
     """The command has no effect before the UPGRADE to version 2."""
     result = run(upgraded(version=1), commands.encode_grant_chosen(77, 1000))
     assert Status.FAILED == result[0]
@@ -299,7 +306,7 @@ def test_snapshots_have_numbers_only_while_there_are_chosen_ids() -> None:
 # -- snapshots ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_snapshot_is_of_its_moment() -> None:
+def test_a_snapshot_has_the_leases_at_the_time_of_the_call() -> None:
     """It has the leases at the time of the call. 10,000 leases take several chunks."""
     leases = Leases()
     for _ in range(10_000):
@@ -331,7 +338,7 @@ def test_a_snapshot_is_of_its_moment() -> None:
     ],
     ids=["empty", "of another format", "cut off", "a lease that was not granted yet", "a number that was not"],
 )
-def test_what_is_no_table_is_rejected(chunks: list[bytes]) -> None:
+def test_an_invalid_lease_table_is_rejected(chunks: list[bytes]) -> None:
     """Invalid chunks raise InternalError, and restore nothing."""
     restorer = LeasesRestorer()
     with pytest.raises(InternalError):  # noqa: PT012  # whichever step sees it
@@ -455,5 +462,5 @@ class LeasesMachine(RuleBasedStateMachine):
             assert (expected, len(expected)) == (keyspace.attachments.keys(lease), keyspace.attachments.count(lease))
 
 
-LeasesMachine.TestCase.settings = settings(max_examples=60, stateful_step_count=40)
+LeasesMachine.TestCase.settings = settings(max_examples=examples(60), stateful_step_count=40)
 TestLeases = LeasesMachine.TestCase

@@ -5,6 +5,7 @@ from collections.abc import Iterable, Iterator
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.tiers import examples
 
 from replikv.errors import InternalError, UpgradeRequiredError
 from replikv.machine import commands
@@ -133,7 +134,7 @@ def chunks_of(replica: Replica) -> list[bytes]:
     return list(replica.snapshot())
 
 
-@settings(max_examples=100)
+@settings(max_examples=examples(100))
 @given(log=some_log(60), data=st.data())
 def test_equal_logs_make_equal_replicas(log: list[bytes], data: st.DataObject) -> None:
     """Replicas are equal byte for byte, whether they were restored in between, had pins, or trimmed at once."""
@@ -160,9 +161,9 @@ def test_equal_logs_make_equal_replicas(log: list[bytes], data: st.DataObject) -
         assert plain.digest() == replica.digest()
 
 
-@settings(max_examples=60)
+@settings(max_examples=examples(60))
 @given(log=some_log(40), data=st.data())
-def test_a_snapshot_is_of_its_call(log: list[bytes], data: st.DataObject) -> None:
+def test_a_snapshot_has_the_state_at_the_time_of_the_call(log: list[bytes], data: st.DataObject) -> None:
     """Position, sessions, map and custom machine are those of the call, whatever is applied before the chunks are
     read."""
     replica = Replica(Tally())
@@ -177,7 +178,7 @@ def test_a_snapshot_is_of_its_call(log: list[bytes], data: st.DataObject) -> Non
     assert expected == found + list(snapshot)
 
 
-@settings(max_examples=300)
+@settings(max_examples=examples(300))
 @given(st.binary(max_size=80) | st.binary(max_size=40).map(lambda tail: b"\x01\x01\0\0" + b"\0" * 24 + tail))
 def test_garbage_has_a_result(command: bytes) -> None:
     """Any bytes take a position and have a status, and the next command is applied."""
@@ -203,7 +204,7 @@ def test_garbage_has_a_result(command: bytes) -> None:
         (envelope(CommandKind.SEAL, b"short", session=5), b"\x01a seal names one sequence of eight bytes"),
     ],
 )
-def test_what_is_not_executed(command: bytes, expected: bytes) -> None:
+def test_invalid_commands_only_advance_the_position(command: bytes, expected: bytes) -> None:
     """Malformed envelopes, unknown kinds and unknown sessions change nothing but the position."""
     replica = Replica()
 
@@ -211,7 +212,7 @@ def test_what_is_not_executed(command: bytes, expected: bytes) -> None:
     assert (1, 0, {}) == (replica.position, replica.keyspace.revision, replica.sessions.table)
 
 
-def test_exactly_once_through_the_log() -> None:
+def test_a_repeated_command_is_applied_once() -> None:
     """A registration returns its position. A repeated put has the same revision and result."""
     replica = Replica()
     replica.apply(put("before", 0))
@@ -277,7 +278,7 @@ class Blob(Tally):
         ([5, 200_000, 7], [5, 65536, 65536, 65536, 3392, 7]),
     ],
 )
-def test_what_a_custom_machine_hands_out_is_cut_to_size(given: list[int], taken: list[int]) -> None:
+def test_large_chunks_of_a_custom_machine_are_split(given: list[int], taken: list[int]) -> None:
     """It gets the same bytes in the same order, in chunks that fit a block on disk and a frame."""
     pieces = [bytes([number]) * size for number, size in enumerate(given, 1)]
     target, source = Blob(b"old"), Replica(Blob(*pieces))
@@ -371,7 +372,7 @@ def test_a_snapshot_has_empty_chunks_where_it_finds_nothing() -> None:
     assert chunks.count(b"") > 10_000 // 300
 
 
-def test_much_is_applied_in_parts() -> None:
+def test_a_large_batch_is_applied_in_parts() -> None:
     """A part ends after a command that changes many or large keys. Small commands share a part."""
     small = [put("a", number) for number in range(60)]
     updates = [
@@ -434,7 +435,7 @@ def test_chunks_are_bounded() -> None:
     assert len(chunks) > 30
 
 
-def test_numbers_that_are_skipped() -> None:
+def test_positions_and_revisions_can_be_skipped() -> None:
     """Positions and revisions jump, the results of sessions stay, and snapshots have the new numbers."""
     source = Replica(Tally())
     source.apply_many([REGISTER, put("a", 1, 1, 0)])

@@ -5,6 +5,7 @@ from collections import Counter
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.tiers import examples
 
 from replikv.errors import InternalError
 from replikv.machine.envelope import Status
@@ -98,7 +99,7 @@ def test_a_mark_may_leap() -> None:
     assert 2 + len("18446744073709551615") - 1 == client.sessions.table[session].result_bytes
 
 
-def test_a_leap_keeps_what_is_not_acknowledged() -> None:
+def test_a_jump_of_the_mark_keeps_unacknowledged_results() -> None:
     """The result at the mark itself is kept."""
     client = Client()
     session = client.register()
@@ -110,7 +111,7 @@ def test_a_leap_keeps_what_is_not_acknowledged() -> None:
     assert {b"10": 1, b"11": 1} == client.executed
 
 
-def test_the_window() -> None:
+def test_a_sequence_beyond_the_window_is_rejected() -> None:
     """A sequence number beyond the window is rejected, until the mark rises."""
     client = Client(window=4)
     session = client.register()
@@ -207,7 +208,7 @@ def test_a_seal_answers_with_the_result() -> None:
     assert b"\x002" == client.seal(session, 2) == client.seal(session, 2)
 
 
-def test_a_seal_stops_what_was_not_executed() -> None:
+def test_a_sealed_command_is_never_executed() -> None:
     """If the command arrives later, its result is SEALED, and it is not executed."""
     client = Client()
     session = client.register()
@@ -240,7 +241,7 @@ def test_a_snapshot_is_not_disturbed() -> None:
     assert expected == list(snapshot)
 
 
-@settings(max_examples=80)
+@settings(max_examples=examples(80))
 @given(
     st.lists(
         st.tuples(
@@ -253,7 +254,7 @@ def test_a_snapshot_is_not_disturbed() -> None:
     ),
     st.integers(0, 60),
 )
-def test_a_restored_table_answers_alike(steps: list[tuple[str, int, int, int]], when: int) -> None:
+def test_a_restored_table_gives_the_same_answers(steps: list[tuple[str, int, int, int]], when: int) -> None:
     """Results, evictions and snapshots are functions of the log, with or without a restore in between."""
     one, other = (Client(sessions_max=3, window=6, result_bytes_max=6) for _ in range(2))
     for index, (step, session, sequence, below) in enumerate(steps):
@@ -277,7 +278,7 @@ def test_a_restored_table_answers_alike(steps: list[tuple[str, int, int, int]], 
     "chunks",
     [[], [b""], [b"\x02" + b"\0" * 16], [b"\x01" + b"\0" * 16, b"\x07"], [b"\x01" + b"\0" * 16, b"\x01" + b"\0" * 12]],
 )
-def test_a_broken_snapshot(chunks: list[bytes]) -> None:
+def test_a_broken_snapshot_is_rejected(chunks: list[bytes]) -> None:
     """Invalid chunks raise InternalError."""
     restorer = SessionsRestorer()
 

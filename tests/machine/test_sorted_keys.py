@@ -12,6 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 from sortedcontainers import SortedList
+from support.tiers import examples
 
 from replikv.machine import sorted_keys
 from replikv.machine.sorted_keys import SortedKeys
@@ -116,13 +117,13 @@ class SortedKeysComparison(RuleBasedStateMachine):
         check(self.keys)
 
 
-SortedKeysComparison.TestCase.settings = settings(max_examples=80, stateful_step_count=30)
+SortedKeysComparison.TestCase.settings = settings(max_examples=examples(80), stateful_step_count=30)
 TestSortedKeysComparison = SortedKeysComparison.TestCase
 
 
-@settings(max_examples=20)
+@settings(max_examples=examples(20))
 @given(st.integers(0, 300), st.randoms(use_true_random=False))
-def test_it_shrinks_as_it_grew(count: int, randomness: random.Random) -> None:
+def test_blocks_are_merged_when_keys_are_removed(count: int, randomness: random.Random) -> None:
     """Blocks are joined when keys are removed, and an empty set has none."""
     keys = SortedKeys()
     names = [f"{number:04}" for number in range(count)]
@@ -138,7 +139,7 @@ def test_it_shrinks_as_it_grew(count: int, randomness: random.Random) -> None:
     assert ([], 0, 1) == (list(keys), len(keys), len(keys._shelves))
 
 
-def test_freeing_goes_by_shelves() -> None:
+def test_keys_are_freed_one_shelf_at_a_time() -> None:
     """When all shelves are freed, it is an ordinary empty set."""
     keys = SortedKeys()
     for number in range(200):

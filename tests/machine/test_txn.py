@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.tiers import examples
 
 from replikv.machine import commands
 from replikv.machine.cluster_settings import Governance, Limits, Versions
@@ -133,7 +134,7 @@ def test_numbers_compare_as_numbers(target: Target, number: int) -> None:
         assert expected == found
 
 
-def test_a_key_that_is_not_there() -> None:
+def test_a_missing_key_compares_as_absent() -> None:
     """Its revisions, version and lease are 0. Its value equals only ABSENT, and has no order."""
     kv = machine({"key": None})
     for target in (Target.VERSION, Target.CREATE_REVISION, Target.MOD_REVISION, Target.LEASE):
@@ -174,7 +175,7 @@ def test_a_range_holds_if_each_of_its_keys_does(
     assert expected == holds(kv, Comparison(Target.CREATE_REVISION, keys, relation, operand))
 
 
-def test_a_range_that_has_not_changed() -> None:
+def test_a_change_in_a_range_fails_its_comparison() -> None:
     """Puts and deletes in the range make the comparison false, and so does a revision below the floor of the
     history."""
     kv = machine({"a": 1, "b": 2, "c": 3})
@@ -208,7 +209,7 @@ def test_all_comparisons_must_hold() -> None:
 # -- steps -------------------------------------------------------------------------------------------------------------
 
 
-def test_all_changes_are_of_one_revision() -> None:
+def test_all_changes_share_one_revision() -> None:
     """Records are as after single commands. A transaction without changes takes no revision."""
     kv = machine({"a": 1, "b": 2})
     revision, result = run(kv, Choice([], [Put("a", cbor(3), LEASE), Delete("b"), Put("c", cbor(4), 0)], []))
@@ -384,7 +385,7 @@ def choices_of(steps: st.SearchStrategy[Any]) -> st.SearchStrategy[Choice]:
 choices = choices_of(plain_steps | choices_of(plain_steps | choices_of(plain_steps)))
 
 
-@settings(max_examples=150)
+@settings(max_examples=examples(150))
 @given(choice=choices)
 def test_every_transaction_arrives_as_it_was_sent(choice: Choice) -> None:
     """Encoding and decoding return the same transaction, and the result has its structure."""
@@ -413,16 +414,16 @@ def puts_twice(way: list[Any]) -> bool:
     )
 
 
-@settings(max_examples=150)
+@settings(max_examples=examples(150))
 @given(choice=choices)
-def test_what_is_written_twice_is_seen_on_every_way(choice: Choice) -> None:
+def test_duplicate_writes_are_found_in_every_branch(choice: Choice) -> None:
     """The check of a transaction finds the same keys as a search through all branches."""
     assert any(map(puts_twice, ways(choice))) == (written_twice(choice) is not None)
 
 
-@settings(max_examples=150)
+@settings(max_examples=examples(150))
 @given(choice=choices, data=st.data())
-def test_bytes_that_are_no_transaction_change_nothing(choice: Choice, data: st.DataObject) -> None:
+def test_a_malformed_transaction_changes_nothing(choice: Choice, data: st.DataObject) -> None:
     """Truncated, extended or damaged bytes have a result. Unless it is OK, the map keeps its state."""
     command = bytearray(encode_transact(choice))
     damage = data.draw(st.sampled_from(["cut", "prolong", "bytes"]))
@@ -440,7 +441,7 @@ def test_bytes_that_are_no_transaction_change_nothing(choice: Choice, data: st.D
     assert damage == "bytes" or Status.FAILED == result[0]
 
 
-@settings(max_examples=200)
+@settings(max_examples=examples(200))
 @given(noise=st.binary(max_size=200))
 def test_noise_is_refused(noise: bytes) -> None:
     """Random bytes after the operation are rejected."""

@@ -13,6 +13,7 @@ import sys
 import types
 import uuid
 import zoneinfo
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,7 @@ import cbor2
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.tiers import examples
 
 from replikv.errors import EncodingError, ValueTooLargeError
 from replikv.machine.values import DEPTH_MAX, FOREIGN_KEYS_MAX, decode_value, encode_value, equal_values
@@ -91,7 +93,7 @@ plain = st.recursive(
 )
 
 
-@settings(max_examples=150)
+@settings(max_examples=examples(150))
 @given(plain)
 def test_plain_data_comes_back_equal(value: object) -> None:
     """Values of the allowed types are equal after decoding, except for tuples and frozensets."""
@@ -120,7 +122,7 @@ def test_plain_data_comes_back_equal(value: object) -> None:
     ],
     ids=lambda value: "a set of four" if value == {1, "a", b"b", None} else repr(value)[:40],
 )  # fmt: skip
-def test_exact_round_trip(value: object) -> None:
+def test_values_keep_their_exact_types(value: object) -> None:
     """Values of the allowed types have the same type after decoding. Decimals keep their digits and sign."""
     found = decode_value(encode_value(value, MIB))
 
@@ -216,28 +218,29 @@ def test_a_refusal_has_advice(value: object, words: str) -> None:
     ["x" * 101, b"x" * 101, "ü" * 60, 1 << 900, [0] * 101, ["x" * 60, "y" * 60], {"k" * 90: "v" * 20}, "x" * 99],
     ids=lambda value: repr(value)[:20],
 )
-def test_a_value_over_the_limit(value: object) -> None:
+def test_a_value_over_the_limit_is_refused(value: object) -> None:
     """ValueTooLargeError is raised if a scalar or the whole value has too many bytes, including the heads of items."""
     with pytest.raises(ValueTooLargeError):
         encode_value(value, 100)
 
 
 @pytest.mark.parametrize(
-    "value",
+    "make",
     [
-        pytest.param([[]] * 10_000_000, id="lists"),
-        pytest.param([[[[]] * 1000] * 1000] * 1000, id="lists within lists"),
-        pytest.param(([0.5] * 10_000_000,), id="floats"),
-        pytest.param(dict.fromkeys(range(1_000_000)), id="dict"),
-        pytest.param(set(range(1_000_000)), id="set"),
-        pytest.param([datetime.date(2024, 2, 29)] * 10_000_000, id="dates"),
-        pytest.param([1 << 800_000_000], id="int"),
-        pytest.param("." * 100_000_000, id="str"),
-        pytest.param(D((0, (1,) * 1_000_000, 0)), id="Decimal"),
+        pytest.param(lambda: [[]] * 10_000_000, id="lists"),
+        pytest.param(lambda: [[[[]] * 1000] * 1000] * 1000, id="lists within lists"),
+        pytest.param(lambda: ([0.5] * 10_000_000,), id="floats"),
+        pytest.param(lambda: dict.fromkeys(range(1_000_000)), id="dict"),
+        pytest.param(lambda: set(range(1_000_000)), id="set"),
+        pytest.param(lambda: [datetime.date(2024, 2, 29)] * 10_000_000, id="dates"),
+        pytest.param(lambda: [1 << 800_000_000], id="int"),
+        pytest.param(lambda: "." * 100_000_000, id="str"),
+        pytest.param(lambda: D((0, (1,) * 1_000_000, 0)), id="Decimal"),
     ],
 )
-def test_a_value_that_is_far_too_large_is_refused_at_once(value: object) -> None:
+def test_a_value_that_is_far_too_large_is_refused_at_once(make: Callable[[], object]) -> None:
     """The check takes at most as many steps as the limit has bytes."""
+    value = make()  # not at import: the values take 500 MB together
     steps = 0
 
     def count(_frame: object, event: str, _argument: object) -> Any:
@@ -255,7 +258,7 @@ def test_a_value_that_is_far_too_large_is_refused_at_once(value: object) -> None
     assert steps < 20_000
 
 
-@settings(max_examples=300)
+@settings(max_examples=examples(300))
 @given(plain)
 def test_no_value_that_fits_is_refused(value: object) -> None:
     """The estimate before the encoding is never larger than the encoded value."""
@@ -268,7 +271,7 @@ def test_the_limit_is_inclusive() -> None:
     assert 100 == len(encode_value("x" * 98, 100))
 
 
-def test_depth() -> None:
+def test_nesting_is_limited_to_64_levels() -> None:
     """64 nested containers are accepted, and 65 are not. Sets and keys count as lists do."""
     deepest: object = frozenset()
     for _ in range(DEPTH_MAX - 1):
@@ -280,7 +283,7 @@ def test_depth() -> None:
             encode_value(too_deep, MIB)
 
 
-def test_a_value_that_contains_itself() -> None:
+def test_a_value_that_contains_itself_is_refused() -> None:
     """A cycle is rejected, and so is a small value whose encoding would be exponentially large."""
     cycle: list[Any] = []
     cycle.append({"again": cycle})
@@ -349,7 +352,7 @@ def test_foreign_bytes_are_refused(data: bytes) -> None:
         decode_value(data)
 
 
-@settings(max_examples=200)
+@settings(max_examples=examples(200))
 @given(st.binary(max_size=40))
 def test_random_bytes_decode_or_are_refused(data: bytes) -> None:
     """Random bytes raise no other exception than EncodingError."""
@@ -367,6 +370,6 @@ def test_random_bytes_decode_or_are_refused(data: bytes) -> None:
         (datetime.datetime(2024, 1, 1), datetime.datetime(2024, 1, 1, tzinfo=UTC), False),
     ],
 )  # fmt: skip
-def test_equality_is_that_of_python(left: object, right: object, expected: bool) -> None:
+def test_encoded_values_compare_as_in_python(left: object, right: object, expected: bool) -> None:
     """Encoded values are equal if the decoded ones are equal in Python."""
     assert expected == equal_values(encode_value(left, MIB), encode_value(right, MIB))

@@ -89,7 +89,7 @@ def test_a_machine_is_activated_between_the_commands() -> None:
         (upgrade(1, 4), "version 4 of its StateMachine, and this peer has 3"),
     ],
 )
-def test_what_is_not_known_is_not_applied(wanted: bytes, words: str) -> None:
+def test_an_unknown_command_is_not_applied(wanted: bytes, words: str) -> None:
     """The replica keeps its state before the unknown command, and can be saved."""
     replica = Replica(Versioned())
     replica.apply_many([put("a"), upgrade(1, 2)])
@@ -108,7 +108,7 @@ def test_a_replica_without_a_machine_has_version_0_of_it():
     assert (1, Versions(1, 0)) == (replica.position, replica.governance.versions)
 
 
-def test_what_a_later_version_brought_does_nothing_before_it() -> None:
+def test_new_commands_have_no_effect_before_their_upgrade() -> None:
     """Limits and leases have no effect before the UPGRADE, because a member may not know them."""
     replica = Replica()
     grant = Envelope(CommandKind.MAP, 0, 0, 0, commands.encode_grant(1000)).encode()
@@ -137,7 +137,7 @@ def test_the_limit_of_operations_came_with_version_1() -> None:
 @pytest.mark.parametrize(
     "payload", [b"", b"\x01", b"\x01\x00", b"\x02", encode_set_limits(LIMITS)[:-1], b"\x02" + bytes(40)]
 )
-def test_what_cannot_be_read_changes_nothing(payload: bytes) -> None:
+def test_malformed_settings_change_nothing(payload: bytes) -> None:
     """This includes a limit of 0, which would reject every later change."""
     replica = Replica()
     replica.apply(upgrade(1))
@@ -146,7 +146,7 @@ def test_what_cannot_be_read_changes_nothing(payload: bytes) -> None:
 
 
 @pytest.mark.parametrize("payload", [b"\x03", b"\xff" * 9])
-def test_what_a_later_version_may_bring(payload: bytes) -> None:
+def test_an_unknown_operation_counts_as_an_unknown_command(payload: bytes) -> None:
     """An unknown operation has the result of an unknown command."""
     assert UNKNOWN == Replica().apply(cluster(payload))
 
@@ -163,7 +163,7 @@ def test_a_lower_limit_of_sessions_evicts_at_once() -> None:
     assert [1, 9] == list(replica.sessions.table)
 
 
-def test_delete_prefix_keeps_to_the_limit_whatever_it_asks_for() -> None:
+def test_delete_prefix_respects_the_replicated_limit() -> None:
     """One command never deletes more keys than the replicated limit allows."""
     replica = Replica()
     replica.apply_many([upgrade(1), cluster(encode_set_limits(LIMITS)), *(put(f"k{number}") for number in range(12))])
@@ -175,7 +175,7 @@ def test_delete_prefix_keeps_to_the_limit_whatever_it_asks_for() -> None:
 # -- in snapshots ------------------------------------------------------------------------------------------------------
 
 
-def test_snapshots_have_it() -> None:
+def test_snapshots_contain_versions_and_limits() -> None:
     """Snapshots have the versions, the limits and the chain. The machine is activated before its state is restored."""
     source = Replica(Versioned())
     source.apply_many([upgrade(1, 2), cluster(encode_set_limits(LIMITS)), put("a")])
@@ -204,7 +204,7 @@ def test_a_machine_that_cannot_restore_keeps_its_version() -> None:
 @pytest.mark.parametrize(
     ("commands_version", "machine", "words"), [(KNOWN_VERSION + 1, 0, "replikv"), (1, 4, "StateMachine")]
 )
-def test_a_snapshot_that_needs_more_is_refused(
+def test_a_snapshot_of_a_newer_version_is_refused(
     commands_version: int, machine: int, words: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It is rejected before any of its state is restored."""
@@ -218,7 +218,7 @@ def test_a_snapshot_that_needs_more_is_refused(
         restorer.feed(chunks[1])
 
 
-def test_encoding() -> None:
+def test_cluster_settings_round_trip() -> None:
     """Decoding returns the encoded state. Other formats and invalid states are rejected."""
     governance = Governance(Versions(1, 2), LIMITS, 0xDEADBEEF)
     data = governance.encode()

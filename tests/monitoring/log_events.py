@@ -11,7 +11,7 @@ import replikv
 
 PACKAGE = Path(replikv.__file__).parent
 LEVELS = {"debug": "debug", "info": "info", "warning": "warning", "error": "error", "exception": "error"}
-LOGGER = re.compile(r"\b_?log\b")
+LOGGER = re.compile(r"\b(_?log|get_logger)\b")
 
 
 def _values(expression: ast.expr, function: ast.AST) -> list[ast.expr]:

@@ -6,14 +6,14 @@ from pathlib import Path
 
 import pytest
 import trio
-from clusters import running
+from support.clusters import running
 
 from replikv import Cluster, OutcomeUnknownError
 from replikv.control.client import ControlClient
-from replikv.peer.metrics import Distribution
+from replikv.peer.histograms import Distribution
 
 
-def test_a_value_counts_in_the_range_that_it_ends() -> None:
+def test_a_histogram_bound_belongs_to_the_bucket_below() -> None:
     """A bound belongs to the range below it, as in Prometheus. Values above all bounds are counted last."""
     distribution = Distribution()
     for seconds in (0.0, 0.0005, 0.0006, 10.0, 10.1):
@@ -24,7 +24,7 @@ def test_a_value_counts_in_the_range_that_it_ends() -> None:
     assert 20.1011 == pytest.approx(histogram.sum)
 
 
-async def test_a_cluster_is_counted(autojump_clock: trio.abc.Clock) -> None:
+async def test_metrics_count_the_activity_of_a_cluster(autojump_clock: trio.abc.Clock) -> None:
     """Each peer counts the commands of its own callers, and applies those of all. The leader knows who lags."""
     async with running("abc") as peers:
         leader = await peers.leader()

@@ -59,7 +59,7 @@ def test_every_alert_is_on_the_page() -> None:
     assert [rule["alert"] for rule in group["rules"]] == [named(row[0])[0] for row in rows("Alerts and a dashboard")]
 
 
-def test_alerts_and_the_dashboard_ask_for_series_that_are_there() -> None:
+def test_alerts_and_the_dashboard_use_existing_series() -> None:
     """A renamed metric would make them silent."""
     (group,) = yaml.safe_load(ALERTS.read_text("utf-8"))["groups"]
     dashboard = json.loads(DASHBOARD.read_text("utf-8"))
@@ -70,7 +70,7 @@ def test_alerts_and_the_dashboard_ask_for_series_that_are_there() -> None:
     assert set() == {name for expression in asked for name in re.findall(r"replikv_\w+", expression)} - series
 
 
-@pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool is a part of Prometheus")
+@pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool, a part of Prometheus, is not installed")
 def test_prometheus_accepts_the_alerts() -> None:
     """By its own tool."""
     done = subprocess.run(["promtool", "check", "rules", str(ALERTS)], capture_output=True, text=True, check=False)

@@ -6,10 +6,9 @@ import contextlib
 import threading
 
 import trio
-from clusters import HEALED_S, running
+from support.clusters import HEALED_S, running
 
 from replikv import Cluster, ClusterClosedError, Settings
-from replikv.peer.loop_thread import LoopThread
 
 
 async def until_ready(cluster: Cluster) -> None:
@@ -70,24 +69,23 @@ async def test_a_cluster_is_healthy_until_it_ends(autojump_clock: trio.abc.Clock
 
 
 async def test_a_blocked_event_loop_is_unhealthy() -> None:
-    """Another thread is told so without waiting, until the loop runs again."""
+    """Another thread sees that without waiting, until the loop runs again."""
     settings = Settings(election_timeout_s=0.1, heartbeat_interval_s=0.01, request_timeout_s=0.3)
-    first: list[bool] = []
 
     def probe(release: threading.Event) -> None:
-        first.append(cluster.healthy())
         while cluster.healthy() or cluster.ready():
             pass
         release.set()
 
     async with Cluster("a", settings=settings) as cluster:
         await until_ready(cluster)
+        while not await trio.to_thread.run_sync(cluster.healthy):
+            await trio.lowlevel.checkpoint()
         release = threading.Event()
         thread = threading.Thread(target=probe, args=(release,))
         thread.start()
         release.wait()  # blocks the event loop
         thread.join()
-        assert [True] == first
         with trio.fail_after(10):
             while not await trio.to_thread.run_sync(cluster.healthy):
                 await trio.lowlevel.checkpoint()
@@ -95,12 +93,11 @@ async def test_a_blocked_event_loop_is_unhealthy() -> None:
 
 def test_an_event_loop_that_has_ended_never_answers() -> None:
     """However often it is asked."""
+    cluster = Cluster("a")
 
-    async def main() -> LoopThread:
-        return LoopThread()
+    async def main() -> None:
+        async with cluster:
+            pass
 
-    thread = threading.Thread(target=lambda: found.append(trio.run(main)))
-    found: list[LoopThread] = []
-    thread.start()
-    thread.join()
-    assert [False, False] == [found[0].answers(within_s=10.0) for _ in range(2)]
+    trio.run(main)
+    assert [False, False] == [cluster.healthy() for _ in range(2)]

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 import trio
-from clusters import running
 from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.parser import text_string_to_metric_families
+from support.clusters import running
 
 from replikv import Cluster, blocking
 from replikv.prometheus import ClusterCollector

@@ -157,7 +157,7 @@ def reopen(directory: Path, network: MemoryNetwork | None = None) -> Cluster:
     return Cluster(data_dir=directory, transport=MemoryTransport(network or MemoryNetwork()), settings=SETTINGS)
 
 
-async def test_everything_that_the_survivor_had_is_there(root: Path) -> None:
+async def test_recovery_keeps_all_entries_of_the_survivor(root: Path) -> None:
     """The new cluster has all entries of the survivor, also those not known to be committed, and no entry that only the
     others had."""
     recovered = recover(root / "a", dict.fromkeys("abc"), settings=SETTINGS)
@@ -173,7 +173,7 @@ async def test_everything_that_the_survivor_had_is_there(root: Path) -> None:
     assert status.term > recovered.survivor.last_term
 
 
-async def test_revisions_go_on_far_ahead_and_watchers_notice(root: Path) -> None:
+async def test_revisions_jump_ahead_and_old_watches_fail(root: Path) -> None:
     """No revision is used twice. A watch from an old revision raises an error. Keys keep their revisions."""
     recovered = recover(root / "a", dict.fromkeys("abc"), settings=SETTINGS)
     old = recovered.survivor.revision
@@ -194,7 +194,7 @@ async def test_revisions_go_on_far_ahead_and_watchers_notice(root: Path) -> None
         assert ("tail", "replaced", "of a") == (change.key, change.value, change.previous)
 
 
-async def test_a_recovered_peer_is_a_peer_like_any(root: Path) -> None:
+async def test_a_recovered_peer_works_normally(root: Path) -> None:
     """It takes snapshots, restarts, and can be recovered again."""
     first = recover(root / "a", dict.fromkeys("abc"), settings=SETTINGS)
     async with reopen(root / "a") as cluster:
@@ -210,7 +210,7 @@ async def test_a_recovered_peer_is_a_peer_like_any(root: Path) -> None:
         assert ["a"] == list(cluster.status().members)
 
 
-async def test_a_peer_of_the_lost_majority_has_no_part_in_it(root: Path) -> None:
+async def test_a_peer_of_the_old_cluster_is_rejected(root: Path) -> None:
     """If it returns with its old data, under an id that the new cluster has too, both sides reject each other."""
     recover(root / "a", dict.fromkeys("abc"), settings=SETTINGS)
     network = MemoryNetwork()
@@ -223,7 +223,7 @@ async def test_a_peer_of_the_lost_majority_has_no_part_in_it(root: Path) -> None
         assert survivor.is_leader
 
 
-async def test_the_others_join_it_with_empty_directories(root: Path) -> None:
+async def test_empty_peers_join_the_recovered_cluster(root: Path) -> None:
     """Under their old ids and addresses, they receive all data, and become voters by themselves."""
     recover(root / "a", dict.fromkeys("abc"), settings=SETTINGS)
     network = MemoryNetwork()
@@ -247,7 +247,7 @@ async def test_the_others_join_it_with_empty_directories(root: Path) -> None:
         assert set("abc") == set(a.status().members)
 
 
-async def test_what_is_kept_is_the_old_directory(root: Path) -> None:
+async def test_the_old_directory_is_kept_unchanged(root: Path) -> None:
     """The old directory is only renamed. Renamed back, it is a peer of the old cluster, which undoes the recovery."""
     before = contents(root / "a")
     recovered = recover(root / "a", dict.fromkeys("abc"), settings=SETTINGS)
@@ -259,7 +259,7 @@ async def test_what_is_kept_is_the_old_directory(root: Path) -> None:
         assert "with b and c" == await a.store.get("lost")
 
 
-def test_of_two_survivors_the_log_tells_which_has_more(root: Path) -> None:
+def test_the_survivor_with_the_later_term_has_the_acknowledged_entries(root: Path) -> None:
     """The log with the later term has the acknowledged entries, even if the disconnected peer has more entries."""
     with Recovery(root / "a", {"a": None}) as a, Recovery(root / "b", {"b": None}) as b:
         one, other = a.survivor, b.survivor
@@ -316,7 +316,9 @@ REMOVED = MembershipChange((MemberChange(ChangeKind.REMOVE, "c"),))
         ({"a": "memory-a2", "new": "memory-new"}, {"a": "memory-a2", "new": "memory-new"}),
     ],
 )
-def test_who_is_a_member(tmp_path: Path, members: Mapping[str, str | None], expected: dict[str, str]) -> None:
+def test_the_named_nodes_become_members(
+    tmp_path: Path, members: Mapping[str, str | None], expected: dict[str, str]
+) -> None:
     """The named nodes are members, at the given address or else at the last one in the log, committed or not."""
     directory = make(tmp_path / "a", [put("key", 1), MOVED, ADDED, REMOVED])
     after = recover(directory, members, settings=SETTINGS).members
@@ -338,7 +340,7 @@ def test_who_is_a_member(tmp_path: Path, members: Mapping[str, str | None], expe
         ({"a": None, "": "memory-x"}, "has no node id"),
     ],
 )
-def test_members_that_make_no_sense(tmp_path: Path, members: Mapping[str, str | None], reason: str) -> None:
+def test_invalid_members_are_rejected(tmp_path: Path, members: Mapping[str, str | None], reason: str) -> None:
     """Invalid members are rejected before anything is changed."""
     directory = make(tmp_path / "a", [put("key", 1), REMOVED])
     with pytest.raises(ConfigurationError, match=reason):
@@ -355,7 +357,9 @@ def test_members_that_make_no_sense(tmp_path: Path, members: Mapping[str, str | 
         ("everywhere", "moved", ("moved", "everywhere")),
     ],
 )
-def test_where_it_listens(tmp_path: Path, listen: str, given: str | None, expected: tuple[str, str]) -> None:
+def test_a_separate_listen_address_is_kept(
+    tmp_path: Path, listen: str, given: str | None, expected: tuple[str, str]
+) -> None:
     """The peer listens at its address, unless its directory has a separate listen address."""
     identity = Identity("old-cluster", "a", "old-incarnation", "memory-a", listen)
     directory = make(tmp_path / "a", [put("key", 1)], identity=identity)
@@ -365,7 +369,7 @@ def test_where_it_listens(tmp_path: Path, listen: str, given: str | None, expect
     assert expected == (recovered.address, recovered.listen) == (identity_after.address, identity_after.listen)
 
 
-def test_a_peer_that_nobody_could_dial_needs_an_address_to_have_company(tmp_path: Path) -> None:
+def test_a_peer_needs_an_address_if_there_are_other_members(tmp_path: Path) -> None:
     """A peer without an address can be recovered alone, but needs an address if there are other members."""
     identity = Identity("old-cluster", "alone", "old-incarnation", "", "")
     directory = make(tmp_path / "alone", [put("key", 1)], identity=identity)
@@ -433,7 +437,7 @@ def missing(directory: Path) -> None:
 
 
 @pytest.mark.parametrize("prepare", [missing, empty, opened, initialized])
-def test_there_has_to_be_something_to_recover(tmp_path: Path, prepare: Callable[[Path], None]) -> None:
+def test_a_wrong_path_is_an_error(tmp_path: Path, prepare: Callable[[Path], None]) -> None:
     """A wrong path is an error, and is not created."""
     directory = tmp_path / "parent" / "a"
     directory.parent.mkdir()
@@ -446,7 +450,7 @@ def test_there_has_to_be_something_to_recover(tmp_path: Path, prepare: Callable[
         recover(tmp_path / "no" / "parent", {"a": None})
 
 
-async def test_a_running_peer_is_left_alone(tmp_path: Path) -> None:
+async def test_a_directory_in_use_is_refused(tmp_path: Path) -> None:
     """A directory in use cannot be recovered, and a peer cannot start with a directory that is being recovered."""
     async with Cluster("a", data_dir=tmp_path / "a", settings=SETTINGS) as cluster:
         await cluster.store.put("key", 1)
@@ -457,7 +461,7 @@ async def test_a_running_peer_is_left_alone(tmp_path: Path) -> None:
             pytest.fail("a peer has started on a directory that is being recovered")
 
 
-def test_it_runs_as_the_user_of_the_peer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_recovery_must_run_as_the_owner_of_the_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The command must run as the owner of the directory, so that the application can open the new files."""
     directory = make(tmp_path / "a", [put("key", 1)])
     owner = os.geteuid()
@@ -538,9 +542,7 @@ def attempt(directory: Path, filesystem: OsFileSystem) -> bool:
 
 
 @pytest.mark.parametrize("error", [CrashError, StorageError])
-def test_whatever_interrupts_it_nothing_is_lost_and_it_may_be_done_again(
-    tmp_path: Path, error: type[Exception]
-) -> None:
+def test_an_interrupted_recovery_loses_nothing_and_can_be_repeated(tmp_path: Path, error: type[Exception]) -> None:
     """The process may end, or the disk fail, before each call of the file system. The old data is then under its own
     name or the kept one, or the new directory is complete. A second recovery succeeds."""
     template = make(tmp_path / "template", [put("key", 1)])

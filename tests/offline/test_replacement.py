@@ -23,7 +23,7 @@ def contents(parent: Path) -> dict[str, str]:
     return {path.name: (path / "content").read_text() for path in parent.iterdir()}
 
 
-def test_the_new_one_takes_the_place_and_the_old_one_is_kept(tmp_path: Path) -> None:
+def test_a_replacement_keeps_the_old_directory(tmp_path: Path) -> None:
     """The old directory gets a name that begins with its own, so both are listed together."""
     directory = tmp_path / "a"
     replacement = Replacement(FILES, directory, "T")
@@ -51,9 +51,7 @@ def test_the_new_one_takes_the_place_and_the_old_one_is_kept(tmp_path: Path) -> 
         ),
     ],
 )
-def test_an_attempt_that_was_interrupted_is_taken_back(
-    tmp_path: Path, found: dict[str, str], left: dict[str, str]
-) -> None:
+def test_an_interrupted_replacement_is_rolled_back(tmp_path: Path, found: dict[str, str], left: dict[str, str]) -> None:
     """The data gets its old name again, unless the replacement was complete. Other directories are not touched."""
     for name, content in found.items():
         fill(tmp_path / name, content)
@@ -64,7 +62,7 @@ def test_an_attempt_that_was_interrupted_is_taken_back(
     assert left == contents(tmp_path)
 
 
-def test_a_directory_that_was_made_meanwhile_is_for_a_person(tmp_path: Path) -> None:
+def test_a_directory_created_meanwhile_prevents_the_rollback(tmp_path: Path) -> None:
     """If another process has created the directory between the two renames, nothing is changed, and the error names the
     place of the data."""
     found = {"a": "somebody's", "a.recovering-T": "new", "a.before-recover-T": "old"}
@@ -91,7 +89,7 @@ def test_a_directory_that_is_made_between_the_renames_is_not_overwritten(tmp_pat
     assert {"a": "somebody's", "a.recovering-T": "new", "a.before-recover-T": "old"} == contents(tmp_path)
 
 
-def test_nothing_that_was_kept_is_replaced(tmp_path: Path) -> None:
+def test_a_kept_directory_is_never_overwritten(tmp_path: Path) -> None:
     """A second replacement with the same time stamp does not overwrite the kept directory."""
     fill(tmp_path / "a", "old")
     replacement = Replacement(FILES, tmp_path / "a", "T")
@@ -101,7 +99,7 @@ def test_nothing_that_was_kept_is_replaced(tmp_path: Path) -> None:
     assert "old" == (tmp_path / "a" / "content").read_text()
 
 
-def test_one_that_is_under_way_is_left_alone(tmp_path: Path) -> None:
+def test_a_replacement_in_progress_is_locked(tmp_path: Path) -> None:
     """Between the two renames the directory is missing, but its lock still protects the data."""
     fill(tmp_path / "a.recovering-T", "new")
     fill(tmp_path / "a.before-recover-T", "old")

@@ -90,7 +90,7 @@ def open_cluster(directory: Path, network: MemoryNetwork | None = None, machine:
 # -- restored state ----------------------------------------------------------------------------------------------------
 
 
-async def test_a_cluster_of_one(backup: Path, tmp_path: Path) -> None:
+async def test_a_backup_restores_a_cluster_of_one(backup: Path, tmp_path: Path) -> None:
     """All keys have their revisions. New revisions are much higher, and a watch from an old revision raises an
     error."""
     told = check_backup(backup)
@@ -112,7 +112,7 @@ async def test_a_cluster_of_one(backup: Path, tmp_path: Path) -> None:
         assert 3 == await cluster.store.get("c")
 
 
-async def test_a_cluster_of_three(backup: Path, tmp_path: Path) -> None:
+async def test_separately_restored_peers_form_one_cluster(backup: Path, tmp_path: Path) -> None:
     """Peers that were restored separately form one cluster with equal replicas, and a fourth one can join."""
     network = MemoryNetwork()
     ids = {
@@ -135,7 +135,7 @@ async def test_a_cluster_of_three(backup: Path, tmp_path: Path) -> None:
                 await trio.sleep(0.02)
 
 
-def test_who_does_not_restore_the_same_is_of_another_cluster(backup: Path, tmp_path: Path) -> None:
+def test_the_cluster_id_depends_on_state_members_and_name(backup: Path, tmp_path: Path) -> None:
     """The cluster id depends on the state, the members and the name. That of a single peer is random."""
     other = tmp_path / "other.backup"
     trio.run(back_up, replica_with({"a": 2}), IDENTITY, other)
@@ -150,7 +150,7 @@ def test_who_does_not_restore_the_same_is_of_another_cluster(backup: Path, tmp_p
     assert len(ids) == len(set(ids))
 
 
-def test_sessions_are_not_taken_along(backup: Path, tmp_path: Path) -> None:
+def test_sessions_are_not_restored(backup: Path, tmp_path: Path) -> None:
     """A command of the old cluster is neither answered nor executed."""
     old = read_backup(backup)[1]
     command = Envelope(CommandKind.MAP, 1, 0, 0, commands.encode_put(b"a", encode_value(5, 10))).encode()
@@ -164,7 +164,7 @@ def test_sessions_are_not_taken_along(backup: Path, tmp_path: Path) -> None:
     assert old.position + NUMBERS_LEFT_OUT == replica.position
 
 
-async def test_the_applications_machine_is_carried(tmp_path: Path) -> None:
+async def test_a_custom_machine_is_restored_without_its_code(tmp_path: Path) -> None:
     """The command restores the state of a StateMachine without its code, and the machine continues from there."""
     machine = Total()
     replica = replica_with({"a": 1}, machine)
@@ -195,7 +195,7 @@ def test_a_damaged_backup_restores_nothing(backup: Path, tmp_path: Path) -> None
         assert not (tmp_path / "new").exists()
 
 
-def test_a_directory_that_is_not_empty(backup: Path, tmp_path: Path) -> None:
+def test_a_non_empty_directory_is_rejected(backup: Path, tmp_path: Path) -> None:
     """A directory with data is rejected, whether it is that of a peer, in use, or something else."""
     restore(backup, tmp_path / "peer", "a")
     with pytest.raises(ConfigurationError, match="belongs to 'a' of cluster"):
@@ -211,7 +211,7 @@ def test_a_directory_that_is_not_empty(backup: Path, tmp_path: Path) -> None:
         restore(backup, backup, "a")
 
 
-def test_an_empty_directory_and_an_unfinished_one(backup: Path, tmp_path: Path) -> None:
+def test_empty_and_unfinished_directories_are_accepted(backup: Path, tmp_path: Path) -> None:
     """An empty mounted volume and the remains of an interrupted attempt are accepted."""
     (tmp_path / "new" / "lost+found").mkdir(parents=True)
     storage = DiskStorage(tmp_path / "new")
@@ -231,7 +231,7 @@ def test_an_empty_directory_and_an_unfinished_one(backup: Path, tmp_path: Path) 
         ("", None, "a member has no node id"),
     ],
 )
-def test_members_that_make_no_sense(
+def test_invalid_members_are_rejected(
     backup: Path, tmp_path: Path, node_id: str, members: dict[str, str] | None, reason: str
 ) -> None:
     """Invalid members are rejected, and no directory is created."""
@@ -258,7 +258,7 @@ class FailingFileSystem(OsFileSystem):
 
 
 @pytest.mark.parametrize("fails", [False, True])
-async def test_a_backup_that_comes_to_nothing(tmp_path: Path, fails: bool) -> None:
+async def test_a_cancelled_or_failed_backup_leaves_nothing(tmp_path: Path, fails: bool) -> None:
     """A cancelled or failed backup leaves no file, keeps an older one, and leaves no revision pinned."""
     replica = replica_with({f"key/{number}": "." * 900 for number in range(2000)})
     (tmp_path / "backup").write_bytes(b"old")
@@ -277,7 +277,7 @@ async def test_a_backup_that_comes_to_nothing(tmp_path: Path, fails: bool) -> No
     assert NUMBERS_LEFT_OUT < replica.keyspace.advance(NUMBERS_LEFT_OUT)  # an InternalError, were anything pinned
 
 
-async def test_a_backup_is_of_one_moment(tmp_path: Path) -> None:
+async def test_a_backup_excludes_later_commands(tmp_path: Path) -> None:
     """Commands that are applied while it is written are not in it."""
     replica = replica_with({f"key/{number}": number for number in range(2000)})
     expected = export_of(replica)
@@ -310,7 +310,7 @@ def export_of(replica: Replica) -> list[str]:
 # -- lines -------------------------------------------------------------------------------------------------------------
 
 
-async def test_export_and_import(backup: Path, tmp_path: Path) -> None:
+async def test_export_and_import_round_trip(backup: Path, tmp_path: Path) -> None:
     """The values are equal, and revisions continue above the old ones."""
     lines = list(export_map(backup))
     header = json.loads(lines[0])
@@ -333,7 +333,7 @@ async def test_export_and_import(backup: Path, tmp_path: Path) -> None:
     assert [("a", 2)] == [(line["key"], line["value"]) for line in exported[1:]]
 
 
-async def test_what_lives_by_a_lease_is_not_exported(tmp_path: Path) -> None:
+async def test_leased_keys_are_not_exported(tmp_path: Path) -> None:
     """Keys with a lease are left out, because no process would renew the lease or delete them. The functions return
     their number."""
     async with Cluster("a", data_dir=tmp_path / "a", settings=SETTINGS) as cluster:
@@ -352,7 +352,7 @@ async def test_what_lives_by_a_lease_is_not_exported(tmp_path: Path) -> None:
     assert (1, 1) == (restored.keys, restored.leased_keys_left_out)
 
 
-async def test_what_lives_by_a_lease_ends_after_a_restore(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
+async def test_leases_expire_after_a_restore(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     """The new leader grants each lease its full time once more. Then it expires."""
     async with Cluster("a", settings=SETTINGS) as cluster, cluster.store.lease(ttl_s=5) as lease:
         await cluster.store.update({"a": 1, "b": 2}, lease=lease)
@@ -370,7 +370,7 @@ async def test_what_lives_by_a_lease_ends_after_a_restore(tmp_path: Path, autoju
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
-async def test_root_gives_what_it_makes_to_the_owner(backup: Path, tmp_path: Path) -> None:
+async def test_files_created_by_root_belong_to_the_directory_owner(backup: Path, tmp_path: Path) -> None:
     """The owner of the directory, or of its parent, owns the new files, so that the service can start as another
     user."""
     for name in ("there", "above"):
@@ -385,7 +385,7 @@ async def test_root_gives_what_it_makes_to_the_owner(backup: Path, tmp_path: Pat
         assert {(1234, 1235)} == found
 
 
-def test_lines_that_are_wrong_make_nothing(tmp_path: Path) -> None:
+def test_an_invalid_import_creates_no_directory(tmp_path: Path) -> None:
     """The directory is not created."""
     header = b'{"format": "replikv-export", "format-version": 1, "revision": 9223372036854775807}'
     for lines in ([b"{}"], [header], [header.replace(b"9223372036854775807", b"1"), b"{}"]):
@@ -394,7 +394,7 @@ def test_lines_that_are_wrong_make_nothing(tmp_path: Path) -> None:
     assert [] == os.listdir(tmp_path)
 
 
-async def test_export_of_a_directory_with_a_machine(tmp_path: Path) -> None:
+async def test_an_export_omits_the_state_of_a_custom_machine(tmp_path: Path) -> None:
     """The state of the machine is left out, and the map includes the whole log."""
     async with Cluster("a", data_dir=tmp_path / "a", machine=Total(), settings=SETTINGS) as cluster:
         await cluster.propose(b"41")
@@ -408,7 +408,7 @@ async def test_export_of_a_directory_with_a_machine(tmp_path: Path) -> None:
     )
 
 
-def test_export_of_what_is_nothing(tmp_path: Path) -> None:
+def test_exporting_a_path_without_data_is_an_error(tmp_path: Path) -> None:
     """A directory without a peer, an empty one and a missing file are errors, and nothing is created."""
     with pytest.raises(ConfigurationError, match="is not the data directory of a peer"):
         export_map(tmp_path)

@@ -90,7 +90,7 @@ def test_a_slice_has_at_least_one_step(record: Record) -> None:
     assert [1] == record.apply(looks=0)
 
 
-def test_a_snapshot_takes_the_place_of_what_is_pending(record: Record) -> None:
+def test_a_snapshot_replaces_pending_entries(record: Record) -> None:
     """This includes the rest of an entry that is partly applied."""
     record.applier.add([entry(1, 2 * COMMANDS_PER_LOOK), entry(2, 1)])
     assert [] == record.apply(looks=1)
@@ -103,7 +103,7 @@ def test_a_snapshot_takes_the_place_of_what_is_pending(record: Record) -> None:
     assert [8] == record.apply()
 
 
-def test_what_the_replica_leaves_for_later_is_applied_next(record: Record) -> None:
+def test_the_rest_of_a_partly_applied_entry_comes_next(record: Record) -> None:
     """If the replica ends a part early, the rest of the entry is applied in the same slice."""
     record.applier.add([Entry(1, 1, pack_commands([large(number) for number in range(3)]))])
     assert [1] == record.apply()

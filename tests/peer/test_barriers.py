@@ -62,7 +62,7 @@ def begin(barriers: Barriers, ticks: int = 0) -> int:
     return context
 
 
-async def test_all_that_wait_share_a_round(barriers: Barriers, waiters: Waiters) -> None:
+async def test_waiting_tasks_share_a_round(barriers: Barriers, waiters: Waiters) -> None:
     """They continue when its index is applied, not before."""
     assert barriers.begin_round(0) is None  # no task waits
     await waiters.add("a", "b")
@@ -77,7 +77,7 @@ async def test_all_that_wait_share_a_round(barriers: Barriers, waiters: Waiters)
     assert {"a": "fresh", "b": "fresh"} == await waiters.settled()
 
 
-async def test_who_comes_after_a_round_began_waits_for_the_next(barriers: Barriers, waiters: Waiters) -> None:
+async def test_a_late_task_waits_for_the_next_round(barriers: Barriers, waiters: Waiters) -> None:
     """The leader may have answered before the call, so that answer is too old."""
     await waiters.add("early")
     first = begin(barriers)
@@ -107,7 +107,7 @@ async def test_rounds_are_bounded(barriers: Barriers, waiters: Waiters) -> None:
     assert {"0", "x", "y"} == set(await waiters.settled())
 
 
-async def test_rounds_confirmed_out_of_order(barriers: Barriers, waiters: Waiters) -> None:
+async def test_rounds_may_be_confirmed_out_of_order(barriers: Barriers, waiters: Waiters) -> None:
     """Each round waits for its own index."""
     await waiters.add("a")
     first = begin(barriers)
@@ -121,7 +121,7 @@ async def test_rounds_confirmed_out_of_order(barriers: Barriers, waiters: Waiter
     assert {"a": "fresh", "b": "fresh"} == await waiters.settled()
 
 
-async def test_two_rounds_at_one_index(barriers: Barriers, waiters: Waiters) -> None:
+async def test_two_rounds_at_one_index_both_complete(barriers: Barriers, waiters: Waiters) -> None:
     """The tasks of both continue."""
     await waiters.add("a")
     first = begin(barriers)
@@ -149,7 +149,7 @@ async def test_an_answer_to_a_round_given_up_is_ignored(barriers: Barriers, wait
     assert {"a": "fresh"} == await waiters.settled()
 
 
-async def test_overdue_rounds_are_given_up_alone(barriers: Barriers, waiters: Waiters) -> None:
+async def test_only_overdue_rounds_are_abandoned(barriers: Barriers, waiters: Waiters) -> None:
     """Only rounds that began before the tick are given up."""
     await waiters.add("a")
     begin(barriers, ticks=1)
@@ -162,7 +162,7 @@ async def test_overdue_rounds_are_given_up_alone(barriers: Barriers, waiters: Wa
     assert {"b": "fresh"} == await waiters.settled()
 
 
-async def test_given_up_they_keep_their_place(barriers: Barriers, waiters: Waiters) -> None:
+async def test_tasks_of_an_abandoned_round_keep_their_order(barriers: Barriers, waiters: Waiters) -> None:
     """The waiting tasks stay in the order of their deadlines."""
     await waiters.add("a", deadline=1.0)
     begin(barriers)
@@ -180,7 +180,7 @@ async def test_given_up_they_keep_their_place(barriers: Barriers, waiters: Waite
 
 
 @pytest.mark.parametrize("stage", ["waiting", "asked", "confirmed"])
-async def test_time_is_up_at_every_stage(barriers: Barriers, waiters: Waiters, stage: str) -> None:
+async def test_a_barrier_times_out_at_every_stage(barriers: Barriers, waiters: Waiters, stage: str) -> None:
     """This includes tasks whose round is confirmed, but whose index is not applied."""
     await waiters.add("a", deadline=1.0)
     await waiters.add("b", deadline=2.0)
@@ -198,7 +198,7 @@ async def test_time_is_up_at_every_stage(barriers: Barriers, waiters: Waiters, s
 
 
 @pytest.mark.parametrize("stage", ["waiting", "asked", "confirmed"])
-async def test_cancelled_at_every_stage(barriers: Barriers, waiters: Waiters, stage: str) -> None:
+async def test_a_barrier_can_be_cancelled_at_every_stage(barriers: Barriers, waiters: Waiters, stage: str) -> None:
     """The cancelled task is removed at once, and the others of its round continue."""
     await waiters.add("a", "b")
     context = 0
@@ -214,7 +214,7 @@ async def test_cancelled_at_every_stage(barriers: Barriers, waiters: Waiters, st
     assert {"a": "cancelled", "b": "fresh"} == await waiters.settled()
 
 
-async def test_nobody_is_asked_for_who_is_gone(barriers: Barriers, waiters: Waiters) -> None:
+async def test_no_round_begins_for_cancelled_tasks(barriers: Barriers, waiters: Waiters) -> None:
     """If all waiting tasks were cancelled, no round begins."""
     await waiters.add("a")
     waiters.scopes["a"].cancel()
@@ -222,7 +222,7 @@ async def test_nobody_is_asked_for_who_is_gone(barriers: Barriers, waiters: Wait
     assert barriers.begin_round(0) is None
 
 
-async def test_when_the_peer_stops_everybody_is_told(barriers: Barriers, waiters: Waiters) -> None:
+async def test_all_barriers_fail_when_the_peer_stops(barriers: Barriers, waiters: Waiters) -> None:
     """All tasks get the error, whatever they wait for."""
     await waiters.add("confirmed")
     barriers.confirm(begin(barriers), 5)
@@ -233,7 +233,7 @@ async def test_when_the_peer_stops_everybody_is_told(barriers: Barriers, waiters
     assert dict.fromkeys(("confirmed", "asked", "waiting"), "unavailable") == await waiters.settled()
 
 
-async def test_contexts_begin_where_the_process_says(nursery: trio.Nursery) -> None:
+async def test_contexts_begin_at_the_given_number(nursery: trio.Nursery) -> None:
     """The first context is random. So an answer to the previous process matches no waiting task."""
     first, second = Barriers(10), Barriers(1 << 61)
     contexts = []
@@ -248,7 +248,7 @@ async def test_contexts_begin_where_the_process_says(nursery: trio.Nursery) -> N
     nursery.cancel_scope.cancel()
 
 
-async def test_who_came_first_is_told_first_that_time_is_up(barriers: Barriers, waiters: Waiters) -> None:
+async def test_barriers_time_out_in_arrival_order(barriers: Barriers, waiters: Waiters) -> None:
     """This holds even if rounds were given up at different times."""
     await waiters.add("a", deadline=1.0)
     begin(barriers, ticks=0)

@@ -123,7 +123,7 @@ class Leader:
 LIMITS = limits_of(SETTINGS)
 
 
-def test_the_first_look_of_the_first_leader_makes_a_cluster_usable() -> None:
+def test_the_first_leader_proposes_an_upgrade_and_the_limits() -> None:
     """It proposes an UPGRADE and then the limits, once, even if a founding member has never started."""
     leader = Leader({"b": {}, "c": knowing(1)})
     assert [Versions(1, 0), LIMITS] == leader.tick()
@@ -145,14 +145,14 @@ def test_the_first_look_of_the_first_leader_makes_a_cluster_usable() -> None:
         pytest.param([knowing("x", "-1")], Versions(0, 0), id="one talks nonsense"),
     ],
 )
-def test_what_every_member_knows_takes_effect(others: list[dict[str, str]], expected: Versions) -> None:
+def test_the_highest_common_versions_take_effect(others: list[dict[str, str]], expected: Versions) -> None:
     """These are the highest common versions. Members that were never connected do not count for the first UPGRADE."""
     leader = Leader(dict(zip("bcd", others, strict=False)), Machine())
     leader.tick()
     assert expected == leader.replica.governance.versions
 
 
-def test_who_was_never_met_blocks_every_upgrade_but_the_first() -> None:
+def test_a_member_that_never_connected_blocks_every_upgrade_but_the_first() -> None:
     """It may run an older program by now. The doctor names it."""
     leader = Leader({"b": {}, "c": knowing(1, 2)}, Machine())
     leader.tick()
@@ -167,7 +167,7 @@ def test_who_was_never_met_blocks_every_upgrade_but_the_first() -> None:
     assert {} == leader.settings_keeper.blocking_members()
 
 
-def test_what_a_member_says_now_counts_rather_than_what_is_recorded() -> None:
+def test_versions_in_a_hello_override_recorded_ones() -> None:
     """After a restart with another program, the attributes in its hello count, and the record follows."""
     leader = Leader({"b": knowing(1, 3)}, Machine())
     leader.meet("b", knowing(1, 2))
@@ -178,7 +178,7 @@ def test_what_a_member_says_now_counts_rather_than_what_is_recorded() -> None:
     } == leader.settings_keeper.blocking_members()
 
 
-def test_the_doctor_is_told_why() -> None:
+def test_the_doctor_gets_the_reason_for_a_blocked_upgrade() -> None:
     """The reasons are an older replikv, or a missing StateMachine."""
     leader = Leader({"b": knowing(0, 3), "c": knowing(1)}, Machine())
     leader.tick()
@@ -188,7 +188,7 @@ def test_the_doctor_is_told_why() -> None:
     } == leader.settings_keeper.blocking_members()
 
 
-def test_nothing_is_proposed_before_what_others_left_is_applied() -> None:
+def test_proposals_wait_until_entries_of_earlier_leaders_are_applied() -> None:
     """An UPGRADE may be among these entries."""
     leader = Leader({})
     leader.node.raft.become_follower(leader.node.raft.term + 1, "")
@@ -240,7 +240,7 @@ def test_limits_wait_for_the_first_upgrade() -> None:
         (knowing(2, 3), None),
     ],
 )
-def test_newcomers_that_would_stop_at_once(attributes: dict[str, str], words: str | None) -> None:
+def test_incompatible_joiners_are_rejected(attributes: dict[str, str], words: str | None) -> None:
     """They are rejected with a reason when they ask to join."""
     leader = Leader({}, Machine())
     leader.replica.apply(Envelope(CommandKind.CLUSTER, 0, 0, 0, encode_upgrade(Versions(1, 2))).encode())
@@ -249,7 +249,7 @@ def test_newcomers_that_would_stop_at_once(attributes: dict[str, str], words: st
     assert words is None or words in str(reason)
 
 
-def test_versions_are_read_from_what_members_say() -> None:
+def test_versions_are_read_from_member_attributes() -> None:
     """The result is None without attributes, and 0 for a missing or invalid version."""
     assert versions_in({}) is None
     assert versions_in({LEARNER: "always"}) is None

@@ -8,6 +8,7 @@ from collections.abc import Callable
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.tiers import examples
 
 from replikv.errors import InternalError
 from replikv.machine.cluster_settings import Versions, encode_upgrade
@@ -110,7 +111,7 @@ class Members:
 LOG = [put(number) if number % 3 else add(1) for number in range(120 * INTERVAL)]
 
 
-def test_equal_replicas_have_nothing_to_say_but_their_digests() -> None:
+def test_equal_replicas_exchange_only_digests() -> None:
     """There is one frame to each other member for each new digest."""
     members = Members()
     for member in members.all.values():
@@ -125,7 +126,7 @@ def test_equal_replicas_have_nothing_to_say_but_their_digests() -> None:
 
 
 @pytest.mark.parametrize("odd", "abc")
-def test_one_against_two_stops(odd: str) -> None:
+def test_a_replica_that_differs_from_the_majority_stops(odd: str) -> None:
     """The error has the position and both digests. The others continue, and their doctors report the difference."""
     members = Members()
     members[odd].replica.apply(add(9))
@@ -153,7 +154,7 @@ def test_one_against_two_stops(odd: str) -> None:
         )
 
 
-def test_all_are_compared_at_one_position_however_far_apart_they_are() -> None:
+def test_replicas_are_compared_at_a_common_position() -> None:
     """Members send digests of different positions. If one differs, they exchange the missing ones."""
     members = Members("abcde")
     for place, member in enumerate(members.all.values()):
@@ -164,7 +165,7 @@ def test_all_are_compared_at_one_position_however_far_apart_they_are() -> None:
     assert "c" == members.stopped
 
 
-def test_one_against_one_nobody_can_tell() -> None:
+def test_two_differing_replicas_both_continue() -> None:
     """Both continue, and both report the difference."""
     members = Members("ab")
     for node_id in "ab":
@@ -177,7 +178,7 @@ def test_one_against_one_nobody_can_tell() -> None:
         assert (other, False) == (found.node_id, found.outvoted)
 
 
-def test_without_a_majority_that_agrees_nobody_stops() -> None:
+def test_no_replica_stops_without_an_agreeing_majority() -> None:
     """This happens if all three differ, for example because the machine reads a clock."""
     members = Members()
     for number, member in enumerate(members.all.values()):
@@ -188,7 +189,7 @@ def test_without_a_majority_that_agrees_nobody_stops() -> None:
     assert [2, 2, 2] == [len(member.divergence_check.divergences) for member in members.all.values()]
 
 
-def test_a_learner_that_differs_stops_too_and_has_no_say() -> None:
+def test_a_differing_learner_stops_and_counts_for_no_majority() -> None:
     """It receives the digests of the voters. Two learners with the same wrong digest are not a majority."""
     members = Members("abc", "xy")
     for member in members.all.values():
@@ -212,7 +213,7 @@ def test_in_a_joint_configuration_both_halves_must_agree() -> None:
     assert "" == members.stopped
 
 
-def test_who_agrees_again_is_forgiven() -> None:
+def test_the_report_ends_when_a_replica_agrees_again() -> None:
     """After a restart or a new snapshot, its digests are right again, and the report ends."""
     members = Members("ab")
     for node_id in "ab":
@@ -227,7 +228,7 @@ def test_who_agrees_again_is_forgiven() -> None:
     assert [{}, {}] == [members[node_id].divergence_check.divergences for node_id in "ab"]
 
 
-def test_members_of_an_older_replikv_are_told_nothing() -> None:
+def test_older_members_are_sent_no_digests() -> None:
     """They do not know the frame."""
     members = Members("abc", old="c")
     members["a"].apply(LOG, INTERVAL)
@@ -238,7 +239,7 @@ def test_members_of_an_older_replikv_are_told_nothing() -> None:
 @pytest.mark.parametrize(
     ("sender", "made"), [pytest.param("b", FORMAT + 1, id="another format"), pytest.param("z", FORMAT, id="a stranger")]
 )
-def test_what_says_nothing(sender: str, made: int) -> None:
+def test_digests_of_other_formats_and_non_members_are_ignored(sender: str, made: int) -> None:
     """Digests of another format, or from nodes that are not members, are ignored."""
     member = Members("abc")["a"]
     member.apply(LOG, INTERVAL)
@@ -247,7 +248,7 @@ def test_what_says_nothing(sender: str, made: int) -> None:
     assert [] == member.outbox.sent
 
 
-def test_digests_that_nobody_can_compare_any_more() -> None:
+def test_digests_of_unknown_positions_are_ignored() -> None:
     """Digests for positions that this replica never noted, or has dropped, are ignored and not kept."""
     member = Members("abc")["a"]
     member.apply(LOG, 2 * INTERVAL)
@@ -256,7 +257,8 @@ def test_digests_that_nobody_can_compare_any_more() -> None:
     assert {} == member.divergence_check.divergences
 
 
-def test_what_is_remembered_is_bounded() -> None:
+@pytest.mark.slow
+def test_kept_digests_are_bounded() -> None:
     """This holds for any number of digests of past and future positions, right or wrong."""
     members = Members("abc")
     member = members["a"]
@@ -271,7 +273,7 @@ def test_what_is_remembered_is_bounded() -> None:
     assert 2 == len(divergence_check.divergences)
 
 
-def test_who_was_removed_is_forgotten() -> None:
+def test_the_report_about_a_removed_member_ends() -> None:
     """The report about a removed member ends."""
     members = Members("ab")
     for node_id in "ab":
@@ -285,7 +287,7 @@ def test_who_was_removed_is_forgotten() -> None:
 
 
 @pytest.mark.parametrize("size", range(2, 42, 8))
-def test_a_frame_that_is_cut_off_is_none(size: int) -> None:
+def test_a_truncated_frame_is_invalid(size: int) -> None:
     """A truncated frame is invalid."""
     frame = encode_digest(Digest(FORMAT, INTERVAL, StateDigest(b"x" * 16, NO_DIGEST)))
     assert FrameKind.DIGEST == frame[0]
@@ -297,9 +299,9 @@ def test_a_frame_that_is_cut_off_is_none(size: int) -> None:
 # -- all of it ---------------------------------------------------------------------------------------------------------
 
 
-@settings(max_examples=60)
+@settings(max_examples=examples(60))
 @given(st.integers(0, 2**32), st.booleans())
-def test_no_false_alarm_and_no_odd_one_that_stays(seed: int, one_is_odd: bool) -> None:
+def test_only_the_diverged_replica_stops_under_faults(seed: int, one_is_odd: bool) -> None:
     """Frames are lost, repeated and late, and replicas restart from each other's snapshots. No correct replica stops,
     and after the faults, the wrong one does."""
     chance = random.Random(seed)

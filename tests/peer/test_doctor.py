@@ -132,7 +132,7 @@ def having(base: Observations, **changes: Any) -> Observations:
         pytest.param(having(WELL, keys=89, keys_max=100), id="nearly nine tenths of the keys"),
     ],
 )
-def test_a_peer_that_is_well_has_nothing_to_say(observations: Observations) -> None:
+def test_a_healthy_peer_has_no_findings(observations: Observations) -> None:
     """Nothing is told that goes by itself: whoever reads one line may believe that there is something to do."""
     assert [] == diagnose(observations)
 
@@ -191,7 +191,7 @@ def test_a_peer_that_is_well_has_nothing_to_say(observations: Observations) -> N
         ),
     ],
 )
-def test_no_leader(observations: Observations, reasons: str) -> None:
+def test_causes_of_a_missing_leader_are_distinguished(observations: Observations, reasons: str) -> None:
     """An election under way, one that cannot be won, and one that should have been: they need different hands."""
     assert reasons == "\n".join(diagnose(observations))
 
@@ -255,7 +255,7 @@ def test_no_leader(observations: Observations, reasons: str) -> None:
         ),
     ],
 )
-def test_who_cannot_be_reached(observations: Observations, reasons: str) -> None:
+def test_unreachable_members_are_named_once(observations: Observations, reasons: str) -> None:
     """Everybody is named once, with the nearest reason."""
     assert reasons == "\n".join(diagnose(observations))
 
@@ -328,7 +328,7 @@ GIVE_SECRET = "give {} the secret of the others (secret=, or REPLIKV_SECRET); " 
         ),
     ],
 )
-def test_who_is_configured_wrongly(observations: Observations, reasons: list[str]) -> None:
+def test_a_misconfigured_member_is_named(observations: Observations, reasons: list[str]) -> None:
     """It is told so itself, and the others name it: most members are right."""
     assert reasons == diagnose(observations)
 
@@ -346,7 +346,8 @@ STUCK = SnapshotSending(since_s=61.0, bytes_sent=3 * 1024 * 1024, unmoved_s=12.0
     [
         pytest.param(
             following(lacks_entries=1234, unmoved_s=8.0),
-            "b lags: 1,234 entries behind, without progress for 8.0 s; check whether the disk of b is full or slow",
+            "b lags: 1,234 entries behind, without progress for 8.0 s; check whether the disk of b is full or slow"
+            " (its doctor tells), or whether the network passes heartbeats but no large frames (MTU, proxies)",
             id="behind, not moving",
         ),
         pytest.param(
@@ -376,7 +377,7 @@ STUCK = SnapshotSending(since_s=61.0, bytes_sent=3 * 1024 * 1024, unmoved_s=12.0
         ),
     ],
 )
-def test_who_is_behind(observations: Observations, reasons: str) -> None:
+def test_a_lagging_member_is_reported(observations: Observations, reasons: str) -> None:
     """By how much, whether it moves, and where to look."""
     assert reasons == "\n".join(diagnose(observations))
 
@@ -407,7 +408,7 @@ def test_who_is_behind(observations: Observations, reasons: str) -> None:
         ),
     ],
 )
-def test_a_membership_change_that_stays(observations: Observations, reasons: str) -> None:
+def test_a_stuck_membership_change_is_reported(observations: Observations, reasons: str) -> None:
     """A joint configuration needs two majorities for as long as it lasts."""
     assert reasons == "\n".join(diagnose(observations))
 
@@ -417,9 +418,9 @@ def test_a_membership_change_that_stays(observations: Observations, reasons: str
     [
         pytest.param(
             having(WELL, stall_s=1.26, stall_ago_s=20.0),
-            "the event loop of a stood still for 1.3 s, 20.0 s ago: a call blocked it, or the process was stopped; a"
-            " leader that stands still for Settings.election_timeout_s (1.0 s) is replaced; run blocking calls in a"
-            " thread (trio.to_thread)",
+            "the event loop of a stood still for 1.3 s, 20.0 s ago: a call blocked it or kept the interpreter lock, or"
+            " the process was stopped; a leader that is stalled for Settings.election_timeout_s (1.0 s) is replaced;"
+            " run blocking calls in a thread, and C functions that keep the lock in another process",
             id="a stalled process",
         ),
         pytest.param(
@@ -477,12 +478,12 @@ def test_a_membership_change_that_stays(observations: Observations, reasons: str
         ),
     ],
 )
-def test_what_is_wrong_with_this_process(observations: Observations, reasons: str) -> None:
+def test_problems_of_the_local_process_are_reported(observations: Observations, reasons: str) -> None:
     """Its time, its disk, its load."""
     assert reasons == "\n".join(diagnose(observations))
 
 
-def test_the_most_important_comes_first() -> None:
+def test_findings_are_sorted_by_severity() -> None:
     """What stops the cluster, then what may be wrong, then what stops a member, then what is about to."""
     everything = having(
         LEADERLESS,
@@ -518,7 +519,7 @@ def test_the_most_important_comes_first() -> None:
         assert beginning == reason[: len(beginning)]
 
 
-def test_far_behind_is_where_the_log_may_end() -> None:
+def test_the_lag_threshold_matches_the_log_retention() -> None:
     """The constant follows the setting that it stands for."""
     assert Settings().trailing_entries == BEHIND_ENTRIES
 
@@ -561,12 +562,12 @@ def diverged(node_id: str, *, outvoted: bool) -> Divergence:
         ),
     ],
 )
-def test_what_concerns_the_state(observations: Observations, reasons: str) -> None:
+def test_divergence_blocked_upgrades_and_near_limits_are_reported(observations: Observations, reasons: str) -> None:
     """Replicas that differ, versions that wait, limits that are near: each with what to do."""
     assert reasons == "\n".join(diagnose(observations))
 
 
-def test_replicas_that_differ_stand_before_what_is_merely_slow() -> None:
+def test_divergence_is_reported_before_slowness() -> None:
     """An answer may be wrong, not late."""
     reasons = diagnose(having(WELL, divergences=[diverged("c", outvoted=False)], disk_full=True, keys=9, keys_max=10))
     assert ["differ", "is full", "keys"] == [

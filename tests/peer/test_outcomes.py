@@ -10,6 +10,7 @@ import trio.testing
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from own_session import NEVER, PLENTY, Peer, forget_session, mark, not_applied
+from support.tiers import examples
 
 from replikv.errors import OutcomeUnknownError, UnavailableError
 from replikv.machine.envelope import CommandKind, Envelope, Status, pack_commands, unpack_commands
@@ -72,21 +73,21 @@ async def asker(nursery: trio.Nursery) -> Asker:
         (SEALED, Outcome(False, reason="it was not applied before this call, and never will be")),
     ],
 )
-def test_what_a_recorded_answer_says(answer: bytes, expected: Outcome) -> None:
+def test_a_recorded_answer_gives_the_outcome(answer: bytes, expected: Outcome) -> None:
     """The outcome is true with the result, or false with the reason."""
     assert expected == outcome_of((7, 3), answer)
     assert expected.applied == bool(outcome_of((7, 3), answer))
 
 
 @pytest.mark.parametrize(("status", "words"), [(Status.UNKNOWN_SESSION, "evicted"), (Status.STALE, "has received")])
-def test_nobody_can_tell_any_more(status: Status, words: str) -> None:
+def test_a_forgotten_outcome_raises_with_token_and_reason(status: Status, words: str) -> None:
     """If the session was evicted or the command acknowledged, the error has the token and the reason."""
     with pytest.raises(OutcomeUnknownError, match=f"it is not known any more.*{words}") as caught:
         outcome_of((7, 3), bytes([status]))
     assert (7, 3) == caught.value.token
 
 
-def test_it_may_be_too_early_to_tell() -> None:
+def test_a_sequence_far_ahead_cannot_be_settled_yet() -> None:
     """A sequence number far ahead of the acknowledged ones cannot be settled yet. The call may be repeated."""
     with pytest.raises(UnavailableError, match="cannot be settled yet"):
         outcome_of((7, 9999), bytes([Status.BEYOND_WINDOW]))
@@ -113,7 +114,7 @@ async def test_a_timed_out_put_must_not_be_applied_later_without_a_trace(asker: 
     assert {b"2": 2} == dict(peer.counted.times)
 
 
-async def test_what_was_applied_is_told_with_its_result(asker: Asker) -> None:
+async def test_the_outcome_of_an_applied_command_has_its_result(asker: Asker) -> None:
     """The command was applied, but its answer came too late. The call does not apply it again."""
     peer = asker.peer
     await peer.put(1, deadline=1.0, by=5)
@@ -127,7 +128,7 @@ async def test_what_was_applied_is_told_with_its_result(asker: Asker) -> None:
     assert (0, 5) == (answer[0], answer[-1])
 
 
-async def test_what_was_told_does_not_hold_the_mark_any_more(asker: Asker) -> None:
+async def test_a_settled_command_releases_the_mark(asker: Asker) -> None:
     """Replicas keep the results of commands with unknown outcomes. After the call, they may drop this one."""
     peer = asker.peer
     await peer.put(1, deadline=1.0)
@@ -162,7 +163,7 @@ async def test_a_question_that_was_cancelled_leaves_the_mark_where_it_is(asker: 
     assert {2: SEALED} == await asker.answered()
 
 
-async def test_who_waits_for_a_command_that_somebody_has_settled_is_told_the_truth(asker: Asker) -> None:
+async def test_the_caller_of_a_sealed_command_gets_unavailable_error(asker: Asker) -> None:
     """The waiting call raises UnavailableError, because the command was surely not applied."""
     peer = asker.peer
     await peer.put(1)
@@ -177,7 +178,7 @@ async def test_who_waits_for_a_command_that_somebody_has_settled_is_told_the_tru
     assert 0 == peer.proposals.in_flight
 
 
-async def test_a_seal_goes_again_when_it_may_be_lost(asker: Asker) -> None:
+async def test_a_seal_that_may_be_lost_is_retried(asker: Asker) -> None:
     """The same seal is proposed again if it was rejected or is overdue, or if the leader has changed."""
     proposals = asker.peer.proposals
     await asker.ask(1, (1, 1))
@@ -213,7 +214,7 @@ async def test_a_seal_needs_no_session_and_takes_no_sequence(nursery: trio.Nurse
     assert {1: bytes([Status.UNKNOWN_SESSION])} == await asker.answered()
 
 
-async def test_questions_end_in_time_and_with_the_peer(asker: Asker) -> None:
+async def test_questions_end_at_their_deadline_or_at_shutdown(asker: Asker) -> None:
     """Then nothing is settled, and the call may be repeated."""
     await asker.ask(1, (1, 1), deadline=2.0)
     await asker.ask(2, (1, 2), deadline=5.0)
@@ -241,9 +242,9 @@ async def test_many_questions_go_in_several_batches(asker: Asker) -> None:
 # -- all of it ---------------------------------------------------------------------------------------------------------
 
 
-@settings(max_examples=60)
+@settings(max_examples=examples(60))
 @given(st.integers(0, 2**32))
-def test_whatever_is_told_stays_true(seed: int) -> None:
+def test_reported_outcomes_stay_true_under_faults(seed: int) -> None:
     """Commands and seals are lost, repeated and late, and sessions are evicted. A command with the outcome "applied" is
     applied once, and one with "not applied" never."""
     trio.run(tell_for_good, random.Random(seed))

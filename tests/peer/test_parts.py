@@ -74,7 +74,7 @@ def test_a_member_of_an_earlier_version_is_sent_no_parts() -> None:
 
 
 @pytest.mark.parametrize("nonsense", ["0", "1", "-1", "many", "9" * 30])
-def test_nonsense_about_sizes_stops_nobody(nonsense: str) -> None:
+def test_invalid_size_attributes_are_replaced(nonsense: str) -> None:
     """Invalid attributes are replaced by limits that Settings allow."""
     sender, wire = sending({"frame": nonsense, "entry": nonsense, "value": nonsense})
     assert sender.send("b", bytes(MIB))
@@ -94,7 +94,7 @@ def test_a_message_is_not_sent_when_a_part_is_not() -> None:
 
 
 @given(st.data())
-def test_what_arrives_whole_is_what_was_sent(data: st.DataObject) -> None:
+def test_a_reassembled_message_equals_the_sent_one(data: st.DataObject) -> None:
     """This holds if parts are lost, repeated or late. Without faults, every message arrives."""
     messages = data.draw(st.lists(st.binary(min_size=1, max_size=30), min_size=1, max_size=4))
     sent = [part for number, message in enumerate(messages) for part in parts(message, 7, number)]
@@ -107,7 +107,7 @@ def test_what_arrives_whole_is_what_was_sent(data: st.DataObject) -> None:
         assert whole in (None, messages[part.number])
 
 
-def test_what_is_kept_is_bounded() -> None:
+def test_kept_parts_are_bounded() -> None:
     """At most one message of each sender is kept, within its limit, and only for a limited time."""
     receiver = PartReceiver({"a": 10, "b": 10}.__getitem__)
     with pytest.raises(MalformedFrameError, match="a sends a message of 11 bytes, and may send 10"):

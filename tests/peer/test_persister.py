@@ -98,7 +98,7 @@ def write(number: int) -> Write:
     return Write(HardState(number), (Entry(number, 1, b"x"),))
 
 
-async def test_what_queues_up_is_one_batch() -> None:
+async def test_queued_writes_share_one_batch() -> None:
     """During the first sync, the other writes wait. Then they share one sync, and are completed in their order."""
     storage = Recorder()
     writes = [write(number) for number in range(10)]
@@ -173,7 +173,7 @@ async def test_a_full_disk_is_tried_again(monkeypatch: pytest.MonkeyPatch) -> No
     assert [[write(1)]] == storage.batches
 
 
-async def test_a_full_disk_shows(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_full_disk_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     """The doctor can report it."""
     monkeypatch.setattr(module, "FULL_RETRY_S", 0.001)
     storage = Recorder()
@@ -188,7 +188,7 @@ async def test_a_full_disk_shows(monkeypatch: pytest.MonkeyPatch) -> None:
         assert not persister.full
 
 
-async def test_a_failure_ends_it_and_completes_nothing() -> None:
+async def test_a_failure_ends_the_persister_and_completes_nothing() -> None:
     """It is unknown which bytes are on the disk, so neither this batch nor a later one is acknowledged or repeated."""
     storage = Recorder()
     with pytest.raises(ExceptionGroup) as caught:  # noqa: PT012  # the block raises
@@ -204,7 +204,7 @@ async def test_a_failure_ends_it_and_completes_nothing() -> None:
     assert [[write(1)]] == storage.batches
 
 
-async def test_what_is_queued_when_it_ends_is_still_written() -> None:
+async def test_queued_writes_are_written_at_close() -> None:
     """A peer that closes writes its queue first."""
     storage = Recorder()
     async with running(storage) as (persister, _):
@@ -229,7 +229,7 @@ class NoRoomFor(Recorder):
         super().write(writes)
 
 
-async def test_what_is_queued_behind_a_write_that_finds_no_room_is_not_written_without_it(
+async def test_closing_on_a_full_disk_leaves_no_gap(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """If the peer closes while the disk is full, a gap in the log, or a commit index beyond its end, would make it
@@ -245,7 +245,7 @@ async def test_what_is_queued_behind_a_write_that_finds_no_room_is_not_written_w
     assert not persister.abandoned
 
 
-async def test_a_disk_that_hangs_is_left_behind() -> None:
+async def test_a_hanging_disk_does_not_block_closing() -> None:
     """Closing respects its time limit. The thread ends when the disk answers."""
     storage = Recorder()
     with trio.fail_after(10.0):
@@ -333,7 +333,7 @@ async def test_kernel_and_thread_take_turns_and_keep_the_order(disk: DiskStorage
     again.close()
 
 
-async def test_what_the_kernel_writes_when_it_ends_is_still_written(disk: DiskStorage) -> None:
+async def test_kernel_writes_in_flight_finish_at_close(disk: DiskStorage) -> None:
     """So is what waits behind it."""
     async with running(disk) as (persister, _):
         for number in range(1, 10):
@@ -360,7 +360,7 @@ async def test_when_the_kernel_finds_no_room_the_thread_tries_again(
         assert not persister.full
 
 
-async def test_a_failed_sync_of_the_kernel_ends_it_and_completes_nothing(disk: DiskStorage) -> None:
+async def test_a_failed_kernel_sync_ends_the_persister_and_completes_nothing(disk: DiskStorage) -> None:
     """It is unknown which bytes are on the disk. /dev/null takes every byte, and cannot be synced."""
     with pytest.raises(ExceptionGroup) as caught, replaced(log_file(disk), "/dev/null"):  # noqa: PT012  # the block raises
         async with running(disk) as (persister, _):

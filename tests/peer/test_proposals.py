@@ -12,6 +12,7 @@ import trio.testing
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from own_session import PLENTY, Counted, Peer, forget_session, mark, not_applied, sequences
+from support.tiers import examples
 
 from replikv.errors import InternalError, OutcomeUnknownError, UnavailableError
 from replikv.machine.commands import encode_put
@@ -55,7 +56,7 @@ async def test_nothing_is_handed_over_without_a_session(nursery: trio.Nursery) -
     assert {1} == set(await peer.settled())
 
 
-async def test_the_registration_of_another_opens_nothing(nursery: trio.Nursery) -> None:
+async def test_the_registration_of_another_peer_opens_no_session(nursery: trio.Nursery) -> None:
     """Nor does a command that only looks like one."""
     peer = Peer(nursery)
     other = Proposals("b", 10, random.Random(2), patience_s=10.0).take_registration(0)
@@ -125,7 +126,7 @@ async def test_no_more_than_the_limit_is_in_flight(nursery: trio.Nursery) -> Non
     assert 5 == len(await peer.settled())
 
 
-async def test_the_window_is_never_left(nursery: trio.Nursery) -> None:
+async def test_sequences_stay_within_the_window(nursery: trio.Nursery) -> None:
     """While the first command has no answer, sequences stop a window above it."""
     peer = Peer(nursery, in_flight_max=10**9)
     peer.register()
@@ -149,7 +150,7 @@ async def test_the_window_is_never_left(nursery: trio.Nursery) -> None:
     assert isinstance((await peer.settled())[0], bytes)
 
 
-async def test_handed_again_it_is_the_same_command(peer: Peer) -> None:
+async def test_a_retried_command_is_answered_once(peer: Peer) -> None:
     """Applied twice, answered once; what has an answer is not handed again."""
     await peer.put(1, by=1)
     await peer.put(2, by=1)
@@ -166,7 +167,7 @@ async def test_handed_again_it_is_the_same_command(peer: Peer) -> None:
     assert [b"\x01", b"\x02"] == [results[1][-1:], results[2][-1:]]  # type: ignore[index]
 
 
-async def test_overdue_commands_go_again_alone(peer: Peer) -> None:
+async def test_only_overdue_commands_are_retried(peer: Peer) -> None:
     """Those handed over before the tick, and not those since; none while the oldest is not overdue."""
     await peer.put(1)
     peer.take(ticks=5)
@@ -182,7 +183,7 @@ async def test_overdue_commands_go_again_alone(peer: Peer) -> None:
     assert [1, 2] == sequences(peer.take(ticks=10))
 
 
-async def test_given_back_it_goes_again_before_what_is_new(peer: Peer) -> None:
+async def test_a_refused_batch_is_retried_before_new_commands(peer: Peer) -> None:
     """A refused batch is handed over once more, under the same sequences."""
     await peer.put(1)
     taken, data = peer.proposals.take(0, PLENTY)
@@ -195,7 +196,7 @@ async def test_given_back_it_goes_again_before_what_is_new(peer: Peer) -> None:
 # -- cancellation ------------------------------------------------------------------------------------------------------
 
 
-async def test_cancelled_in_the_queue_it_is_gone(peer: Peer) -> None:
+async def test_a_command_cancelled_in_the_queue_is_dropped(peer: Peer) -> None:
     """Never handed over, and no sequence lost on it."""
     await peer.put(1)
     await peer.put(2)
@@ -207,7 +208,7 @@ async def test_cancelled_in_the_queue_it_is_gone(peer: Peer) -> None:
     assert {b"2": 1} == peer.counted.times
 
 
-async def test_cancelled_after_hand_over_its_result_is_kept_for_a_while(peer: Peer) -> None:
+async def test_a_command_cancelled_after_hand_over_keeps_its_result_for_a_while(peer: Peer) -> None:
     """Its outcome may be asked for: the mark stays below it, until half a window has passed."""
     await peer.put(0)
     first = peer.take()
@@ -239,7 +240,7 @@ async def test_a_cancelled_command_that_was_lost_holds_the_mark_until_its_time_i
     assert 0 == peer.counted.times[b"1"]
 
 
-async def test_a_command_whose_token_was_told_holds_the_mark_beyond_its_time(peer: Peer) -> None:
+async def test_a_command_with_an_issued_token_holds_the_mark_past_its_deadline(peer: Peer) -> None:
     """Whoever has the token may ask what became of it."""
     await peer.put(1, deadline=5.0)
     late = peer.take()
@@ -254,7 +255,7 @@ async def test_a_command_whose_token_was_told_holds_the_mark_beyond_its_time(pee
     assert 1 == peer.counted.times[b"1"]
 
 
-async def test_what_is_given_up_never_blocks_the_window(peer: Peer) -> None:
+async def test_abandoned_commands_never_block_the_window(peer: Peer) -> None:
     """Thousands of callers that left: the bound on what is remembered of them lets the others go on."""
     for number in range(2 * WINDOW):
         await peer.put(number)
@@ -268,7 +269,7 @@ async def test_what_is_given_up_never_blocks_the_window(peer: Peer) -> None:
     assert 17 == sum(isinstance(result, bytes) for result in (await peer.settled()).values())
 
 
-async def test_cancelled_after_it_was_given_back_it_is_gone(peer: Peer) -> None:
+async def test_a_command_cancelled_after_a_refusal_is_dropped(peer: Peer) -> None:
     """Surely not taken by anybody: there is nothing to remember."""
     await peer.put(1)
     taken, _ = peer.proposals.take(0, PLENTY)
@@ -292,7 +293,7 @@ async def test_payloads_are_freed_with_their_callers(peer: Peer) -> None:
     assert [b"", b"", b"3"] == [proposal.payload for proposal in taken]
 
 
-async def test_who_waits_first_does_not_hold_the_payloads_of_those_that_left(peer: Peer) -> None:
+async def test_cancelled_commands_behind_a_waiting_one_free_their_payloads(peer: Peer) -> None:
     """They stay in the queue behind it, as nothing more than a place."""
     await peer.put(1)
     for number in range(2, 12):
@@ -307,7 +308,7 @@ async def test_who_waits_first_does_not_hold_the_payloads_of_those_that_left(pee
 # -- the end of waiting ------------------------------------------------------------------------------------------------
 
 
-async def test_time_is_up(peer: Peer) -> None:
+async def test_a_timeout_has_an_unknown_outcome_only_after_hand_over(peer: Peer) -> None:
     """Not handed over, or given back: surely not. Handed over: unknown, with a token that names it."""
     await peer.put(1, deadline=5.0)
     await peer.put(2, deadline=6.0)
@@ -341,7 +342,7 @@ async def test_a_command_refused_once_and_taken_once_is_unknown(peer: Peer) -> N
     assert isinstance((await peer.settled())[1], OutcomeUnknownError)
 
 
-async def test_when_the_peer_stops_everybody_is_told(peer: Peer) -> None:
+async def test_all_proposals_fail_when_the_peer_stops(peer: Peer) -> None:
     """Who waits in the queue, and who was handed over."""
     await peer.put(1)
     peer.take()
@@ -351,7 +352,7 @@ async def test_when_the_peer_stops_everybody_is_told(peer: Peer) -> None:
     assert [OutcomeUnknownError, UnavailableError] == [type(results[1]), type(results[2])]
 
 
-async def test_an_answer_that_no_replica_gives_is_our_bug(peer: Peer) -> None:
+async def test_an_impossible_answer_raises_internal_error(peer: Peer) -> None:
     """The caller gets InternalError, and nobody else is harmed."""
     await peer.put(1)
     await peer.put(2)
@@ -362,7 +363,7 @@ async def test_an_answer_that_no_replica_gives_is_our_bug(peer: Peer) -> None:
     assert b"\x00ok" == results[2]
 
 
-async def test_beyond_the_window_it_goes_again(peer: Peer) -> None:
+async def test_a_command_beyond_the_window_is_retried(peer: Peer) -> None:
     """A replica that keeps too much for us refuses for now: the attempt does not count."""
     await peer.put(1)
     peer.proposals.applied(unpack_commands(peer.take()), [b"\x04"])
@@ -424,7 +425,7 @@ async def test_results_that_came_with_a_snapshot_are_found(peer: Peer, nursery: 
     assert 1 == peer.proposals.in_flight
 
 
-async def test_a_session_registered_twice_is_none_that_was_evicted(nursery: trio.Nursery) -> None:
+async def test_a_session_registered_twice_does_not_count_as_evicted(nursery: trio.Nursery) -> None:
     """The registration was handed over again, and both are in the log: the first is ours, and a snapshot has it too."""
     peer = Peer(nursery)
     registration = peer.proposals.take_registration(0)
@@ -480,9 +481,9 @@ async def test_a_session_that_a_snapshot_no_longer_has_leaves_outcomes_unknown(p
 # -- all of it ---------------------------------------------------------------------------------------------------------
 
 
-@settings(max_examples=60)
+@settings(max_examples=examples(60))
 @given(st.integers(0, 2**32))
-def test_whatever_happens_each_command_is_applied_once_at_most_and_truly_told(seed: int) -> None:
+def test_commands_apply_at_most_once_with_correct_outcomes_under_faults(seed: int) -> None:
     """Batches lost, refused, doubled and late, sessions evicted, callers cancelled or out of time, in any order:
     answered commands count once, unavailable ones never, all others once at most, and nobody waits for ever.
     """
@@ -551,7 +552,7 @@ async def tell_truly(chance: random.Random) -> None:
                 assert 0 == times
 
 
-async def test_results_that_nobody_waits_for_make_room(peer: Peer) -> None:
+async def test_abandoned_results_are_released_to_make_room(peer: Peer) -> None:
     """The replicas keep no more results of this session until some are acknowledged (BEYOND_WINDOW). Those of commands
     whose callers were told that the outcome is unknown go then: else no later command would ever be applied.
     """

@@ -130,7 +130,7 @@ def command(size: int = 0, kind: CommandKind = CommandKind.MAP, payload: bytes =
 # -- the leader --------------------------------------------------------------------------------------------------------
 
 
-async def test_what_is_forwarded_is_proposed_as_it_came(leader: Side) -> None:
+async def test_forwarded_batches_are_proposed_in_arrival_order(leader: Side) -> None:
     """All batches of a turn share an entry, in the order of their coming; nobody is told anything."""
     leader.proposer.take_forwarded("b", Forwarded(1, command(3)))
     leader.proposer.take_forwarded("c", Forwarded(1, command(5)))
@@ -152,7 +152,7 @@ async def test_a_batch_that_arrives_twice_is_taken_once(leader: Side) -> None:
     assert [] == leader.outbox.sent
 
 
-async def test_who_does_not_lead_says_so(follower: Side) -> None:
+async def test_a_follower_refuses_a_batch_and_names_the_leader(follower: Side) -> None:
     """One hop and no more: it is not passed on, and the refusal names whom this peer takes for the leader."""
     follower.proposer.take_forwarded("c", Forwarded(7, command(3)))
 
@@ -160,7 +160,7 @@ async def test_who_does_not_lead_says_so(follower: Side) -> None:
     assert [] == follower.turn()
 
 
-async def test_what_was_taken_in_the_turn_that_lost_leadership_is_refused(leader: Side) -> None:
+async def test_a_batch_taken_as_leadership_is_lost_is_refused(leader: Side) -> None:
     """It is in no log: whoever forwarded it must not wait until it is overdue."""
     leader.proposer.take_forwarded("b", Forwarded(7, command(3)))
     leader.lose_leadership()
@@ -169,7 +169,7 @@ async def test_what_was_taken_in_the_turn_that_lost_leadership_is_refused(leader
     assert [("b", Refusal(7, "b"))] == leader.outbox.sent
 
 
-async def test_no_entry_is_larger_than_it_may_be(leader: Side) -> None:
+async def test_entries_respect_the_size_limit(leader: Side) -> None:
     """What does not fit beside the batches before it goes into the next entry; two that just fit share one."""
     half = SETTINGS.entry_bytes_max // 2 - len(command())
     for number, size in enumerate((half, half, half, 1)):
@@ -195,7 +195,7 @@ async def test_a_batch_that_no_entry_holds_is_refused(leader: Side) -> None:
         pytest.param(pack_commands([b"short"]), id="shorter than a header"),
     ],
 )
-async def test_what_nobody_may_forward_is_dropped(leader: Side, commands: bytes) -> None:
+async def test_forwarded_leader_only_commands_are_dropped(leader: Side, commands: bytes) -> None:
     """An UPGRADE that a follower makes up would end every replica that does not know it."""
     leader.proposer.take_forwarded("b", Forwarded(1, commands))
 
@@ -205,7 +205,7 @@ async def test_what_nobody_may_forward_is_dropped(leader: Side, commands: bytes)
 # -- the others --------------------------------------------------------------------------------------------------------
 
 
-async def test_a_refused_batch_goes_again_with_the_next_tick(follower: Side) -> None:
+async def test_a_refused_batch_is_retried_at_the_next_tick(follower: Side) -> None:
     """Not before: two that take each other for the leader would keep each other busy."""
     await follower.peer.put(1)
     follower.turn()
@@ -219,7 +219,7 @@ async def test_a_refused_batch_goes_again_with_the_next_tick(follower: Side) -> 
     assert [(102, [1])] == follower.forwarded()
 
 
-async def test_a_large_command_that_was_refused_goes_alone(follower: Side) -> None:
+async def test_a_refused_large_command_is_retried_alone(follower: Side) -> None:
     """The leader may have refused it for its size: those that were handed over with it must not wait for it."""
     for number in (1, 10**3000, 2):
         await follower.peer.put(number)
@@ -231,7 +231,7 @@ async def test_a_large_command_that_was_refused_goes_alone(follower: Side) -> No
     assert [(103, [1]), (104, [2])] == follower.forwarded()
 
 
-async def test_a_new_leader_is_not_waited_with(follower: Side) -> None:
+async def test_a_refused_batch_goes_to_a_new_leader_at_once(follower: Side) -> None:
     """That the one before it has refused says nothing of the next."""
     await follower.peer.put(1)
     follower.turn()
@@ -243,7 +243,7 @@ async def test_a_new_leader_is_not_waited_with(follower: Side) -> None:
     assert [(101, [1]), (102, [1])] == follower.forwarded()
 
 
-async def test_what_cannot_be_sent_was_not_handed_over(follower: Side) -> None:
+async def test_an_unsent_batch_does_not_count_as_handed_over(follower: Side) -> None:
     """It goes again with the next tick, and was surely not applied if its time is up before that."""
     follower.outbox.takes = False
     await follower.peer.put(1, deadline=5.0)
@@ -259,7 +259,7 @@ async def test_what_cannot_be_sent_was_not_handed_over(follower: Side) -> None:
     assert [[2]] == [taken for _, taken in follower.forwarded()]
 
 
-async def test_a_refusal_of_what_went_again_meanwhile_says_nothing(follower: Side) -> None:
+async def test_a_late_refusal_of_a_retried_batch_is_ignored(follower: Side) -> None:
     """The batch may be in the log of the next leader: only that one's refusal would take the attempt back."""
     await follower.peer.put(1, deadline=5.0)
     follower.turn()

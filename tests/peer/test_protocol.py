@@ -121,7 +121,7 @@ messages: st.SearchStrategy[Message] = st.one_of(
 
 
 @given(messages)
-def test_every_message_comes_out_as_it_went_in(message: Message) -> None:
+def test_every_message_round_trips(message: Message) -> None:
     """Sender and receiver are those of the connection. A forwarded read keeps its first sender."""
     assert message == decode(encode_message(message), "us", "them")
 
@@ -130,25 +130,26 @@ def test_every_kind_of_message_is_covered() -> None:
     """A new kind of message needs a frame, and a case in the test above. Snapshots are sent on a channel."""
     drawn = {AppendEntries, AppendEntriesResponse, RequestVote, RequestVoteResponse, Heartbeat, HeartbeatResponse}
     drawn |= {ReadIndex, ReadIndexResponse, TimeoutNow, TransferLeadership}
-    assert drawn == set(Message.__subclasses__()) - {InstallSnapshot}
+    # By name: a dataclass with slots leaves a second class behind, until the garbage collector frees it.
+    assert {kind.__name__ for kind in (*drawn, InstallSnapshot)} == {kind.__name__ for kind in Message.__subclasses__()}
     with pytest.raises(TypeError, match="InstallSnapshot"):
         encode_message(InstallSnapshot(to="them", snapshot=SnapshotMetadata(1, 1, Membership())))
 
 
 @given(numbers, st.binary(max_size=100))
-def test_forwarded_commands_come_out_as_they_went_in(batch: int, commands: bytes) -> None:
+def test_forwarded_commands_round_trip(batch: int, commands: bytes) -> None:
     """The commands are not decoded."""
     assert Forwarded(batch, commands) == decode(encode_forwarded(batch, commands), "us", "them")
 
 
 @given(numbers, names)
-def test_refusals_come_out_as_they_went_in(batch: int, leader: str) -> None:
+def test_refusals_round_trip(batch: int, leader: str) -> None:
     """They name the leader, if it is known."""
     assert Refusal(batch, leader) == decode(encode_refusal(batch, leader), "us", "them")
 
 
 @given(numbers, st.lists(st.tuples(numbers, st.booleans()), max_size=5).map(tuple))
-def test_questions_of_leases_come_out_as_they_went_in(number: int, items: tuple[tuple[int, bool], ...]) -> None:
+def test_lease_questions_round_trip(number: int, items: tuple[tuple[int, bool], ...]) -> None:
     """A frame has any number of leases. A truncated one is invalid."""
     questions = LeaseQuestions(number, items)
     frame = encode_lease_questions(questions)
@@ -161,7 +162,7 @@ milliseconds = st.integers(0, 2**32 - 1)
 
 
 @given(numbers, st.lists(st.tuples(numbers, milliseconds, milliseconds), max_size=5).map(tuple))
-def test_answers_of_leases_come_out_as_they_went_in(number: int, items: tuple[tuple[int, int, int], ...]) -> None:
+def test_lease_answers_round_trip(number: int, items: tuple[tuple[int, int, int], ...]) -> None:
     """Times of up to 49 days are possible. A truncated frame is invalid."""
     answers = LeaseAnswers(number, items)
     frame = encode_lease_answers(answers)
@@ -171,7 +172,7 @@ def test_answers_of_leases_come_out_as_they_went_in(number: int, items: tuple[tu
 
 
 @given(numbers, numbers, numbers, memberships())
-def test_snapshot_headers_come_out_as_they_went_in(term: int, index: int, of: int, membership: Membership) -> None:
+def test_snapshot_headers_round_trip(term: int, index: int, of: int, membership: Membership) -> None:
     """They have the membership at the index of the snapshot."""
     header = SnapshotHeader(term, SnapshotMetadata(index, of, membership))
     assert header == decode(encode_snapshot_header(header), "us", "them")
@@ -190,7 +191,7 @@ FIELDS = ("voters", "outgoing", "learners", "learners_next", "auto_leave", "memb
     | st.builds(lambda frame, at: frame[:at], messages.map(encode_message), st.integers(0, 100))
 )
 @example(b"")
-def test_garbage_is_malformed_and_nothing_worse(frame: bytes) -> None:
+def test_garbage_raises_only_malformed_frame_error(frame: bytes) -> None:
     """Random bytes and truncated frames are decoded, or raise MalformedFrameError."""
     try:
         decode(frame, "us", "them")
@@ -202,7 +203,7 @@ def test_garbage_is_malformed_and_nothing_worse(frame: bytes) -> None:
 @given(json_values | st.fixed_dictionaries(dict.fromkeys(FIELDS, json_values)))
 @example([])
 @example({field: [] for field in FIELDS})
-def test_a_membership_that_is_none_is_malformed(value: object) -> None:
+def test_an_invalid_membership_is_malformed(value: object) -> None:
     """JSON with the wrong structure is rejected."""
     head = encode_snapshot_header(SnapshotHeader(1, SnapshotMetadata(1, 1, Membership())))[:25]
     try:
@@ -213,14 +214,14 @@ def test_a_membership_that_is_none_is_malformed(value: object) -> None:
 
 
 @pytest.mark.parametrize("text", [b"[" * 100_000, b"9" * 10_000, b"\xff", b"NaN", b'{"voters":[{}]}'])
-def test_json_that_is_meant_badly_is_malformed(text: bytes) -> None:
+def test_hostile_json_is_malformed(text: bytes) -> None:
     """This covers deeply nested JSON, long numbers, and bytes that are not text."""
     head = encode_snapshot_header(SnapshotHeader(1, SnapshotMetadata(1, 1, Membership())))[:25]
     with pytest.raises(MalformedFrameError):
         decode(head + text, "us", "them")
 
 
-def test_an_append_is_exactly_as_long_as_it_says() -> None:
+def test_an_append_of_the_wrong_length_is_malformed() -> None:
     """Missing or additional bytes are rejected, and so are entries that no leader can have."""
     message = AppendEntries(
         sender="us", to="them", term=5, previous_index=1, previous_term=3, entries=(Entry(2, 4, b"ab"),)
@@ -241,7 +242,7 @@ def test_an_append_is_exactly_as_long_as_it_says() -> None:
 
 
 @given(words=st.tuples(st.text(max_size=50), st.text(max_size=50), st.text(max_size=50)))
-def test_where_somebody_is_comes_out_as_it_went_in(words: tuple[str, str, str]) -> None:
+def test_a_peer_location_round_trips(words: tuple[str, str, str]) -> None:
     """The three texts may have any characters."""
     moved = Moved(*words)
     assert moved == decode(encode_moved(moved), "a", "b")
@@ -250,7 +251,7 @@ def test_where_somebody_is_comes_out_as_it_went_in(words: tuple[str, str, str]) 
 @pytest.mark.parametrize(
     "body", [b"", b"{}", b'["b","i"]', b'["b","i",1]', b'["b","i","x","y"]', b'"bix"', b"[" * 5000]
 )
-def test_what_says_not_where_somebody_is(body: bytes) -> None:
+def test_an_invalid_peer_location_is_malformed(body: bytes) -> None:
     """Only a list of three strings of limited length is valid."""
     with pytest.raises(MalformedFrameError):
         decode(bytes([FrameKind.MOVED]) + body, "a", "b")

@@ -21,7 +21,7 @@ from replikv.demo.ports import HOST, free_ports
 from replikv.offline.restore import restore
 from replikv.testing.linearizability import Operation, check, check_revisions
 
-SETTLED_S = 30.0
+SETTLED_S = 60.0
 """Within this time, on a busy machine, peers that can reach each other have a leader and the same state."""
 CHECKED_S = 120.0
 """The checker needs a second for a history of 20,000 operations."""
@@ -274,6 +274,13 @@ class Group:
                 await trio.sleep(0.05)
         raise AssertionError(f"the {name} are {told}")
 
+    async def wait_acknowledged(self, prefix: str, clients: int) -> None:
+        """Wait until each client of the load with this prefix has had a further write acknowledged."""
+        before = dict(self.acknowledged)
+        keys = {f"{prefix}/{client}" for client in range(clients)}
+        # A client appends "+" to its key after a timeout.
+        await until(lambda: keys <= {key.rstrip("+") for key, _ in self.acknowledged.items() - before.items()})
+
     async def wait_roles(self, voters: Iterable[str], learners: Iterable[str] = ()) -> None:
         """Wait until all running peers know exactly these members."""
         members = dict.fromkeys(voters, "voter") | dict.fromkeys(learners, "learner")
@@ -332,6 +339,13 @@ class Group:
             verdict = await trio.to_thread.run_sync(partial(judge, history, timeout_s=CHECKED_S))
             assert verdict.outcome == "ok", verdict
         return history
+
+
+async def until(condition: Callable[[], object]) -> None:
+    """Wait for something that another process does."""
+    with trio.fail_after(SETTLED_S):
+        while not condition():  # noqa: ASYNC110  # there is no event for it
+            await trio.sleep(0.02)
 
 
 async def check_pauses(group: Group, leader: str, term: int, *, own_max_s: float) -> None:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-import trio
 from processes import check_pauses, running_processes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("keys", "pause_max_s"),
     [(4_000, 0.5), pytest.param(100_000, 0.05, marks=pytest.mark.long)],  # the first one is for slow machines, too
@@ -37,10 +37,9 @@ async def test_a_follower_catches_up_under_load(tmp_path: Path, keys: int, pause
         await group.start(away)
         await group[away].call("measure_pauses")
         await group.wait_status("applied_index", lambda applied: applied >= status["last_index"])
-        await trio.sleep(0.5)
+        await group.wait_acknowledged("load", 64)
         await group[leader].call("stop_load")
         await check_pauses(group, leader, status["term"], own_max_s=pause_max_s)
         items = await group[away].call("items")
         assert all(items[key] >= number for key, number in group.acknowledged.items())
-        assert 64 == len(group.acknowledged)
         assert 1 == len(await group.digests())

@@ -210,6 +210,7 @@ async def machines_of(file: str, directory: Path) -> AsyncGenerator[Machines]:
 # -- the tests ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("file", FILES)
 async def test_a_file_founds_a_cluster(file: str, tmp_path: Path) -> None:
     """The supervisor of each member learns when the member is ready."""
@@ -219,6 +220,7 @@ async def test_a_file_founds_a_cluster(file: str, tmp_path: Path) -> None:
             await process.ready("hello")
 
 
+@pytest.mark.slow
 async def test_members_join_by_the_same_file(tmp_path: Path) -> None:
     """New members of a longer list, a member that has lost its disk, and a removed one. The file also scales down to
     one member and up again.

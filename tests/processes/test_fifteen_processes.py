@@ -10,10 +10,11 @@ from processes import running_processes
 KEYS = 6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("voters", "joiners", "kills"), [("abc", "def", 2), pytest.param("abcde", "fghijklmno", 8, marks=pytest.mark.long)]
 )
-async def test_killed_voters_are_replaced_without_a_hand(tmp_path: Path, voters: str, joiners: str, kills: int) -> None:
+async def test_killed_voters_are_replaced_automatically(tmp_path: Path, voters: str, joiners: str, kills: int) -> None:
     """More voters are killed one after the other than could fail at the same time, every second one being the leader.
     After each, there are as many running voters as before. The history of the clients is linearizable."""
     settings = {"voters_max": len(voters), "voter_replace_after_s": 1.0}

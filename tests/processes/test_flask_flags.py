@@ -35,8 +35,8 @@ class Server:
         self._url = f"http://{HOST}:{free_ports(1)[0]}"
         self._environment = {
             **os.environ,
-            "NODE": name,
-            "MEMBERS": members,
+            "REPLIKV_NODE": name,
+            "REPLIKV_MEMBERS": members,
             "PYTHONPATH": os.pathsep.join(path for path in sys.path if path),
         }
         self._directory = directory
@@ -102,6 +102,7 @@ def first_of_two_free_ports() -> int:
             return first
 
 
+@pytest.mark.slow
 def test_flags_survive_a_kill_a_reload_and_a_stop(servers: list[Server]) -> None:
     """No acknowledged flag is lost, and a reload fails no request."""
     servers[0].wait_for("/flags/dark-mode", lambda answer: answer == "stored", True)

@@ -25,6 +25,7 @@ async def choose_removal(group: Group, cases: Iterator[tuple[str, str]]) -> tupl
     return (leader if asks == "leader" else followers[0]), (leader if removed == "leader" else followers[-1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rounds", "lease_reads"),
     [(1, False), pytest.param(10, False, marks=pytest.mark.long), pytest.param(10, True, marks=pytest.mark.long)],

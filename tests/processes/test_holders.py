@@ -116,19 +116,22 @@ def contend(group: Group, node_ids: str, recipe: str, *, careless: bool = False,
 async def finish(group: Group, answers: dict[str, int]) -> list[Stay]:
     """Stop all processes, and return their records. Checks that each running process has held the lock."""
     for process in group.running.values():
+        await until_in(group, process.pid)
+    for process in group.running.values():
         await process.call("stop_holding")
     with trio.fail_after(30.0):
         for node_id, answer in answers.items():
             await group[node_id].answer(answer)
     stays = read_stays(group.directory)
-    for process in group.running.values():
-        assert any(stay.pid == process.pid and stay.written for stay in stays)
     assert 1 == len(await group.digests())
-    items = await next(iter(group.running.values())).call("items")
-    assert ["resource"] == [key for key in items if not key.startswith("_")], "a contender left its key behind"
+    any_process = next(iter(group.running.values()))
+    with trio.fail_after(30.0):  # the keys of a killed contender last as long as its leases
+        while ["resource"] != [key for key in await any_process.call("items") if key[0] != "_"]:  # noqa: ASYNC110
+            await trio.sleep(0.05)
     return stays
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("recipe", "rounds"),
     [
@@ -151,12 +154,12 @@ async def test_holders_exclude_each_other_while_processes_are_killed(tmp_path: P
             await until_followed(group)
             await group.start([victim])
             answers |= contend(group, victim, recipe)
-        await trio.sleep(TTL_S)
         stays = await finish(group, answers)
     judge_tokens(stays)
     judge_times(stays)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("recipe", "rounds"),
     [
@@ -165,9 +168,7 @@ async def test_holders_exclude_each_other_while_processes_are_killed(tmp_path: P
         pytest.param("election", 15, marks=pytest.mark.long),
     ],
 )
-async def test_a_holder_that_was_stopped_writes_nothing_when_it_goes_on(
-    tmp_path: Path, recipe: str, rounds: int
-) -> None:
+async def test_a_paused_holder_writes_nothing_after_it_resumes(tmp_path: Path, recipe: str, rounds: int) -> None:
     """The holder is stopped until others have held the lock. When it continues, its writes are rejected."""
     async with running_processes(tmp_path, program="holder.py") as group:
         await group.leader()
@@ -189,6 +190,7 @@ async def test_a_holder_that_was_stopped_writes_nothing_when_it_goes_on(
     judge_tokens(stays)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rounds", [1, pytest.param(10, marks=pytest.mark.long)])
 async def test_a_lock_must_not_depend_on_callers_clocks(tmp_path: Path, rounds: int) -> None:
     """One clock is years ahead and twice as fast, and another one is years behind and five times slower. The first

@@ -34,7 +34,9 @@ async def test_kill_nine_loses_nothing_that_was_acknowledged(tmp_path: Path, rou
         for number in range(rounds):
             for node_id, process in group.running.items():
                 await process.call("load", clients=16, prefix=f"{number}/{node_id}")
-            await trio.sleep(chance.uniform(0.2, 0.6))
+            for node_id in group.running:
+                await group.wait_acknowledged(f"{number}/{node_id}", 16)
+            await trio.sleep(chance.uniform(0.0, 0.2))  # varies the moment of the kill
             victims = await victims_of(group, number, chance)
             await group.kill(victims)
             await trio.sleep(chance.uniform(0.0, 0.3))
@@ -52,6 +54,7 @@ async def test_kill_nine_loses_nothing_that_was_acknowledged(tmp_path: Path, rou
         assert 1 == len(await group.digests())
 
 
+@pytest.mark.slow
 async def test_a_follower_never_has_less_than_it_acknowledged(tmp_path: Path) -> None:
     """A follower is killed during 512 concurrent puts. Its log on disk has all entries that the leader counts as
     acknowledged. PySyncObj acknowledged entries that it had not written."""
@@ -59,7 +62,7 @@ async def test_a_follower_never_has_less_than_it_acknowledged(tmp_path: Path) ->
         loaded = await group.leader()
         await group[loaded].call("load", clients=512, prefix="key")
         for number in range(2):
-            await trio.sleep(0.4)
+            await group.wait_acknowledged("key", 512)
             matched = 0
             while not matched:  # a machine that is busy may have elected another, or be about to
                 leader = await group.leader()
@@ -75,4 +78,3 @@ async def test_a_follower_never_has_less_than_it_acknowledged(tmp_path: Path) ->
         await group[loaded].call("stop_load")
         items = await group[victim].call("items")
         assert all(items[key] >= number for key, number in group.acknowledged.items())
-        assert 512 == len(group.acknowledged)

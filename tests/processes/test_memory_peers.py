@@ -10,6 +10,7 @@ from processes import running_processes
 KEYS = 6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restarts", [2, pytest.param(30, marks=pytest.mark.long)])
 async def test_peers_without_a_disk_come_back_by_themselves(tmp_path: Path, restarts: int) -> None:
     """The leader and another peer are killed and restarted in turn, with the same arguments, and become voters again.

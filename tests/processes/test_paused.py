@@ -39,9 +39,10 @@ async def go_on(group: Group, victim: str) -> None:
         assert {"new"} == {await group[victim].answer(command) for command in waiting}
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("lease_reads", [False, True])
 @pytest.mark.parametrize("rounds", [1, pytest.param(40, marks=pytest.mark.long)])
-async def test_whoever_was_stopped_serves_no_stale_read(tmp_path: Path, rounds: int, lease_reads: bool) -> None:
+async def test_a_paused_peer_serves_no_stale_read(tmp_path: Path, rounds: int, lease_reads: bool) -> None:
     """Leaders are stopped until another one is elected, and so are followers. Clients read and write all the time. No
     read of the stopped process returns a value that was replaced before the read began: the history is linearizable."""
     chance = random.Random(5)
@@ -56,6 +57,7 @@ async def test_whoever_was_stopped_serves_no_stale_read(tmp_path: Path, rounds: 
         assert 1 == len(await group.digests())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("lease_reads", "rounds"),
     [
@@ -64,7 +66,9 @@ async def test_whoever_was_stopped_serves_no_stale_read(tmp_path: Path, rounds: 
         pytest.param(False, 10, marks=pytest.mark.long),
     ],
 )
-async def test_a_leader_notices_by_itself_that_its_time_is_over(tmp_path: Path, lease_reads: bool, rounds: int) -> None:
+async def test_a_paused_leader_notices_that_its_read_lease_has_ended(
+    tmp_path: Path, lease_reads: bool, rounds: int
+) -> None:
     """The others were restarted while the leader was stopped, so no message of a new leader waits for it. Only its
     clock shows that its read lease has ended."""
     settings = {"lease_reads": lease_reads, "election_timeout_s": ELECTION_TIMEOUT_S}

@@ -20,10 +20,11 @@ async def collect_first_indexes(group: Group, leader: str, seen: set[int]) -> No
         await trio.sleep(0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("keys", "pause_max_s"), [(6_000, SLOW_PAUSE_MAX_S), pytest.param(100_000, PAUSE_MAX_S, marks=pytest.mark.long)]
 )
-async def test_snapshots_under_load_pause_nobody(tmp_path: Path, keys: int, pause_max_s: float) -> None:
+async def test_snapshots_under_load_block_no_event_loop(tmp_path: Path, keys: int, pause_max_s: float) -> None:
     """With many keys and several snapshots on each peer, the term stays the same, and no event loop is blocked for more
     than 50 ms. Only the processor time of the process itself counts, because other processes delay it, too. For the
     same reason, the election timeout is a second."""
@@ -48,10 +49,11 @@ async def test_snapshots_under_load_pause_nobody(tmp_path: Path, keys: int, paus
         assert 1 == len(await group.digests())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("keys", "pause_max_s"), [(20_000, SLOW_PAUSE_MAX_S), pytest.param(1_000_000, PAUSE_MAX_S, marks=pytest.mark.long)]
 )
-async def test_many_keys_pause_nobody(tmp_path: Path, keys: int, pause_max_s: float) -> None:
+async def test_many_keys_block_no_event_loop(tmp_path: Path, keys: int, pause_max_s: float) -> None:
     """Many keys are put, and snapshots of them are taken, restored and installed. Old states are freed, and garbage is
     collected. Meanwhile, the event loop and puts continue."""
     settings = {"heartbeat_interval_s": 0.1, "election_timeout_s": 1.0, "trailing_entries": 5}
@@ -66,7 +68,8 @@ async def test_many_keys_pause_nobody(tmp_path: Path, keys: int, pause_max_s: fl
         await group.kill(away)
 
         await group[leader].call("load", clients=64, prefix="load")
-        await trio.sleep(1.0)
+        for _ in range(10):  # more entries than the log keeps behind a snapshot
+            await group.wait_acknowledged("load", 64)
         await group[leader].call("snapshot")
         status = await group[leader].call("status")
         group.measured = True

@@ -5,12 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-import trio
 from processes import CommandError, running_processes
 
 from replikv.cli import main
 
 
+@pytest.mark.slow
 async def test_a_backup_under_load_becomes_a_cluster(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """The new cluster has everything that was acknowledged before the backup. The old one continues."""
     for name in ("old", "new"):
@@ -19,9 +19,8 @@ async def test_a_backup_under_load_becomes_a_cluster(tmp_path: Path, capsys: pyt
         leader = await old.leader()
         follower = next(node_id for node_id in "abc" if node_id != leader)
         await old[leader].call("load", clients=8, prefix="key")
-        await trio.sleep(0.5)
+        await old.wait_acknowledged("key", 8)
         acknowledged = dict(old.acknowledged)
-        assert len(acknowledged) == 8
         await old[follower].call("backup", path=str(tmp_path / "the.backup"))
         await old[leader].call("stop_load")
 

@@ -51,6 +51,7 @@ async def test_three_machines_are_replaced_by_others(tmp_path: Path, rounds: int
     assert set("abcdef") == {str(operation.client)[0] for operation in history}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rounds", [1, pytest.param(6, marks=pytest.mark.long)])
 async def test_three_machines_move(tmp_path: Path, rounds: int) -> None:
     """The node ids and data stay, and the addresses change. After a full restart, all peers find each other, although

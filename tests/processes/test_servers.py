@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import glob
 import json
 import os
 import shutil
@@ -52,6 +53,7 @@ def programs(tmp_path: Path) -> Path:
     """A copy of the examples whose ports are free."""
     copy = tmp_path / "programs"
     shutil.copytree(EXAMPLES, copy, ignore=shutil.ignore_patterns("__pycache__"))
+    shutil.copytree(Path(__file__).with_name("with_hooks"), copy, dirs_exist_ok=True)
     address = f"{HOST}:{ports_in_a_row(10)}"
     for program in copy.glob("*.py"):
         program.write_text(program.read_text("utf-8").replace("127.0.0.1:7001", address), "utf-8")
@@ -91,7 +93,7 @@ class Server:
 
     def holder(self) -> int | None:
         """The process that runs the peer of the machine: it has the log open."""
-        for file in Path("/proc").glob("[0-9]*/fd/*"):
+        for file in map(Path, glob.iglob("/proc/[0-9]*/fd/*")):  # Path.glob raises if a process ends meanwhile
             with contextlib.suppress(OSError):
                 if str(file.readlink()).startswith(f"{self._state}/wal/"):
                     return int(file.parts[2])
@@ -130,6 +132,7 @@ GUNICORN = ("gunicorn", "--workers=3", f"--bind={HOST}:{{port}}", "app:app")
 UVICORN = ("uvicorn", "--workers=2", "--port={port}", "asgi:app")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "workers"),
     [(GUNICORN, {1, 2, 3}), ((*GUNICORN, "--preload"), {1, 2, 3}), (UVICORN, {1, 2})],
@@ -150,6 +153,7 @@ def test_a_killed_worker_is_replaced(programs: Path, command: tuple[str, ...], w
         assert ["off"] * 3 == [server.get() for _ in range(3)]
 
 
+@pytest.mark.slow
 def test_a_worker_whose_peer_fails_is_replaced(programs: Path) -> None:
     """It ends by itself, so that it does not answer each request with an error. Here a file of the peer is deleted."""
     with serving(programs, *GUNICORN) as server:
@@ -160,6 +164,7 @@ def test_a_worker_whose_peer_fails_is_replaced(programs: Path) -> None:
         assert "on" == wait_until(server.get)
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("method", ["fork", "spawn"])
 def test_the_processes_of_a_pool_share_a_map(programs: Path, method: str) -> None:
     """The pool's own way to begin and to end a process is enough."""
@@ -187,7 +192,7 @@ with Cluster("a", address=sys.argv[1], data_dir="state", workers=True) as cluste
 """
 
 
-def test_a_new_worker_frees_what_a_killed_one_has_held(tmp_path: Path) -> None:
+def test_a_new_worker_revokes_the_leases_of_a_killed_one(tmp_path: Path) -> None:
     """It does not wait for the end of the lease: nobody else can have the place."""
     address = f"{HOST}:{ports_in_a_row(3)}"
     for _ in range(2):

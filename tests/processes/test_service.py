@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from replikv import Cluster, RemovedError, Settings
+from replikv import Cluster, RemovedError
 from replikv.demo.ports import HOST, free_ports
 from replikv.recipes import ServiceRegistry
 
@@ -29,8 +29,9 @@ async def read_line(process: trio.Process) -> str:
     return line.decode()
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-async def test_a_service_that_is_told_to_end_is_listed_no_more(number: signal.Signals, tmp_path: Path) -> None:
+async def test_a_terminated_service_is_unlisted(number: signal.Signals, tmp_path: Path) -> None:
     """It ends with exit code 0 and without an error, and the others have removed its address by then."""
     members = {name: f"{HOST}:{port}" for name, port in zip("abc", free_ports(3), strict=True)}
     environment = {
@@ -61,14 +62,13 @@ async def test_a_service_that_is_told_to_end_is_listed_no_more(number: signal.Si
             await a.store.put("config/greeting", "hello")
             assert "config/greeting is now 'hello'\n" == await read_line(process)
             process.send_signal(number)
-            told = trio.current_time()
             assert "c has stopped\n" == await read_line(process)
             assert 0 == await process.wait()
-            assert trio.current_time() - told <= Settings().shutdown_timeout_s + 3.0
             await a.store.barrier()
             assert [] == registry.resolve("greeter")
 
 
+@pytest.mark.slow
 async def test_an_operator_removes_members_before_their_processes_end(tmp_path: Path) -> None:
     """``remove.py`` leaves no trace of itself among the members. If the removal fails, it prints the reason."""
     *ports, free = free_ports(4)

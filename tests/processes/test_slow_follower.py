@@ -20,8 +20,9 @@ HELD_MAX = 64 * MIB
 """What the settings add up to, and what Python's allocator does not give back."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fills", [8, pytest.param(60, marks=pytest.mark.long)])
-async def test_a_follower_that_takes_nothing_costs_bounded_memory(tmp_path: Path, fills: int) -> None:
+async def test_a_paused_follower_costs_bounded_memory(tmp_path: Path, fills: int) -> None:
     """The follower is stopped with open connections, while far more data is put than the leader may keep for it."""
     written = {"keys": 100, "clients": 32, "value_bytes": 64 * 1024}
     async with running_processes(tmp_path, settings=SETTINGS) as group:

@@ -145,6 +145,7 @@ def progress(samples: Sequence[Mapping[str, Any]], name: str) -> int:
     return int(samples[-1][name] - samples[0][name])
 
 
+@pytest.mark.slow
 async def test_a_short_soak_leaves_nothing(tmp_path: Path) -> None:
     """After short rounds, no tasks, threads, descriptors and waiting calls are left."""
     soaked = await soak(tmp_path, 6, 0.25, warm_up=2)
@@ -157,7 +158,7 @@ async def test_a_short_soak_leaves_nothing(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-async def test_a_soak_stays_as_it_is(tmp_path: Path) -> None:
+async def test_resource_use_does_not_grow_in_a_soak(tmp_path: Path) -> None:
     """Two peers run all the time, and the third is restarted repeatedly. No resource of any of them grows."""
     round_s = 2.0
     rounds = max(12, int(SOAK_S / (round_s + 0.5)))
@@ -178,7 +179,7 @@ async def test_a_leak_is_noticed(tmp_path: Path, leak: str) -> None:
 
 
 @pytest.mark.parametrize("name", sorted(GROWTH))
-def test_what_grows_is_told(name: str) -> None:
+def test_growth_between_samples_is_reported(name: str) -> None:
     """Small differences between samples are ignored. Growth from one third of the run to another is reported."""
     part, amount = GROWTH[name]
     level = 1e8

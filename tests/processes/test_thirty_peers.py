@@ -13,7 +13,7 @@ from processes import Process, free_addresses, running_processes
     ("voters", "crowds", "each", "kills"),
     [pytest.param(*size, marks=pytest.mark.long) for size in (("abc", 2, 3, 1), ("abcde", 5, 6, 5))],
 )
-async def test_peers_in_memory_take_the_votes_of_those_that_are_lost(
+async def test_memory_peers_replace_lost_voters(
     tmp_path: Path, voters: str, crowds: int, each: int, kills: int
 ) -> None:
     """Thirty peers in ten processes join five voters. Then all first voters are killed, one after the other, and each

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 import trio
-from processes import SETTLED_S, Group, running_processes
+from processes import SETTLED_S, Group, running_processes, until
 from turns import read_turns
 
 TTL_S = 1.5
@@ -26,8 +26,9 @@ async def holder(group: Group) -> str:
             await trio.sleep(0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rounds", [2, pytest.param(40, marks=pytest.mark.long)])
-async def test_one_leads_at_a_time_whoever_is_killed_or_stopped(tmp_path: Path, rounds: int) -> None:
+async def test_leaders_never_overlap_under_kills_and_pauses(tmp_path: Path, rounds: int) -> None:
     """The holder and the cluster's leader are killed, or stopped for longer than the time to live, in turn. No two
     processes lead at the same time by their own clocks, and each leader has a greater token. At the end, every process
     leads again."""
@@ -35,6 +36,7 @@ async def test_one_leads_at_a_time_whoever_is_killed_or_stopped(tmp_path: Path, 
     async with running_processes(tmp_path) as group:
         for process in group.running.values():
             await process.call("contend", ttl_s=TTL_S)
+        await until(lambda: read_turns(tmp_path))
         for number in range(rounds):
             await trio.sleep(chance.uniform(0.2, 1.0))
             victim = await holder(group) if number % 2 else await group.leader()
@@ -68,11 +70,10 @@ async def test_a_write_of_a_deposed_leader_is_refused(tmp_path: Path) -> None:
     async with running_processes(tmp_path) as group:
         await group.leader()
         late = group["a"].post("write_late", ttl_s=TTL_S)
-        await trio.sleep(1.0)
+        await until((tmp_path / "stuck").exists)
         group["a"].signal(signal.SIGSTOP)
         await group["b"].call("contend", ttl_s=TTL_S)
         await wait_leads(group, "b")
-        await trio.sleep(0.5)
         (tmp_path / "go-on").touch()
         group["a"].signal(signal.SIGCONT)
         with trio.fail_after(SETTLED_S):

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 import trio
-from processes import SETTLED_S, Group, running_processes
+from processes import SETTLED_S, Group, running_processes, until
 
 LEASE_S = 2.0
 """Four election timeouts."""
@@ -87,8 +87,9 @@ async def work(group: Group, node_id: str) -> None:
     await group[node_id].call("consume", tasks=3, visibility_s=LEASE_S)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rounds", [3, pytest.param(45, marks=pytest.mark.long)])
-async def test_work_is_done_whatever_becomes_of_the_processes(tmp_path: Path, rounds: int) -> None:
+async def test_queued_work_is_done_despite_kills_and_pauses(tmp_path: Path, rounds: int) -> None:
     """The leader is killed, a consumer is stopped for longer than a lease, and a consumer is killed, in turn. Every
     item whose put has returned is delivered, no acknowledged one again, and none is left."""
     chance = random.Random(3)
@@ -111,6 +112,7 @@ async def test_work_is_done_whatever_becomes_of_the_processes(tmp_path: Path, ro
                 await group.start([victim])
                 await work(group, victim)
             await group.leader()
+        await until(lambda: sum(item.put for item in read_items(tmp_path).values()) > 50 * rounds)
         for process in group.running.values():
             await process.call("stop_producing")
         with trio.fail_after(SETTLED_S):
@@ -121,7 +123,6 @@ async def test_work_is_done_whatever_becomes_of_the_processes(tmp_path: Path, ro
         assert 1 == len(await group.digests())
     items = read_items(tmp_path)
     judge(items, stopped)
-    assert sum(item.put for item in items.values()) > 50 * rounds
     assert any(max(item.stays, default=0) > 1 for item in items.values())
 
 
@@ -137,6 +138,7 @@ async def wait_listed(group: Group) -> None:
             await process.answer(number)
 
 
+@pytest.mark.slow
 async def test_a_killed_process_is_unlisted_in_time_and_one_that_leaves_at_once(tmp_path: Path) -> None:
     """The others remove a killed leader when its lease has ended. They remove a process that leaves its block much
     earlier than that: here, its lease would last ten times as long as the test waits."""

@@ -100,6 +100,7 @@ class Contender:
         try:
             async with self.cluster.leading("job", ttl_s=ttl_s) as leadership:
                 taken.append(self.resource.write(leadership.token))
+                self._flag.with_name("stuck").touch()
                 while not self._flag.exists():
                     time.sleep(0.01)  # noqa: ASYNC251  # stuck, event loop and all
                 taken.append(self.resource.write(leadership.token))

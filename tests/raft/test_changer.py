@@ -129,7 +129,7 @@ def run(membership: Membership, command: str, changes: list[MemberChange]) -> Me
 
 
 @pytest.mark.parametrize("sequence", SEQUENCES.values(), ids=SEQUENCES)
-def test_sequence(sequence: str) -> None:
+def test_a_sequence_of_changes_gives_the_expected_configurations(sequence: str) -> None:
     """Each command gives the configuration and the progress behind the arrow, or is refused with that reason."""
     membership = Membership()
     tracker = Tracker(membership, inflight_messages_max=8)
@@ -171,7 +171,7 @@ def test_sequence(sequence: str) -> None:
         ),
     ],
 )
-def test_the_transition_decides(transition: Transition, words: str, expected: str) -> None:
+def test_the_transition_selects_a_simple_or_joint_change(transition: Transition, words: str, expected: str) -> None:
     """One voter changes at once, several through a joint configuration; a change may ask for one in any case."""
     before = Membership.of_voters({"1": "", "2": "", "3": ""})
     change = MembershipChange(tuple(change_of(word) for word in words.split()), transition)
@@ -181,7 +181,7 @@ def test_the_transition_decides(transition: Transition, words: str, expected: st
     assert expected == described(after, Tracker(after, inflight_messages_max=8)).split(" |")[0]
 
 
-def test_a_change_without_changes_leaves() -> None:
+def test_an_empty_change_leaves_the_joint_configuration() -> None:
     """The empty change is the one that leaves the joint configuration (etcd: LeaveJoint)."""
     joint = changer.enter_joint(Membership.of_voters({"1": ""}), [change_of("v2")], auto_leave=False)
 
@@ -193,7 +193,7 @@ def test_a_change_without_changes_leaves() -> None:
 # -- records -----------------------------------------------------------------------------------------------------------
 
 
-def test_a_record_comes_with_its_member_and_goes_with_it() -> None:
+def test_a_record_lasts_as_long_as_its_member() -> None:
     """An add sets what it tells; promotion, demotion and a joint configuration keep it; the removal drops it."""
     membership = Membership.of_voters({"1": "one"})
     add = MemberChange(ChangeKind.ADD_LEARNER, "2", address="two", incarnation="x", attributes={"zone": "b"})
@@ -212,7 +212,7 @@ def test_a_record_comes_with_its_member_and_goes_with_it() -> None:
     assert MemberRecord("") == again.members["2"]
 
 
-def test_an_incarnation_that_is_told_again_is_bound_where_it_was() -> None:
+def test_a_repeated_incarnation_keeps_its_binding_index() -> None:
     """A second binding would make an old claim newer than one that was bound in between."""
     membership = Membership.of_voters({"1": "one"})
     told = MembershipChange((MemberChange(ChangeKind.UPDATE, "1", incarnation="x"),))
@@ -284,7 +284,7 @@ def majorities(membership: Membership) -> list[set[str]]:
     ]
 
 
-def test_neighbouring_configurations_cannot_decide_apart() -> None:
+def test_majorities_of_consecutive_configurations_overlap() -> None:
     """Whatever two changes are made to whatever configuration: majorities before and after meet (thesis 4.1, 4.3)."""
     words = [kind + str(number) for kind in "vlr" for number in range(4)]
     steps = 0

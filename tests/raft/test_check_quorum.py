@@ -74,7 +74,7 @@ def test_a_leader_without_a_quorum_steps_down() -> None:
     assert (FOLLOWER, 1, NO_NODE) == (*peer.state, peer.raft.leader)
 
 
-def test_a_learner_is_no_quorum() -> None:
+def test_a_learner_does_not_count_towards_the_quorum() -> None:
     """That a learner answers keeps nobody in office."""
     membership = dataclasses.replace(voters(*"123"), learners=frozenset("4"))
     peer = Peer("1", membership, check_quorum=True, election_ticks=5)
@@ -117,7 +117,7 @@ def test_a_leader_is_superseded_when_it_is_silent() -> None:
     assert LEADER is network["3"].raft.role
 
 
-def test_votes_are_free_before_the_first_leader() -> None:
+def test_stickiness_does_not_apply_before_the_first_leader() -> None:
     """A node that has just started knows no leader to stick to (TestLeaderElectionWithCheckQuorum)."""
     network = three_that_check()
     network["3"].raft.randomized_election_ticks = ELECTION_TICKS + 2
@@ -153,7 +153,7 @@ def test_a_stuck_candidate_frees_itself() -> None:
     assert LEADER is network["3"].raft.role
 
 
-def test_who_is_no_voter_follows() -> None:
+def test_a_non_voter_never_campaigns() -> None:
     """A node that is not in its own configuration never campaigns (TestNonPromotableVoterWithCheckQuorum)."""
     # Upstream takes the node out of its own configuration by hand.
     peers = {"1": Peer("1", "12", check_quorum=True), "2": Peer("2", "1", check_quorum=True)}
@@ -209,7 +209,7 @@ def test_a_new_member_has_an_election_timeout_to_answer() -> None:
         pytest.param(0, True, True, id="the leader itself wants it"),
     ],
 )
-def test_the_rule_of_stickiness(pre_vote: bool, elapsed: int, transfer: bool, heard: bool) -> None:
+def test_votes_are_refused_while_a_leader_is_heard(pre_vote: bool, elapsed: int, transfer: bool, heard: bool) -> None:
     """Who heard from a leader within an election timeout passes over votes of a newer term: no answer, no new term."""
     peer = Peer(check_quorum=True, term=1)
     peer.step(Heartbeat(to="1", sender="2", term=1))
@@ -223,7 +223,7 @@ def test_the_rule_of_stickiness(pre_vote: bool, elapsed: int, transfer: bool, he
     assert (2 if heard and not pre_vote else 1) == peer.raft.term
 
 
-def test_a_leader_sticks_to_itself() -> None:
+def test_a_leader_ignores_vote_requests_under_stickiness() -> None:
     """A leader with a quorum passes over a candidate that has missed it."""
     peer = Peer(check_quorum=True)
     peer.lead()
@@ -242,7 +242,7 @@ def test_a_leader_sticks_to_itself() -> None:
     ids=["an append", "a heartbeat", "a snapshot"],
 )
 @pytest.mark.parametrize("config", [{"check_quorum": True}, {"pre_vote": True}], ids=["check-quorum", "pre-vote"])
-def test_a_stale_leader_is_told_the_newer_term(message: Message, config: dict[str, Any]) -> None:
+def test_a_stale_leader_learns_the_newer_term(message: Message, config: dict[str, Any]) -> None:
     """It cannot win back by itself who is in a newer term, so it has to step down."""
     peer = Peer(term=3, **config)
 

@@ -57,7 +57,7 @@ def test_one_of_several_voters_commits_nothing_alone() -> None:
         assert 1 == restarted_alone(members, terms(1, 1, 1), commit=1).raft.log.committed
 
 
-def test_the_only_voter_stops_where_others_come_to_vote() -> None:
+def test_the_only_voter_commits_alone_only_until_voters_are_added() -> None:
     """The change itself was its own to commit; what follows needs the others."""
     add = MembershipChange((MemberChange(ChangeKind.ADD_VOTER, "2"),))
     log = [Entry(1, 1), Entry(2, 1, add.encode(), EntryKind.MEMBERSHIP), Entry(3, 1, b"after")]
@@ -124,7 +124,7 @@ def test_the_first_entry_of_a_leader_commits_those_before_it() -> None:
         ([2, 1, 2, 2], terms(1, 1), 2, 0),
     ],
 )
-def test_what_a_majority_has_is_committed(matches: list[int], log: list[Entry], term: int, expected: int) -> None:
+def test_an_entry_on_a_majority_is_committed(matches: list[int], log: list[Entry], term: int, expected: int) -> None:
     """If it is of the leader's own term (TestCommit)."""
     raft = Peer("1", "1234"[: len(matches)], log=log, term=term).raft
     for progress, match in zip(raft.tracker.progress.values(), matches, strict=True):

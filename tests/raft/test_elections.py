@@ -55,7 +55,7 @@ def in_role(role: Role, *, term: int = 1) -> Peer:
         ),
     ],
 )
-def test_an_election(
+def test_a_majority_elects_a_leader(
     peers: list[dict[str, Any] | None], plain: tuple[Role, int], with_pre_vote: tuple[Role, int]
 ) -> None:
     """A majority elects, a minority leaves it open, longer logs refuse (TestLeaderElection, ...PreVote)."""
@@ -68,7 +68,7 @@ def test_an_election(
 
 
 @WITH_AND_WITHOUT_PRE_VOTE
-def test_leadership_goes_round(pre_vote: bool) -> None:
+def test_each_node_can_be_elected_in_turn(pre_vote: bool) -> None:
     """Each node can be elected from a working leader's cluster (TestLeaderCycle, TestLeaderCyclePreVote)."""
     network = three(pre_vote=pre_vote)
 
@@ -115,7 +115,9 @@ def test_a_leader_overwrites_newer_logs(pre_vote: bool) -> None:
         (CANDIDATE, 3, 3, "1", True),
     ],
 )
-def test_a_vote_within_the_term(role: Role, index: int, term: int, voted: str, refused: bool, pre_vote: bool) -> None:
+def test_a_vote_is_refused_for_an_older_log_or_a_second_candidate(
+    role: Role, index: int, term: int, voted: str, refused: bool, pre_vote: bool
+) -> None:
     """Own log L[2,2]: refused with an older log, or when the vote is given (TestRecvMsgVote, TestRecvMsgPreVote).
 
     The asker's log ends in (index, term); both are in the later one of their terms.
@@ -130,7 +132,7 @@ def test_a_vote_within_the_term(role: Role, index: int, term: int, voted: str, r
 
 
 @pytest.mark.parametrize("role", Role)
-def test_a_vote_from_any_role(role: Role) -> None:
+def test_any_role_grants_a_vote_in_a_newer_term(role: Role) -> None:
     """A candidate of a newer term with a newer log gets everybody's vote (TestVoteFromAnyState)."""
     peer = in_role(role)
 
@@ -141,7 +143,7 @@ def test_a_vote_from_any_role(role: Role) -> None:
 
 
 @pytest.mark.parametrize("role", Role)
-def test_a_pre_vote_from_any_role(role: Role) -> None:
+def test_any_role_grants_a_pre_vote(role: Role) -> None:
     """A pre-vote binds nobody: it is granted by everybody, and changes nothing (TestPreVoteFromAnyState)."""
     peer = in_role(role)
     before = (*peer.state, peer.raft.vote, peer.raft.leader)
@@ -152,7 +154,7 @@ def test_a_pre_vote_from_any_role(role: Role) -> None:
     assert before == (*peer.state, peer.raft.vote, peer.raft.leader)
 
 
-def test_duelling_candidates() -> None:
+def test_a_losing_candidate_unseats_the_leader() -> None:
     """A candidate with the shorter log loses, but its newer term unseats the leader (TestDuelingCandidates)."""
     network = three()
     network.cut("1", "3")
@@ -168,7 +170,7 @@ def test_duelling_candidates() -> None:
     ]
 
 
-def test_duelling_pre_candidates() -> None:
+def test_a_losing_pre_candidate_does_not_unseat_the_leader() -> None:
     """With pre-vote the same candidate disturbs nobody (TestDuelingPreCandidates, etcd#9333)."""
     network = three(pre_vote=True)
     network.cut("1", "3")
@@ -258,7 +260,7 @@ def test_a_candidate_follows_the_leader_of_its_term(kind: type[Message]) -> None
 
 
 @WITH_AND_WITHOUT_PRE_VOTE
-def test_the_own_vote_comes_after_the_election_is_lost(pre_vote: bool) -> None:
+def test_a_self_vote_after_a_lost_election_is_ignored(pre_vote: bool) -> None:
     """Another leader was heard of while it was on its way to the disk (TestCandidateSelfVoteAfterLostElection...)."""
     peer = Peer(pre_vote=pre_vote)
     peer.lazy = True
@@ -273,7 +275,7 @@ def test_the_own_vote_comes_after_the_election_is_lost(pre_vote: bool) -> None:
     assert (FOLLOWER, {}) == (peer.raft.role, peer.raft.tracker.votes)
 
 
-def test_the_own_pre_vote_comes_after_it_is_won() -> None:
+def test_a_late_self_pre_vote_is_ignored() -> None:
     """The others are enough; it says nothing in the election that follows.
 
     (TestCandidateDeliversPreCandidateSelfVoteAfterBecomingCandidate.)
@@ -295,7 +297,7 @@ def test_the_own_pre_vote_comes_after_it_is_won() -> None:
     assert LEADER is peer.raft.role
 
 
-def test_the_own_acknowledgement_comes_after_the_term_is_over() -> None:
+def test_a_self_acknowledgement_of_an_old_term_is_ignored() -> None:
     """The write of the old leader's entries ends when it follows another (TestLeaderMsgAppSelfAckAfterTermChange)."""
     peer = in_role(LEADER)
     peer.lazy = True
@@ -339,7 +341,7 @@ def test_a_late_pre_vote_is_not_counted_as_a_vote() -> None:
     assert (LEADER, 1) == peer.state
 
 
-def test_a_late_refusal_of_the_pre_vote_is_none_of_the_vote() -> None:
+def test_a_late_pre_vote_refusal_does_not_count_against_the_vote() -> None:
     """Whoever would not have been for it, as it heard a leader then, may be for it now."""
     peer = Peer(pre_vote=True)
     peer.node.campaign()
@@ -408,7 +410,7 @@ def test_the_election_timer_runs_on(message: Message) -> None:
 
 
 @pytest.mark.parametrize("pre_vote", [False, True])
-def test_who_knows_the_leader_of_a_term_elects_nobody_else_in_it(pre_vote: bool) -> None:
+def test_a_node_with_a_leader_grants_no_vote_in_that_term(pre_vote: bool) -> None:
     """That it has not voted for that one makes no difference, nor that it is only asked whether it would (etcd)."""
     peer = Peer(term=2)
     peer.step(Heartbeat(to="1", sender="2", term=2))
@@ -419,7 +421,7 @@ def test_who_knows_the_leader_of_a_term_elects_nobody_else_in_it(pre_vote: bool)
     assert NO_NODE == peer.raft.vote
 
 
-def test_a_refused_vote_does_not_delay_the_own_campaign() -> None:
+def test_refusing_a_vote_does_not_reset_the_election_timer() -> None:
     """A candidate that cannot win must not hold up one that can (5.2: only granting a vote resets the timer)."""
     peer = Peer(log=terms(1, 1), term=1, vote="3")
     peer.raft.election_elapsed = 9
@@ -446,7 +448,7 @@ def test_a_vote_stands_when_the_candidate_steps_down() -> None:
     ("elapsed", "probability", "exactly"),
     [(5, 0.0, True), (10, 0.1, False), (13, 0.4, False), (15, 0.6, False), (18, 0.9, False), (20, 1.0, True)],
 )
-def test_past_the_election_timeout(elapsed: int, probability: float, exactly: bool) -> None:
+def test_the_election_timeout_is_drawn_uniformly(elapsed: int, probability: float, exactly: bool) -> None:
     """The timeout is drawn evenly from [ET, 2 ET - 1] (TestPastElectionTimeout)."""
     peer = Peer("1", "1", election_ticks=10)
     draws = 4_000
@@ -460,7 +462,7 @@ def test_past_the_election_timeout(elapsed: int, probability: float, exactly: bo
 
 
 @pytest.mark.parametrize("role", Role)
-def test_everybody_steps_down_for_a_newer_term(role: Role) -> None:
+def test_every_role_steps_down_for_a_newer_term(role: Role) -> None:
     """By a vote request without knowing the leader yet, by an append with it (TestAllServerStepdown)."""
     last_index = 1 if role is LEADER else 0
     peer = in_role(role)

@@ -167,7 +167,7 @@ def test_an_unreachable_follower_is_found_again_without_proposals() -> None:
     assert ProgressState.REPLICATE is progress.state
 
 
-def test_who_awaits_a_snapshot_is_not_probed_when_its_connection_breaks() -> None:
+def test_a_follower_awaiting_a_snapshot_is_not_probed_after_a_disconnect() -> None:
     """The snapshot comes on another one: whoever sends it says what became of it."""
     peer, progress = leader_of("12", log=terms(1, 1, 1))
     progress.become_snapshot(3)
@@ -357,7 +357,7 @@ def test_the_log_stays_bounded_without_a_quorum() -> None:
     assert 0 == peer.raft.uncommitted_bytes
 
 
-def test_a_new_leadership_starts_with_an_empty_account() -> None:
+def test_a_new_leader_resets_the_uncommitted_size() -> None:
     """Entries of earlier terms are not counted, and their commit takes nothing off: the account never falls below 0."""
     network = three(uncommitted_bytes_max=len(SOME))
     network.campaign("1")

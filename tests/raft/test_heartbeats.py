@@ -13,7 +13,7 @@ from replikv.raft.stable import MemoryStorage
 
 
 @pytest.mark.parametrize(("commit", "committed"), [(3, 3), (1, 2)])
-def test_a_follower_commits_what_the_heartbeat_says(commit: int, committed: int) -> None:
+def test_a_heartbeat_advances_the_commit_index(commit: int, committed: int) -> None:
     """Forwards only; the answer hands the read position back (TestHandleHeartbeat)."""
     peer = Peer("1", "12", log=terms(1, 2, 3), term=3, commit=2)
 
@@ -37,7 +37,7 @@ def test_a_heartbeat_answer_of_a_follower_that_lags_is_answered_with_entries() -
     assert [] == peer.step(answer)
 
 
-def test_a_heartbeat_never_tells_more_than_the_follower_has() -> None:
+def test_a_heartbeat_never_commits_beyond_the_log_of_the_follower() -> None:
     """Its commit is the lower one of the leader's and the follower's match (TestBcastBeat)."""
     storage = MemoryStorage()
     storage.install(snapshot_at(1000, 1, "1", "2", "3"))

@@ -43,7 +43,7 @@ def broken(invariants: Invariants, raft: Raft, name: str) -> None:
         invariants.observe(raft)
 
 
-def test_what_is_right_passes(network: Network) -> None:
+def test_a_correct_cluster_passes(network: Network) -> None:
     """However often it is looked at."""
     for _ in range(2):
         for peer in network:
@@ -69,7 +69,7 @@ def test_election_safety_of_one_node(network: Network, leader: str) -> None:
     broken(watcher(network), raft, "election safety")
 
 
-def test_one_vote_per_term_of_a_node(network: Network) -> None:
+def test_a_changed_vote_is_detected(network: Network) -> None:
     """A vote that is turned within the term."""
     raft = network["2"].raft
     raft.vote = "3"
@@ -77,7 +77,7 @@ def test_one_vote_per_term_of_a_node(network: Network) -> None:
     broken(watcher(network), raft, "one vote per term")
 
 
-def test_one_vote_per_term_across_a_crash(network: Network) -> None:
+def test_a_vote_forgotten_in_a_crash_is_detected(network: Network) -> None:
     """A node that starts without the vote it has told, or tells another one yes (PySyncObj)."""
     invariants = watcher(network)
     invariants.restarted("2")
@@ -114,7 +114,7 @@ def test_log_matching_of_terms(network: Network, term: int) -> None:
     broken(watcher(network), network["2"].raft, "log matching")
 
 
-def test_log_matching_of_what_lies_behind() -> None:
+def test_differing_earlier_entries_break_log_matching() -> None:
     """The same entry behind different ones: no leader has sent both."""
     invariants = Invariants()
     invariants.observe(Peer("1", log=terms(1, 2), term=2).raft)
@@ -143,7 +143,7 @@ def test_state_machine_safety_of_the_commit_index(network: Network) -> None:
 
 
 @pytest.mark.parametrize("entry", [Entry(3, 2, b"two"), Entry(3, 1, b"other"), Entry(4, 1)])
-def test_state_machine_safety_of_what_is_applied(network: Network, entry: Entry) -> None:
+def test_a_wrongly_applied_entry_is_detected(network: Network, entry: Entry) -> None:
     """Another term, other data, or what is not committed."""
     with pytest.raises(InternalError, match=r"^state machine safety: "):
         watcher(network).observe_applied("2", [entry])
@@ -159,7 +159,7 @@ def test_linearizable_reads(network: Network, index: int) -> None:
         invariants.read_answered("2", ReadState(7, index))
 
 
-def test_reads_of_who_is_gone_are_not_looked_at(network: Network) -> None:
+def test_reads_of_crashed_clients_are_not_checked(network: Network) -> None:
     """A late answer to a client that is gone with its node, or to one that nobody knows of, serves nobody."""
     invariants = watcher(network)
     invariants.read_asked("2", 7)
@@ -210,7 +210,7 @@ def test_monotonic_positions(network: Network, change: Callable[[Raft], None]) -
         (RequestVote(to="1", sender="2", term=2), HardState(1, "2")),
     ],
 )
-def test_durable_before_told(message: Message, disk: HardState) -> None:
+def test_a_message_sent_before_its_state_is_durable_is_detected(message: Message, disk: HardState) -> None:
     """A term, a vote or entries that leave before they are on disk."""
     with pytest.raises(InternalError, match=r"^durable before sent: "):
         Invariants().observe_sent(message, storage_with(terms(1), term=disk.term, vote=disk.vote))
@@ -227,12 +227,12 @@ def test_durable_before_told(message: Message, disk: HardState) -> None:
         RequestVoteResponse(to="1", sender="2", term=1),
     ],
 )
-def test_what_rests_on_nothing_may_be_told(message: Message) -> None:
+def test_a_message_that_needs_no_sync_passes(message: Message) -> None:
     """What promises nothing, or promises what is there."""
     Invariants().observe_sent(message, storage_with(terms(1), term=1, vote="1"))
 
 
-def test_a_term_that_was_told_is_not_forgotten() -> None:
+def test_a_forgotten_term_is_detected() -> None:
     """The disk that it was told of is gone."""
     invariants = Invariants()
     invariants.observe_sent(AppendEntriesResponse(to="1", sender="2", term=3), storage_with(term=3))
@@ -260,7 +260,7 @@ def test_true_acknowledgements_of_other_entries(network: Network) -> None:
     broken(invariants, network["1"].raft, "true acknowledgements")
 
 
-def test_what_a_leader_believes_does_not_go_back(network: Network) -> None:
+def test_a_decreasing_match_index_is_detected(network: Network) -> None:
     """An acknowledgement that takes another one back (PySyncObj#167)."""
     progress = network["1"].raft.tracker.progress["2"]
     progress.match -= 1
@@ -268,7 +268,7 @@ def test_what_a_leader_believes_does_not_go_back(network: Network) -> None:
     broken(watcher(network), network["1"].raft, "monotonic positions")
 
 
-def test_one_change_at_a_time(network: Network) -> None:
+def test_overlapping_membership_changes_are_detected(network: Network) -> None:
     """A leader that appends a change behind one that it has not applied (thesis 4.1)."""
     raft = network["1"].raft
     change = MembershipChange((MemberChange(ChangeKind.ADD_LEARNER, "4"),)).encode()
@@ -279,7 +279,7 @@ def test_one_change_at_a_time(network: Network) -> None:
     broken(watcher(network), raft, "one change at a time")
 
 
-def test_one_configuration(network: Network) -> None:
+def test_differing_configurations_are_detected(network: Network) -> None:
     """Two nodes that have applied the same and know other members."""
     raft = network["2"].raft
     raft.tracker.switch(voters(*"1234"), 1)
@@ -287,7 +287,7 @@ def test_one_configuration(network: Network) -> None:
     broken(watcher(network), raft, "one configuration")
 
 
-def test_one_configuration_that_others_have_passed() -> None:
+def test_a_change_at_an_index_that_others_have_applied_is_detected() -> None:
     """A change that appears where others have been already."""
     invariants = Invariants()
     for node_id, index, members in (("1", 0, "123"), ("2", 9, "1234")):
@@ -324,7 +324,7 @@ def test_voters_and_learners(network: Network, membership: Membership) -> None:
     broken(watcher(network), raft, "voters and learners")
 
 
-def test_voters_and_learners_are_who_is_followed(network: Network) -> None:
+def test_a_member_without_progress_is_detected(network: Network) -> None:
     """A configuration without its progress."""
     raft = network["2"].raft
     raft.tracker.membership = dataclasses.replace(raft.membership, learners=frozenset("4"))

@@ -104,7 +104,7 @@ def test_leaving_waits_for_a_transfer_that_fails() -> None:
     assert not network["1"].raft.membership.joint
 
 
-def test_leaving_needs_no_room() -> None:
+def test_leaving_a_joint_configuration_ignores_the_uncommitted_limit() -> None:
     """The uncommitted tail is full: that must not keep the cluster in a joint configuration."""
     peer = Peer("1", "1", uncommitted_bytes_max=1)
     peer.lead()

@@ -69,7 +69,7 @@ def test_a_learner_can_vote(pre_vote: bool) -> None:
     assert [RequestVoteResponse(to="1", sender="2", term=2, pre_vote=pre_vote)] == sent
 
 
-def test_who_is_no_member_can_vote() -> None:
+def test_a_non_member_can_vote() -> None:
     """A node that was added may not have learnt it, and its vote may be the one that is needed (thesis 4.2.2)."""
     peer = Peer("4", "")
 
@@ -122,13 +122,15 @@ def test_a_read_asks_voters_only() -> None:
 
 
 def test_a_learner_hears_some_of_the_heartbeats() -> None:
-    """Three in each election timeout, wherever that begins; a voter hears all ten."""
+    """One in seven, and three in each election timeout while it lacks entries; a voter hears all ten."""
     leader = leader_of_a_learner(election_ticks=10)
     heard = [[message.to for message in only(leader.tick(), Heartbeat)] for _ in range(40)]
 
     assert all("2" in ids and "3" in ids for ids in heard)
     for start in range(30):
-        assert 3 <= sum("4" in ids for ids in heard[start : start + 10]) <= 4
+        assert 1 == sum("4" in ids for ids in heard[start : start + 7])
+    leader.node.propose(b"lost")
+    assert 3 <= [message.to for message in only(leader.tick(10), Heartbeat)].count("4") <= 5
 
 
 def test_a_learner_whose_log_is_being_found_hears_every_heartbeat() -> None:

@@ -160,7 +160,7 @@ def test_scan_fills_its_pages() -> None:
     assert {2} == {len(page) for page in pages_of(101, 199, 2 * S)}
 
 
-def test_scan_stops_when_told() -> None:
+def test_the_visitor_can_stop_a_scan() -> None:
     """The visitor decides after each page whether to go on."""
     visited = []
 

@@ -62,7 +62,7 @@ def test_a_second_change_is_refused() -> None:
     assert (2, 2) == (peer.raft.log.last_index(), peer.raft.pending_membership_index)
 
 
-def test_committed_is_not_applied() -> None:
+def test_a_committed_change_is_pending_until_applied() -> None:
     """A change that is committed and not applied yet is still under way."""
     peer = Peer("1", "12")
     peer.lead()
@@ -111,7 +111,7 @@ def test_a_new_leader_does_not_know_what_its_log_holds(log: list[Entry], pending
         ),
     ],
 )
-def test_what_makes_no_sense_does_not_enter_the_log(membership: Membership, words: str, reason: str) -> None:
+def test_an_invalid_change_does_not_enter_the_log(membership: Membership, words: str, reason: str) -> None:
     """The reason is told, and a later change is not held up by it."""
     peer = Peer("1", membership)
     peer.lead()
@@ -149,7 +149,7 @@ def test_records_change_without_a_quorum_rule() -> None:
 # -- applying it -------------------------------------------------------------------------------------------------------
 
 
-def test_add_a_node() -> None:
+def test_a_node_can_be_added() -> None:
     """TestAddNode."""
     peer = Peer("1", "1")
 
@@ -159,7 +159,7 @@ def test_add_a_node() -> None:
     assert 1 == peer.raft.membership_index
 
 
-def test_add_a_learner_and_change_sides() -> None:
+def test_a_learner_can_be_added_promoted_and_demoted() -> None:
     """Add one, promote it, demote oneself, promote oneself: the flags follow (TestAddLearner)."""
     peer = Peer("1", "1")
     told = []
@@ -172,7 +172,7 @@ def test_add_a_learner_and_change_sides() -> None:
 
 
 @pytest.mark.parametrize("membership", [voters(*"12"), Membership(voters=frozenset("1"), learners=frozenset("2"))])
-def test_remove_a_node(membership: Membership) -> None:
+def test_any_node_but_the_last_voter_can_be_removed(membership: Membership) -> None:
     """A voter or a learner goes; the last voter cannot (TestRemoveNode, TestRemoveLearner)."""
     peer = Peer("1", membership)
 
@@ -294,7 +294,7 @@ def test_a_snapshot_from_before_a_member_is_not_sent_to_it() -> None:
     assert [InstallSnapshot(to="2", sender="1", term=1, snapshot=metadata)] == only(sent, InstallSnapshot)
 
 
-def test_whoever_leads_no_more_wants_no_snapshot() -> None:
+def test_a_former_leader_requests_no_snapshot() -> None:
     """Who needs one is the next leader's concern."""
     storage = MemoryStorage()
     storage.install(snapshot_at(10, 1, "1"))

@@ -39,7 +39,7 @@ def leader() -> Peer:
 
 
 @pytest.mark.parametrize("role", [Role.PRE_CANDIDATE, Role.CANDIDATE])
-def test_25_votes_of_non_members_elect_nobody(role: Role) -> None:
+def test_25_votes_of_non_members_elect_no_leader(role: Role) -> None:
     """Learners, strangers, and the same voter many times, are no majority of three."""
     peer, pre_vote = candidate(role), role is Role.PRE_CANDIDATE
     for sender in ("4", "stranger", "", "1", "4", "5", "6", "7"):
@@ -48,7 +48,7 @@ def test_25_votes_of_non_members_elect_nobody(role: Role) -> None:
 
 
 @pytest.mark.parametrize("role", [Role.PRE_CANDIDATE, Role.CANDIDATE])
-def test_25_refusals_of_non_members_end_no_election(role: Role) -> None:
+def test_refusals_of_non_members_end_no_election(role: Role) -> None:
     """Nor do they lose it: one voter's vote still wins it."""
     peer = candidate(role)
     pre_vote = role is Role.PRE_CANDIDATE
@@ -62,7 +62,7 @@ def test_25_refusals_of_non_members_end_no_election(role: Role) -> None:
 
 @pytest.mark.parametrize("sender", ["2", "4", "stranger"])
 @pytest.mark.parametrize("pre_vote", [False, True])
-def test_25_a_leader_votes_for_nobody_in_its_term(sender: str, pre_vote: bool) -> None:
+def test_25_a_leader_grants_no_vote_in_its_term(sender: str, pre_vote: bool) -> None:
     """However long the log of the one that asks."""
     peer = leader()
     term = peer.raft.term
@@ -78,7 +78,7 @@ def test_25_a_leader_votes_for_nobody_in_its_term(sender: str, pre_vote: bool) -
 
 
 @pytest.mark.parametrize("sender", ["4", "stranger", "", "1"])
-def test_25_acknowledgements_of_non_members_commit_nothing(sender: str) -> None:
+def test_acknowledgements_of_non_members_commit_nothing(sender: str) -> None:
     """What only they have is on no majority's disks."""
     peer = leader()
     index = peer.node.propose(b"data")
@@ -90,7 +90,7 @@ def test_25_acknowledgements_of_non_members_commit_nothing(sender: str) -> None:
     assert index == peer.raft.log.committed
 
 
-def test_25_a_vote_is_given_once_in_a_term() -> None:
+def test_a_vote_is_given_once_in_a_term() -> None:
     """Whoever asks, member or not."""
     peer = Peer(members=MEMBERS, log=terms(1), term=1)
     answers = [

@@ -110,7 +110,7 @@ def test_an_election_is_started_after_the_timeout(role: Role) -> None:
         (5, "", Role.CANDIDATE),
     ],
 )
-def test_one_round_of_votes(size: int, answers: str, role: Role) -> None:
+def test_a_majority_of_grants_or_refusals_decides_an_election(size: int, answers: str, role: Role) -> None:
     """A majority of grants elects, a majority of refusals ends it, all else waits (TestLeaderElectionInOneRoundRPC)."""
     peer = Peer("1", "12345"[:size])
     peer.node.campaign()
@@ -247,7 +247,7 @@ def test_an_entry_is_committed_by_a_majority() -> None:
         (5, "2345", True),
     ],
 )
-def test_acknowledgements_commit(size: int, acceptors: str, committed: bool) -> None:
+def test_a_majority_of_acknowledgements_commits_an_entry(size: int, acceptors: str, committed: bool) -> None:
     """An entry commits once it is on a majority of disks, the leader's included (5.3; TestLeaderAcknowledgeCommit)."""
     peer = Peer("1", "12345"[:size])
     peer.lead()
@@ -337,7 +337,7 @@ def test_a_follower_checks_the_previous_entry(
         ((0, 0), terms(3), terms(3), terms(3)),
     ],
 )
-def test_a_follower_deletes_what_conflicts(
+def test_a_follower_deletes_conflicting_entries(
     previous: tuple[int, int], entries: list[Entry], log: list[Entry], unstable: list[Entry]
 ) -> None:
     """Only what conflicts, and all that follows it; the rest is left (5.3; TestFollowerAppendEntries, akka-raft#66)."""
@@ -365,7 +365,7 @@ def test_a_follower_deletes_what_conflicts(
         pytest.param(terms(1, 1, 1, 2, 2, 2, 3, 3, 3, 3, 3), id="f"),
     ],
 )
-def test_logs_are_brought_together(follower: list[Entry]) -> None:
+def test_follower_logs_converge_to_the_leader(follower: list[Entry]) -> None:
     """Whatever a follower misses or has too much of, it ends up with the leader's log (5.3, figure 7).
 
     TestLeaderSyncFollowerLog. The third node only votes, by hand.
@@ -391,7 +391,7 @@ def test_logs_are_brought_together(follower: list[Entry]) -> None:
 
 
 @pytest.mark.parametrize(("log", "term"), [(terms(1), 2), (terms(1, 2), 3)])
-def test_a_vote_request_tells_the_own_log(log: list[Entry], term: int) -> None:
+def test_a_vote_request_has_the_last_index_and_term(log: list[Entry], term: int) -> None:
     """A candidate says where its log ends (5.4.1; TestVoteRequest)."""
     peer = Peer()
     peer.step(AppendEntries(to="1", sender="2", term=term - 1, entries=tuple(log)))
@@ -427,7 +427,7 @@ def test_a_voter_refuses_an_older_log(log: list[Entry], last_term: int, last_ind
 
 
 @pytest.mark.parametrize(("index", "committed"), [(1, 0), (2, 0), (3, 3)])
-def test_only_entries_of_the_own_term_are_committed_by_counting(index: int, committed: int) -> None:
+def test_only_entries_of_the_current_term_are_committed_by_counting(index: int, committed: int) -> None:
     """Figure 8: an older term's entry commits only under one of the leader's own (5.4.2, logcabin#44).
 
     TestLeaderOnlyCommitsLogFromCurrentTerm.

@@ -248,6 +248,7 @@ PLANTS: list[tuple[Plant, str, int]] = [
 """The bug, the invariant that it breaks, and the seed to begin with: where it last showed, which saves time."""
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize(("plant", "invariant", "first"), PLANTS, ids=[plant.__name__ for plant, *_ in PLANTS])
 def test_a_planted_bug_is_found(plant: Plant, invariant: str, first: int, monkeypatch: pytest.MonkeyPatch) -> None:

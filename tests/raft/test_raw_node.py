@@ -74,7 +74,7 @@ def test_a_node_restarts_from_a_snapshot() -> None:
         ({"read_lease": True}, "check_quorum"),
     ],
 )
-def test_what_cannot_work_is_not_taken(config: dict[str, int], reason: str) -> None:
+def test_an_invalid_configuration_is_refused(config: dict[str, int], reason: str) -> None:
     """A node that could never elect or never send says so at once (etcd: Config.validate)."""
     with pytest.raises(ConfigurationError, match=reason):
         Config(**{"node_id": "1", **config})  # type: ignore[arg-type]
@@ -153,7 +153,7 @@ def test_a_commit_index_is_written_where_it_is_asked_for() -> None:
     assert not peer.node.has_ready()
 
 
-def test_a_commit_index_is_told_once() -> None:
+def test_a_commit_index_is_sent_once() -> None:
     """With ``commit_rides_along``: by the next entries, or when it is asked for; then there is nothing more to tell."""
     for proposes in (False, True):
         peer = Peer("1", "123", commit_rides_along=True)
@@ -206,7 +206,7 @@ def test_writes_may_be_under_way_at_once() -> None:
     assert [(2, [b"one"]), (3, [b"two"]), (4, [b"three"])] == committed
 
 
-def test_what_was_committed_without_the_own_disk_waits_for_it() -> None:
+def test_committed_entries_are_applied_only_when_locally_durable() -> None:
     """The others are a majority; applied state is never ahead of the own log.
 
     Upstream may apply it before (async_storage_writes_apply_nonlocally_committed).
@@ -314,7 +314,7 @@ def with_records_of(expected: Membership, after: Membership) -> Membership:
     return dataclasses.replace(after, members={})
 
 
-def test_a_member_that_is_added_twice() -> None:
+def test_a_member_that_is_added_twice_changes_nothing() -> None:
     """Changes nothing, and holds up no later change (TestRawNodeProposeAddDuplicateNode, TestNodeProposeAddDuplicate).
 
     Each is an entry of its own.
@@ -330,7 +330,7 @@ def test_a_member_that_is_added_twice() -> None:
     assert frozenset("12") == peer.raft.membership.voters
 
 
-def test_strangers_are_not_heard() -> None:
+def test_answers_of_non_members_are_ignored() -> None:
     """Answers of who is no member change nothing, and stop nothing (etcd: ErrStepPeerNotFound)."""
     peer = Peer("1", "12")
     peer.lead()

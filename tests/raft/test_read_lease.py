@@ -123,7 +123,7 @@ def test_answers_after_the_end_give_no_lease() -> None:
     assert [] == read_at(peer, 100.0)
 
 
-def test_a_stopped_process_asks() -> None:
+def test_a_paused_leader_confirms_reads_with_a_quorum() -> None:
     """Ticks stand still while a process is stopped, time does not: the read goes by ReadIndex (tikv#964)."""
     peer = under_lease()
     answer(peer)
@@ -137,7 +137,7 @@ def test_a_stopped_process_asks() -> None:
     assert 1 == len(peer.reads)
 
 
-def test_without_the_time_there_is_no_lease() -> None:
+def test_a_lease_needs_the_time_of_the_current_turn() -> None:
     """What was told holds for one turn: a runtime that forgets it gets ReadIndex, and no stale read."""
     peer = under_lease()
     answer(peer)
@@ -149,7 +149,7 @@ def test_without_the_time_there_is_no_lease() -> None:
     assert 1 == len(peer.reads)
 
 
-def test_time_does_not_go_back() -> None:
+def test_a_clock_that_goes_back_is_refused() -> None:
     """A clock that does is none to base a lease on."""
     peer = Peer()
     peer.node.tell_time(2.0)
@@ -214,7 +214,7 @@ def test_a_new_leader_has_no_lease() -> None:
     assert 1 == len(peer.raft.reads.postponed)
 
 
-def test_a_transfer_ends_the_lease_for_good() -> None:
+def test_a_transfer_ends_the_lease_for_the_term() -> None:
     """Votes for the successor break the promise, whenever the request arrives, though the transfer is given up."""
     peer = under_lease()
     answer(peer)
@@ -296,7 +296,7 @@ def test_the_promise_outlives_a_newer_term() -> None:
     assert [] == peer.step(RequestVote(to="1", sender="3", term=3, last_index=9, last_term=1, pre_vote=True))
 
 
-def test_who_promised_does_not_campaign_by_hand() -> None:
+def test_a_node_bound_by_a_promise_refuses_to_campaign() -> None:
     """The own vote is promised as well; the leader's request is another matter."""
     peer = Peer(term=1, check_quorum=True, read_lease=True)
     peer.step(Heartbeat(to="1", sender="2", term=1))
@@ -308,7 +308,7 @@ def test_who_promised_does_not_campaign_by_hand() -> None:
     assert (Role.CANDIDATE, 2) == peer.state
 
 
-def test_nobody_is_elected_while_a_lease_lasts() -> None:
+def test_no_leader_is_elected_while_a_lease_lasts() -> None:
     """A leader that is cut off right after its heartbeats were answered serves no read once another could write."""
     network = three_under_lease()
     network.isolate("1")

@@ -156,7 +156,7 @@ def test_without_a_leader_a_read_is_refused() -> None:
     assert [] == peer.step(ReadIndex(to="1", sender="2", context=7))
 
 
-def test_a_read_does_not_go_in_circles() -> None:
+def test_a_read_is_forwarded_a_limited_number_of_times() -> None:
     """Two that take each other for the leader pass a read on only a few times."""
     network = net(FRESH, FRESH, FRESH)
     network["1"].raft.become_follower(1, "2")

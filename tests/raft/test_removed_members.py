@@ -24,7 +24,7 @@ from replikv.raft.roles import Role
 FOLLOWER, CANDIDATE, LEADER = Role.FOLLOWER, Role.CANDIDATE, Role.LEADER
 
 
-def test_who_is_removed_is_told() -> None:
+def test_a_removed_member_learns_of_its_removal() -> None:
     """With the commit of its removal: nobody tells it later. By a heartbeat when its window is full, and then no more
     than it is known to have.
     """
@@ -187,7 +187,7 @@ def test_a_removed_node_does_not_hold_up_the_others() -> None:
         pytest.param(0, 0, 1, id="nothing is told"),
     ],
 )
-def test_votes_tell_what_is_committed(commit: int, commit_term: int, committed: int) -> None:
+def test_vote_messages_carry_the_commit_index(commit: int, commit_term: int, committed: int) -> None:
     """A voter that refuses learns from the candidate, as that from its refusal: whatever the own log has as well."""
     request = RequestVote(to="1", sender="2", term=1, commit=commit, commit_term=commit_term)
     voter = Peer(log=terms(1, 1, 1), term=1, commit=1)
@@ -201,7 +201,7 @@ def test_votes_tell_what_is_committed(commit: int, commit_term: int, committed: 
     assert (CANDIDATE, committed) == (candidate.raft.role, candidate.raft.log.committed)
 
 
-def test_a_granted_vote_tells_what_is_committed():
+def test_a_granted_vote_carries_the_commit_index():
     """Both old voters are replaced, and one is gone for good: only the other knows that neither is needed any more."""
     joint = Membership(voters=frozenset("34"), outgoing=frozenset("12"))
     log = [*terms(1), entry_of(MembershipChange(), index=2)]
@@ -222,7 +222,7 @@ def test_a_granted_vote_tells_what_is_committed():
 
 
 @pytest.mark.parametrize("removed", ["2", "23"])
-def test_who_is_left_needs_nobody_who_was_removed(removed: str) -> None:
+def test_remaining_members_restart_without_the_removed_ones(removed: str) -> None:
     """Once a change is applied its commit is on disk, too: a restart knows it, and needs no vote of who is gone."""
     members = "1" + removed
     network = Network({node_id: Peer(node_id, members) for node_id in members})

@@ -120,7 +120,7 @@ def test_a_follower_refuses_proposals() -> None:
         pytest.param((2, 2), [], 4, False, 2, 2, id="and nothing beyond it"),
     ],
 )
-def test_an_append(
+def test_an_append_is_checked_against_the_previous_entry(
     previous: tuple[int, int], entries: list[Entry], commit: int, rejected: bool, last: int, committed: int
 ) -> None:
     """Own log L[1,2], term 2 (5.3, figure 2; TestHandleMsgApp). previous = (term, index)."""
@@ -199,7 +199,7 @@ def test_a_late_acknowledgement_takes_nothing_back() -> None:
         assert (4, 4) == (peer.raft.tracker.progress["2"].match, peer.raft.log.committed)
 
 
-def test_what_is_committed_here_is_told_to_a_leader_that_asks_below() -> None:
+def test_an_append_below_the_commit_index_is_answered_with_that_index() -> None:
     """An append below the commit index is answered with that, also when it is compacted here (RedisLabs/raft#49)."""
     peer = Peer()
     entries = tuple(terms(1, 1, 1, 1))
@@ -244,7 +244,7 @@ def test_diverging_logs_meet_in_one_rejection(leader_log: list[Entry], follower_
     assert network["1"].log == network["2"].log
 
 
-def test_another_entry_than_the_last_that_is_committed_is_a_bug() -> None:
+def test_a_conflict_with_the_last_committed_entry_is_a_bug() -> None:
     """Committed entries are never replaced, up to the last one: two histories cannot both be kept."""
     for index in (2, 3):
         peer = Peer(log=terms(1, 1, 1), term=1, commit=3)
@@ -261,7 +261,7 @@ def test_another_entry_than_the_last_that_is_committed_is_a_bug() -> None:
             )
 
 
-def test_all_logs_of_figure_7_are_brought_together() -> None:
+def test_all_logs_of_figure_7_converge() -> None:
     """The leader finds where each of them parts from its own, in one probe or two (5.3; probe_and_replicate)."""
     logs = [
         terms(1, 1, 1, 4, 4, 5, 5, 6, 6, 6),

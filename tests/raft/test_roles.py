@@ -45,7 +45,9 @@ BECOME: dict[Role, Callable[[Raft, int], None]] = {
         (LEADER, LEADER, 0, "1"),
     ],
 )
-def test_transition(before: Role, after: Role, term: int | None, leader: str | None) -> None:
+def test_only_valid_role_transitions_are_allowed(
+    before: Role, after: Role, term: int | None, leader: str | None
+) -> None:
     """A node in role ``before``, set by hand in term 0, becomes ``after``, or the step is refused as a bug."""
     raft = Peer("1", "1").raft
     raft.role = before

@@ -41,7 +41,7 @@ def leader_with_snapshot(snapshot: SnapshotMetadata = TESTED) -> tuple[Peer, Pro
 # -- taking one --------------------------------------------------------------------------------------------------------
 
 
-def test_restore() -> None:
+def test_a_snapshot_replaces_the_log() -> None:
     """It takes the place of the log, and brings its members; the same again is no news (TestRestore)."""
     peer = Peer("1", "12")
     snapshot = snapshot_at(11, 11, "1", "2", "3")
@@ -122,7 +122,7 @@ def test_a_snapshot_without_the_receiver_is_refused() -> None:
     assert (1, 0) == (peer.raft.log.last_index(), peer.raft.log.committed)
 
 
-def test_a_snapshot_of_what_is_there_is_not_taken() -> None:
+def test_a_snapshot_covered_by_the_log_is_not_installed() -> None:
     """An older one is no news; one that matches the log moves the commit index (TestRestoreIgnoreSnapshot)."""
     peer = Peer("1", "12", log=terms(1, 1, 1), term=1, commit=1)
 
@@ -133,7 +133,7 @@ def test_a_snapshot_of_what_is_there_is_not_taken() -> None:
     assert (2, 3) == (peer.raft.log.committed, peer.raft.log.last_index())
 
 
-def test_only_a_follower_takes_one() -> None:
+def test_only_a_follower_installs_a_snapshot() -> None:
     """Who is sent one by a leader of its term follows it by then."""
     peer = Peer("1", "12")
     peer.raft.become_candidate()
@@ -211,7 +211,7 @@ def test_a_snapshot_is_sent_where_entries_are_gone() -> None:
     assert [InstallSnapshot(to="2", sender="1", term=peer.raft.term, snapshot=TESTED)] == sent
 
 
-def test_nothing_is_sent_to_who_is_not_there() -> None:
+def test_no_snapshot_is_sent_to_an_inactive_follower() -> None:
     """A snapshot is too much to lose (TestIgnoreProvidingSnap)."""
     peer, progress = leader_with_snapshot()
     progress.next = peer.raft.log.first_index() - 1
@@ -222,7 +222,7 @@ def test_nothing_is_sent_to_who_is_not_there() -> None:
     assert [] == peer.take()
 
 
-def test_the_snapshot_on_its_way_is_known() -> None:
+def test_the_index_of_a_pending_snapshot_is_recorded() -> None:
     """Its index, so that what follows can be sent behind it (TestSendingSnapshotSetPendingSnapshot)."""
     peer, progress = leader_with_snapshot()
     progress.next = peer.raft.log.first_index()
@@ -249,7 +249,7 @@ def test_entries_wait_while_a_snapshot_is_on_its_way() -> None:
         pytest.param(False, 12, id="taken: go on behind it (TestSnapshotSucceed)"),
     ],
 )
-def test_what_became_of_the_snapshot(failed: bool, next_index: int) -> None:
+def test_a_follower_is_probed_after_a_snapshot_report(failed: bool, next_index: int) -> None:
     """The follower is probed again, after its next answer to a heartbeat."""
     peer, progress = leader_with_snapshot()
     progress.next = 1
@@ -262,7 +262,7 @@ def test_what_became_of_the_snapshot(failed: bool, next_index: int) -> None:
     assert [] == peer.take()
 
 
-def test_reports_about_others_are_passed_over() -> None:
+def test_stale_snapshot_reports_are_ignored() -> None:
     """Late ones: of who is gone, or has caught up otherwise."""
     peer, progress = leader_with_snapshot()
     progress.become_replicate()

@@ -12,7 +12,7 @@ import pytest
 from storms import STEPS, Storm
 
 STORMS = int(os.environ.get("REPLIKV_STORMS", "120"))
-BLOCK = 30
+BLOCK = 10
 """Seeds to a test: a failing one is in its notes."""
 
 ENOUGH = {
@@ -32,14 +32,16 @@ ENOUGH = {
 }
 
 
+@pytest.mark.sampled(every=12)
 @pytest.mark.parametrize("first", range(0, STORMS, BLOCK))
-def test_a_storm_breaks_nothing_and_ends(first: int) -> None:
+def test_random_faults_break_no_invariant_and_the_cluster_recovers(first: int) -> None:
     """Whatever the weather, no invariant breaks and no read goes back; when it clears, the cluster works again."""
     for seed in range(first, min(first + BLOCK, STORMS)):
         Storm(seed).run(STEPS)
 
 
-def test_storms_are_storms() -> None:
+@pytest.mark.slow
+def test_random_runs_cover_every_kind_of_fault() -> None:
     """Together they see enough of everything that may go wrong, or they would prove little."""
     storms = [Storm(seed) for seed in range(100)]
     for storm in storms:
@@ -53,7 +55,7 @@ def test_storms_are_storms() -> None:
     assert {} == missing
 
 
-def test_a_storm_is_a_function_of_its_seed() -> None:
+def test_a_random_run_is_a_function_of_its_seed() -> None:
     """What failed once can be looked at."""
 
     def told(seed: int) -> list[str]:

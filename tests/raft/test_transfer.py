@@ -64,7 +64,7 @@ def leads(network: Network, node_id: str) -> None:
 
 
 @pytest.mark.parametrize("at", ["1", "2", "3"])
-def test_to_a_node_that_is_up_to_date(at: str) -> None:
+def test_a_transfer_to_an_up_to_date_node_is_immediate(at: str) -> None:
     """At once, and back, asked at the leader or at a follower (...ToUpToDateNode, ...ToUpToDateNodeFromFollower).
 
     Upstream proposes at 1 in between, which forwards to 2; here the core forwards nothing.
@@ -80,7 +80,7 @@ def test_to_a_node_that_is_up_to_date(at: str) -> None:
 
 
 @pytest.mark.parametrize("pre_vote", [False, True])
-def test_with_stickiness(pre_vote: bool) -> None:
+def test_a_transfer_overrides_leader_stickiness(pre_vote: bool) -> None:
     """The leader's own wish overrides leader stickiness, and no pre-vote is asked for (...WithCheckQuorum)."""
     network = led_by_1(check_quorum=True, pre_vote=pre_vote)
     for _ in range(3):
@@ -96,7 +96,7 @@ def test_with_stickiness(pre_vote: bool) -> None:
     leads(network, "1")
 
 
-def test_to_a_slow_follower() -> None:
+def test_a_slow_successor_catches_up_first() -> None:
     """It is brought up to date first, and told to campaign then (...ToSlowFollower)."""
     network = led_by_1()
     network.isolate("3")
@@ -112,7 +112,7 @@ def test_to_a_slow_follower() -> None:
     assert to_3.index(AppendEntries) < to_3.index(TimeoutNow)
 
 
-def test_after_a_snapshot() -> None:
+def test_a_successor_campaigns_after_its_snapshot() -> None:
     """A successor that needs a snapshot campaigns after it has taken that (...AfterSnapshot)."""
     network = led_by_1()
     network.isolate("3")
@@ -154,7 +154,7 @@ def test_the_successor_campaigns_though_another_was_asked_first() -> None:
 
 @pytest.mark.parametrize("to", ["1", "4"], ids=["itself", "nobody"])
 @pytest.mark.parametrize("at", ["1", "2"])
-def test_to_nobody_else(to: str, at: str) -> None:
+def test_a_transfer_to_the_leader_or_a_non_member_does_nothing(to: str, at: str) -> None:
     """The leader itself, or who is no member, is no successor (...ToSelf, ...ToNonExistingNode)."""
     network = led_by_1()
 
@@ -163,7 +163,7 @@ def test_to_nobody_else(to: str, at: str) -> None:
     leads(network, "1")
 
 
-def test_to_a_learner() -> None:
+def test_a_transfer_to_a_learner_does_nothing() -> None:
     """It cannot be elected, so it is not asked (raft-rs: TestLeaderTransferToLearner)."""
     membership = Membership(voters=frozenset("12"), learners=frozenset("3"))
     network = Network({node_id: Peer(node_id, membership) for node_id in "123"})
@@ -174,7 +174,7 @@ def test_to_a_learner() -> None:
     leads(network, "1")
 
 
-def test_without_a_leader_there_is_nobody_to_ask() -> None:
+def test_a_transfer_request_without_a_leader_is_dropped() -> None:
     """Neither a follower of nobody nor a candidate passes it on."""
     peer = Peer()
     assert not peer.node.transfer_leadership("2")
@@ -185,7 +185,7 @@ def test_without_a_leader_there_is_nobody_to_ask() -> None:
     assert [] == peer.step(TransferLeadership(to="1", sender="3", term=1, transferee="2"))
 
 
-def test_a_request_of_an_old_term_is_passed_over() -> None:
+def test_a_request_of_an_old_term_is_ignored() -> None:
     """It was meant for a leader that was."""
     network = led_by_1()
     network.campaign("2")
@@ -198,7 +198,7 @@ def test_a_request_of_an_old_term_is_passed_over() -> None:
 # -- how it ends without success ---------------------------------------------------------------------------------------
 
 
-def test_it_is_given_up_after_an_election_timeout() -> None:
+def test_a_transfer_is_abandoned_after_an_election_timeout() -> None:
     """Until then it is pending (...Timeout)."""
     network = pending()
     for _ in range(HEARTBEAT_TICKS):
@@ -211,7 +211,7 @@ def test_it_is_given_up_after_an_election_timeout() -> None:
     assert (LEADER, NO_NODE) == (network["1"].raft.role, network["1"].raft.transferee)
 
 
-def test_it_has_a_whole_election_timeout() -> None:
+def test_a_transfer_gets_a_whole_election_timeout() -> None:
     """However long ago the leader last looked for its quorum."""
     network = three()
     network.campaign("1")
@@ -258,7 +258,7 @@ def test_proposals_are_refused_meanwhile() -> None:
     assert 2 == network["1"].raft.log.committed
 
 
-def test_a_newer_term_ends_it() -> None:
+def test_a_newer_term_ends_a_transfer() -> None:
     """Somebody else was elected meanwhile (...ReceiveHigherTermVote)."""
     network = pending()
 
@@ -268,7 +268,7 @@ def test_a_newer_term_ends_it() -> None:
     assert ("2", NO_NODE) == (network["1"].raft.leader, network["1"].raft.transferee)
 
 
-def test_back_to_the_leader() -> None:
+def test_a_transfer_to_the_leader_cancels_a_pending_one() -> None:
     """Asking for the leader itself ends what is pending (...Back)."""
     network = pending()
 
@@ -288,7 +288,7 @@ def test_back_to_the_leader() -> None:
         ),
     ],
 )
-def test_a_successor_that_is_none_any_more(changes: list[MemberChange]) -> None:
+def test_a_transfer_ends_when_the_successor_loses_its_vote(changes: list[MemberChange]) -> None:
     """It is removed or demoted while it is awaited: the transfer ends (...RemoveNode, ...DemoteNode).
 
     The change is in the log when the transfer begins: a leader that hands over takes no proposals.
@@ -310,7 +310,7 @@ def test_a_successor_that_is_none_any_more(changes: list[MemberChange]) -> None:
     assert (False, False) == ("3" in membership.voters, membership.joint)
 
 
-def test_a_node_that_is_no_member_does_not_campaign() -> None:
+def test_a_non_member_does_not_campaign() -> None:
     """Nor does it count votes that it did not ask for (TestTransferNonMember)."""
     peer = Peer("1", "234")
 
@@ -336,7 +336,7 @@ def test_only_a_follower_takes_the_request(pre_vote: bool) -> None:
 # -- whom to hand over to ----------------------------------------------------------------------------------------------
 
 
-def test_the_best_successor_lacks_least() -> None:
+def test_the_most_up_to_date_voter_is_the_successor() -> None:
     """Of the voters that were heard of; of equals any, but always the same."""
     network = net({}, {}, {}, {}, {})
     network.campaign("1")
@@ -361,7 +361,7 @@ def test_a_single_voter_has_no_successor() -> None:
     assert NO_NODE == peer.node.successor()
 
 
-def test_an_acknowledgement_of_the_last_entry_completes_it() -> None:
+def test_an_acknowledgement_of_the_last_entry_completes_a_transfer() -> None:
     """Told with the acknowledgement that shows it has everything, not before, and not for anybody else's."""
     peer = Peer()
     peer.lead()

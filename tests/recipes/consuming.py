@@ -6,7 +6,7 @@ import contextlib
 from typing import Any
 
 import trio
-from clusters import peer_of
+from support.clusters import peer_of
 
 from replikv import Cluster, Store
 from replikv.recipes import Queue

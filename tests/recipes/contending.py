@@ -9,7 +9,7 @@ from contextlib import AbstractAsyncContextManager
 from typing import Any, NamedTuple, TypeVar
 
 import trio
-from clusters import peer_of
+from support.clusters import peer_of
 
 from replikv import Cluster, LeaseExpiredError, Store
 

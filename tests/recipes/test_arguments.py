@@ -30,7 +30,7 @@ RECIPES: dict[str, Make] = {
 
 
 @pytest.mark.parametrize("recipe", RECIPES)
-async def test_names_and_stores(recipe: str, autojump_clock: trio.abc.Clock) -> None:
+async def test_invalid_names_and_stores_are_refused(recipe: str, autojump_clock: trio.abc.Clock) -> None:
     """A name is a str without a slash. The store must be a Store, not the Cluster."""
     async with Cluster("a") as cluster:
         for name in (5, "", "a/b"):
@@ -55,7 +55,9 @@ async def test_names_and_stores(recipe: str, autojump_clock: trio.abc.Clock) -> 
         (lambda store: ServiceRegistry(store).balancer("a", retry_after_s=-1), "retry_after_s must be at least 0"),
     ],
 )
-async def test_numbers(make: Callable[[Any], object], match: str, autojump_clock: trio.abc.Clock) -> None:
+async def test_invalid_numbers_are_refused(
+    make: Callable[[Any], object], match: str, autojump_clock: trio.abc.Clock
+) -> None:
     """Times are finite numbers, and counts are ints. The error has the argument and its value."""
     async with Cluster("a") as cluster:
         with pytest.raises(ConfigurationError, match=match):

@@ -6,8 +6,8 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 import trio
-from clusters import Peers, id_of, running
 from contending import EXPIRED_S, TTL_S, left_behind, until_keys
+from support.clusters import Peers, id_of, running
 
 from replikv import Cluster, ConfigurationError, Contenders, LeaseExpiredError, Store
 from replikv.recipes import Barrier, Passage
@@ -23,7 +23,7 @@ async def pass_by(peers: Peers, node_id: str, passages: list[Passage]) -> None:
     passages.append(await barrier_of(peers[node_id].store).wait())
 
 
-async def test_nobody_passes_before_all_have_come(autojump_clock: trio.abc.Clock) -> None:
+async def test_no_party_passes_before_all_have_arrived(autojump_clock: trio.abc.Clock) -> None:
     """Then all pass with the same generation, each with its own index, in the order in which they came."""
     async with running() as peers:
         await peers.leader()
@@ -42,7 +42,7 @@ async def test_nobody_passes_before_all_have_come(autojump_clock: trio.abc.Clock
         assert ([], 0) == left_behind(peers["a"])
 
 
-async def test_it_is_used_again_and_again(autojump_clock: trio.abc.Clock) -> None:
+async def test_a_barrier_is_reusable(autojump_clock: trio.abc.Clock) -> None:
     """Parties return at different speeds, and each generation has every party once, in order."""
     rounds = 10
     async with running() as peers:
@@ -66,7 +66,7 @@ async def test_it_is_used_again_and_again(autojump_clock: trio.abc.Clock) -> Non
         assert rounds == len(generations["a"])
 
 
-async def test_of_more_parties_than_it_takes_those_who_come_first_pass_first(autojump_clock: trio.abc.Clock) -> None:
+async def test_surplus_parties_pass_in_arrival_order(autojump_clock: trio.abc.Clock) -> None:
     """If seven tasks come to a barrier of three, two generations pass, and one task continues to wait."""
     async with running() as peers:
         await peers.leader()
@@ -89,7 +89,7 @@ async def test_of_more_parties_than_it_takes_those_who_come_first_pass_first(aut
         assert [0, 0, 1, 1, 2, 2] == sorted(passage.index for passage in passages.values())
 
 
-async def test_who_dies_while_it_waits_is_not_counted(autojump_clock: trio.abc.Clock) -> None:
+async def test_a_party_that_dies_while_waiting_is_not_counted(autojump_clock: trio.abc.Clock) -> None:
     """After its time to live, another party is needed. The lost one gets an error."""
     async with running() as peers:
         await peers.leader()
@@ -120,7 +120,7 @@ async def test_who_dies_while_it_waits_is_not_counted(autojump_clock: trio.abc.C
         assert [0, 1, 2] == sorted(passage.index for passage in passages)
 
 
-async def test_it_opens_for_nobody_if_one_of_them_is_gone_meanwhile() -> None:
+async def test_a_barrier_stays_closed_if_a_party_leaves_at_the_last_moment() -> None:
     """The last party has found all others, but one leaves before the transaction is applied."""
     async with Cluster("a") as cluster:
         barrier = barrier_of(cluster.store, 2)
@@ -133,7 +133,7 @@ async def test_it_opens_for_nobody_if_one_of_them_is_gone_meanwhile() -> None:
             assert contenders.entry_of(last).value is None
 
 
-async def test_who_gives_up_has_not_come(autojump_clock: trio.abc.Clock) -> None:
+async def test_a_cancelled_party_is_not_counted(autojump_clock: trio.abc.Clock) -> None:
     """A cancelled party leaves no key, and the others continue to wait."""
     async with Cluster("a") as cluster:
         with trio.move_on_after(1.0):
@@ -168,7 +168,7 @@ async def test_a_block_ends_when_all_have_left_theirs(autojump_clock: trio.abc.C
         assert ([], 0) == left_behind(peers["a"])
 
 
-async def test_a_block_does_not_wait_for_those_who_came_later(autojump_clock: trio.abc.Clock) -> None:
+async def test_a_block_does_not_wait_for_later_generations(autojump_clock: trio.abc.Clock) -> None:
     """It waits only for parties of its own generation, not for later ones inside the barrier."""
     async with running() as peers, trio.open_nursery() as nursery:
         await peers.leader()
@@ -201,7 +201,7 @@ async def test_a_block_does_not_wait_for_its_own_key(autojump_clock: trio.abc.Cl
         peers.network.heal()
 
 
-async def test_a_block_waits_neither_for_the_dead_nor_with_those_who_fail(autojump_clock: trio.abc.Clock) -> None:
+async def test_a_block_does_not_wait_for_dead_or_failed_parties(autojump_clock: trio.abc.Clock) -> None:
     """One party is disconnected, and one raises. The third one continues when the lease of the first has expired."""
     async with running() as peers:
         await peers.leader()
@@ -246,7 +246,7 @@ async def test_a_task_is_in_one_block_of_a_barrier() -> None:
 
 
 @pytest.mark.parametrize("parties", [0, True, "2"])
-async def test_a_number_of_parties_that_is_none_is_refused(parties: int) -> None:
+async def test_an_invalid_number_of_parties_is_refused(parties: int) -> None:
     """It must be an int of at least 1."""
     async with Cluster("a") as cluster:
         with pytest.raises(ConfigurationError, match="parties must be"):

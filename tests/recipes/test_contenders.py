@@ -9,8 +9,8 @@ from collections.abc import Sequence
 import pytest
 import trio
 import trio.testing
-from clusters import id_of, running
 from contending import EXPIRED_S, TTL_S, left_behind, until_keys
+from support.clusters import id_of, running
 
 from replikv import Claim, Cluster, ClusterClosedError, Contenders, Entry, LeaseExpiredError, Put
 
@@ -45,7 +45,7 @@ async def test_a_member_of_a_str_enum_is_a_prefix() -> None:
         assert [claim.key] == [entry.key for entry in Contenders(cluster.store, PREFIX, TTL_S).all()]
 
 
-async def test_a_rule_says_whom_to_wait_for(autojump_clock: trio.abc.Clock) -> None:
+async def test_a_rule_selects_the_contenders_to_wait_for(autojump_clock: trio.abc.Clock) -> None:
     """The contender waits while all of these exist. Others may come and go."""
     async with running() as peers:
         await peers.leader()
@@ -83,7 +83,7 @@ async def test_a_rule_says_whom_to_wait_for(autojump_clock: trio.abc.Clock) -> N
                 event.set()
 
 
-async def test_a_claim_that_stands_no_more_has_no_place() -> None:
+async def test_a_lost_claim_raises_lease_expired_error() -> None:
     """A lost claim raises LeaseExpiredError, also if its key was put again."""
     async with Cluster("a") as cluster:
         contenders = Contenders(cluster.store, PREFIX, TTL_S)
@@ -98,7 +98,7 @@ async def test_a_claim_that_stands_no_more_has_no_place() -> None:
         assert not (await cluster.store.txn([claim.fence], [])).succeeded
 
 
-async def test_a_lost_key_is_told_also_to_who_does_not_wait() -> None:
+async def test_a_lost_key_is_reported_at_the_end_of_the_block() -> None:
     """If the body ends before it learns of the loss, the block raises the error, so the work does not count as done."""
     async with Cluster("a") as cluster:
         contenders = Contenders(cluster.store, PREFIX, TTL_S)
@@ -114,7 +114,7 @@ async def test_a_lost_key_is_told_also_to_who_does_not_wait() -> None:
             await lose()
 
 
-async def test_a_key_that_is_gone_already_is_not_waited_for() -> None:
+async def test_a_key_that_is_gone_already_is_not_waited_for(autojump_clock: trio.abc.Clock) -> None:
     """If the key was deleted before the watch began, no change would come. The wait ends at once, also if other keys
     remain."""
     async with Cluster("a") as cluster:
@@ -129,9 +129,7 @@ async def test_a_key_that_is_gone_already_is_not_waited_for() -> None:
 
 
 @pytest.mark.parametrize("dies", [False, True])
-async def test_a_key_that_is_put_without_its_lease_goes_with_its_holder(
-    autojump_clock: trio.abc.Clock, dies: bool
-) -> None:
+async def test_a_detached_key_is_attached_to_its_lease_again(autojump_clock: trio.abc.Clock, dies: bool) -> None:
     """A plain put or an import detaches the key. It is attached again, so that it is deleted with its holder."""
     async with running() as peers, trio.open_nursery() as nursery:
         holder, other = await peers.followers()
@@ -156,7 +154,7 @@ async def test_a_key_that_is_put_without_its_lease_goes_with_its_holder(
                 await trio.sleep(0.1)
 
 
-async def test_a_key_that_was_put_without_its_lease_a_moment_ago_goes_with_the_block() -> None:
+async def test_a_just_detached_key_is_deleted_with_the_block() -> None:
     """The end of the block deletes the key if there was no time to attach it again."""
     async with Cluster("a") as cluster:
         async with Contenders(cluster.store, PREFIX, TTL_S).join() as claim:

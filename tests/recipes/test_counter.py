@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 import trio
-from clusters import running
+from support.clusters import running
 
 from replikv import Cluster, EncodingError
 from replikv.recipes import Counter
@@ -32,7 +32,7 @@ async def test_processes_count_together_across_changes_of_leader(autojump_clock:
         assert 150 == await Counter(peers["a"].store, "orders").get()
 
 
-async def test_it_goes_down_and_begins_again() -> None:
+async def test_a_counter_can_decrease_and_be_reset() -> None:
     """A counter need not be created. ``reset`` returns the last sum."""
     async with Cluster("a") as cluster:
         counter = Counter(cluster.store, "orders")

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 import trio
-from clusters import id_of, running
 from contending import EXPIRED_S, TTL_S, Stays, left_behind, overlaps, until_in, until_keys
+from support.clusters import id_of, running
 
 from replikv import Cluster, LeaseExpiredError, Put, Store
 from replikv.recipes import Elected, Election, Leader
@@ -33,7 +33,7 @@ class Observer:
         return [None if leader is None else leader.value for leader in self.told]
 
 
-async def test_one_leads_after_the_other_and_everybody_is_told(autojump_clock: trio.abc.Clock) -> None:
+async def test_candidates_lead_in_order_and_observers_see_each(autojump_clock: trio.abc.Clock) -> None:
     """Candidates of three processes lead in the order in which they came. Observers in all processes get the same
     leaders."""
     stays = Stays()
@@ -69,7 +69,7 @@ async def test_one_leads_after_the_other_and_everybody_is_told(autojump_clock: t
         assert ([], 0) == left_behind(peers["a"])
 
 
-async def test_who_leads_is_asked_of_the_cluster(autojump_clock: trio.abc.Clock) -> None:
+async def test_reading_the_leader_is_linearizable(autojump_clock: trio.abc.Clock) -> None:
     """``leader`` is a linearizable read, so a process that was disconnected does not return an old leader."""
     async with running() as peers:
         leader = await peers.leader()
@@ -83,7 +83,8 @@ async def test_who_leads_is_asked_of_the_cluster(autojump_clock: trio.abc.Clock)
         assert None is await election_of(behind.store).leader()
 
 
-async def test_a_slow_observer_is_told_the_newest() -> None:
+@pytest.mark.slow
+async def test_a_slow_observer_gets_the_newest_leader() -> None:
     """It may miss leaders, but gets the newest one next, and takes no memory for the others."""
     async with Cluster("a") as cluster:
         election = election_of(cluster.store)
@@ -184,7 +185,7 @@ async def test_a_deposed_leader_does_not_come_back_by_proclaiming() -> None:
             await lead()
 
 
-async def test_the_bodys_exception_leaves_the_campaign_as_it_is() -> None:
+async def test_an_exception_of_the_body_is_not_wrapped() -> None:
     """The exception is not wrapped, and the leadership ends."""
     async with Cluster("a") as cluster:
         error = KeyError("mine")
@@ -195,7 +196,7 @@ async def test_the_bodys_exception_leaves_the_campaign_as_it_is() -> None:
         assert ([], 0) == left_behind(cluster)
 
 
-async def test_a_task_that_campaigns_is_told_when_it_campaigns_again() -> None:
+async def test_a_nested_campaign_raises() -> None:
     """It gets RuntimeError, because it would wait for itself."""
     async with Cluster("a") as cluster:
         election = election_of(cluster.store)

@@ -14,8 +14,8 @@ from contextlib import AbstractAsyncContextManager
 
 import pytest
 import trio
-from clusters import Peers, running
 from contending import TTL_S, Stay, Stays, left_behind, overlaps
+from support.clusters import Peers, running
 
 from replikv import Claim, LeaseExpiredError, OutcomeUnknownError, Put, Store, UnavailableError
 from replikv.recipes import Election, Lock, ReadWriteLock, Semaphore
@@ -117,9 +117,10 @@ def excluded(recipe: str, stays: Sequence[Stay]) -> list[object]:
             return list(pairs)
 
 
+@pytest.mark.sampled(every=4)
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 10))])
 @pytest.mark.parametrize("recipe", ["lock", "read_write_lock", "semaphore", "election"])
-async def test_nobody_is_in_who_is_excluded_whatever_the_network_does(
+async def test_holders_never_overlap_on_a_faulty_network(
     autojump_clock: trio.abc.Clock, recipe: str, seed: int
 ) -> None:
     """No holder overlaps another one, and no write of a former holder succeeds. After the faults, all get the lock, and

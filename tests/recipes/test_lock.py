@@ -6,8 +6,8 @@ import itertools
 
 import pytest
 import trio
-from clusters import id_of, running
 from contending import EXPIRED_S, TTL_S, Stays, left_behind, overlaps, stay_until, until_in, until_keys
+from support.clusters import id_of, running
 
 from replikv import Claim, Cluster, ConfigurationError, LeaseExpiredError, Put, Store
 from replikv.recipes import Lock
@@ -22,7 +22,7 @@ def lock_of(store: Store) -> Lock:
 # -- exclusion and order -----------------------------------------------------------------------------------------------
 
 
-async def test_one_holds_it_at_a_time_and_first_come_is_first_served(autojump_clock: trio.abc.Clock) -> None:
+async def test_a_lock_is_exclusive_and_granted_in_arrival_order(autojump_clock: trio.abc.Clock) -> None:
     """Two tasks in each of three processes share the lock. Tasks with the same Lock object also exclude each other."""
     stays = Stays()
     async with running() as peers:
@@ -108,7 +108,7 @@ async def test_an_attempt_does_not_wait() -> None:
             assert held.token < later.token
 
 
-async def test_of_attempts_at_the_same_time_one_succeeds(autojump_clock: trio.abc.Clock) -> None:
+async def test_one_of_several_concurrent_attempts_succeeds(autojump_clock: trio.abc.Clock) -> None:
     """If several tasks try at the same time, the first one gets the lock."""
     stays = Stays()
     refused = []
@@ -131,7 +131,7 @@ async def test_of_attempts_at_the_same_time_one_succeeds(autojump_clock: trio.ab
         assert ([], 0) == left_behind(peers["a"])
 
 
-async def test_a_task_that_enters_a_lock_it_has_is_told() -> None:
+async def test_entering_a_held_lock_again_raises() -> None:
     """It gets RuntimeError, because it would wait for itself. It keeps the lock, and can take it again later."""
     async with Cluster("a") as cluster:
         lock = lock_of(cluster.store)
@@ -144,7 +144,7 @@ async def test_a_task_that_enters_a_lock_it_has_is_told() -> None:
         assert ([], 0) == left_behind(cluster)
 
 
-async def test_a_task_that_leaves_a_lock_it_does_not_have_is_told() -> None:
+async def test_leaving_a_lock_that_is_not_held_raises() -> None:
     """It gets RuntimeError, and the holder keeps the lock."""
     async with Cluster("a") as cluster, trio.open_nursery() as nursery:
         lock = lock_of(cluster.store)
@@ -160,7 +160,7 @@ async def test_a_task_that_leaves_a_lock_it_does_not_have_is_told() -> None:
         assert not lock.locked()
 
 
-async def test_who_holds_it_can_be_seen() -> None:
+async def test_owners_returns_the_holder() -> None:
     """``owners`` returns the ``owner`` of the holder."""
     async with Cluster("a") as cluster:
         lock = Lock(cluster.store, "job", owner={"host": "h1"})
@@ -190,7 +190,7 @@ async def test_wait_released_asks_the_cluster(autojump_clock: trio.abc.Clock) ->
         await lock_of(behind.store).wait_released()
 
 
-async def test_wait_released_waits_for_all_who_came_before(autojump_clock: trio.abc.Clock) -> None:
+async def test_wait_released_waits_for_earlier_contenders(autojump_clock: trio.abc.Clock) -> None:
     """It does not wait for later ones, and returns at once if the lock is free."""
     stays = Stays()
     async with running() as peers:
@@ -227,7 +227,7 @@ async def test_wait_released_waits_for_all_who_came_before(autojump_clock: trio.
 # -- dead and disconnected processes -----------------------------------------------------------------------------------
 
 
-async def test_who_is_cancelled_while_waiting_leaves_nothing_behind(autojump_clock: trio.abc.Clock) -> None:
+async def test_a_cancelled_waiter_leaves_nothing_behind(autojump_clock: trio.abc.Clock) -> None:
     """The tasks behind it move up, and the holder keeps the lock."""
     stays = Stays()
     async with running() as peers:
@@ -262,7 +262,7 @@ async def test_who_is_cancelled_while_waiting_leaves_nothing_behind(autojump_clo
 
 
 @pytest.mark.parametrize("leads", [False, True])
-async def test_the_next_one_gets_it_when_the_holder_is_cut_off(autojump_clock: trio.abc.Clock, leads: bool) -> None:
+async def test_a_waiter_gets_the_lock_when_the_holder_is_cut_off(autojump_clock: trio.abc.Clock, leads: bool) -> None:
     """The holder's body is cancelled before that, and its block raises LeaseExpiredError."""
     stays = Stays()
     async with running() as peers:
@@ -297,7 +297,7 @@ async def test_the_next_one_gets_it_when_the_holder_is_cut_off(autojump_clock: t
 
 
 @pytest.mark.parametrize("leads", [False, True])
-async def test_the_next_one_gets_it_when_the_holder_dies(autojump_clock: trio.abc.Clock, leads: bool) -> None:
+async def test_a_waiter_gets_the_lock_when_the_holder_dies(autojump_clock: trio.abc.Clock, leads: bool) -> None:
     """The killed process cannot release the lock, so its lease expires."""
     stays = Stays()
     async with running() as peers:
@@ -321,7 +321,7 @@ async def test_the_next_one_gets_it_when_the_holder_dies(autojump_clock: trio.ab
             leave.set()
 
 
-async def test_a_change_of_leader_costs_nobody_the_lock(autojump_clock: trio.abc.Clock) -> None:
+async def test_a_lock_survives_a_change_of_leader(autojump_clock: trio.abc.Clock) -> None:
     """The holder keeps the lock, and waiting tasks keep their places, also if the leader dies."""
     stays = Stays()
     async with running("abcde") as peers:
@@ -372,7 +372,7 @@ async def test_a_waiter_that_is_cut_off_loses_its_place(autojump_clock: trio.abc
 
 
 @pytest.mark.parametrize("holds", [True, False])
-async def test_a_key_that_somebody_deleted_is_a_lock_lost(holds: bool) -> None:
+async def test_deleting_the_key_loses_the_lock(autojump_clock: trio.abc.Clock, holds: bool) -> None:
     """If the key of a holder or a waiting task is deleted, that task gets the error at once. Others are not
     affected."""
     async with Cluster("a") as cluster:
@@ -445,7 +445,7 @@ async def test_a_write_of_a_deposed_holder_is_refused(autojump_clock: trio.abc.C
                 assert "second" == await other.store.get("report")
 
 
-async def test_the_fence_stands_while_the_lock_is_held() -> None:
+async def test_the_fence_is_valid_while_the_lock_is_held() -> None:
     """The fence fails after the release, also if the same task takes the lock again."""
     async with Cluster("a") as cluster:
         store = cluster.store

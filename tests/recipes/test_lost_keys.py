@@ -28,7 +28,7 @@ HOLDERS: dict[str, tuple[str, Callable[[Cluster], AbstractAsyncContextManager[An
 
 @pytest.mark.parametrize("way", ["delete", "revoke"])
 @pytest.mark.parametrize("holder", HOLDERS)
-async def test_a_holder_whose_key_is_gone_is_told_at_once(
+async def test_a_holder_is_cancelled_when_its_key_is_deleted(
     autojump_clock: trio.abc.Clock, holder: str, way: str
 ) -> None:
     """Its body is cancelled before the lease would have expired, and the task can enter again."""
@@ -50,7 +50,7 @@ async def test_a_holder_whose_key_is_gone_is_told_at_once(
 
 
 @pytest.mark.parametrize("holder", [*HOLDERS, "service"])
-async def test_a_key_that_is_overwritten_goes_with_its_holder(autojump_clock: trio.abc.Clock, holder: str) -> None:
+async def test_an_overwritten_key_is_deleted_with_its_holder(autojump_clock: trio.abc.Clock, holder: str) -> None:
     """A plain put detaches the key. The holder continues, and the key is deleted with it."""
     registry = ("services/", lambda cluster: ServiceRegistry(cluster.store, ttl_s=TTL_S).register("x", "here"))
     prefix, block_of = (HOLDERS | {"service": registry})[holder]

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 import trio
 import trio.testing
-from clusters import id_of, peer_of, running
 from consuming import Hands, left_behind, queue_of, take_all
+from support.clusters import id_of, peer_of, running
 
 from replikv import Cluster, ConfigurationError, EncodingError, Put
 from replikv.recipes import Queue, QueueStatistics
@@ -18,7 +18,7 @@ from replikv.recipes import Queue, QueueStatistics
 # -- one after the other -----------------------------------------------------------------------------------------------
 
 
-async def test_items_come_in_the_order_of_their_puts_whoever_puts_and_takes(autojump_clock: trio.abc.Clock) -> None:
+async def test_items_are_delivered_in_put_order_across_peers(autojump_clock: trio.abc.Clock) -> None:
     """If one put returned before another began, its item comes first. Items that were taken are deleted."""
     async with running() as peers:
         await peers.leader()
@@ -35,7 +35,28 @@ async def test_items_come_in_the_order_of_their_puts_whoever_puts_and_takes(auto
         assert ([], 0) == left_behind(peers["c"])
 
 
-async def test_an_item_is_any_plain_data_and_the_takers_own_copy(autojump_clock: trio.abc.Clock) -> None:
+async def test_competing_consumers_keep_a_low_limit_on_commands(autojump_clock: trio.abc.Clock) -> None:
+    """A consumer that has lost an item to another asks for several at once, but only for as many as fit."""
+    taken = []
+
+    async def consume(cluster: Cluster) -> None:
+        queue = queue_of(cluster.store)
+        for _ in range(4):
+            async with queue.take() as item:
+                taken.append(item)
+
+    async with running(operations_per_command_max=8) as peers:
+        await peers.leader()
+        for number in range(12):
+            await queue_of(peers["a"].store).put(number)
+        await peers.converge()
+        async with trio.open_nursery() as nursery:
+            for cluster in peers.all:
+                nursery.start_soon(consume, cluster)
+    assert list(range(12)) == sorted(taken)
+
+
+async def test_an_item_is_a_copy_of_any_plain_data(autojump_clock: trio.abc.Clock) -> None:
     """None and empty values are items, too. A value that cannot be stored is rejected."""
     items = [None, "", 0, False, b"", {"to": ["ann"], "tries": {"a": 1}}]
     async with Cluster("a") as cluster:
@@ -66,7 +87,7 @@ async def test_iterating_takes_one_after_the_other(autojump_clock: trio.abc.Cloc
         nursery.cancel_scope.cancel()
 
 
-async def test_what_one_holds_others_pass_over(autojump_clock: trio.abc.Clock) -> None:
+async def test_consumers_skip_held_items(autojump_clock: trio.abc.Clock) -> None:
     """Two hundred items at the head are held, more than a consumer examines at once. The next item is still found."""
     async with Cluster("a") as cluster, trio.open_nursery() as nursery:
         queue, hands = queue_of(cluster.store), Hands()
@@ -83,7 +104,7 @@ async def test_what_one_holds_others_pass_over(autojump_clock: trio.abc.Clock) -
         hands.may_finish.set()
 
 
-async def test_two_queues_are_two(autojump_clock: trio.abc.Clock) -> None:
+async def test_queues_differ_by_name_and_scope(autojump_clock: trio.abc.Clock) -> None:
     """Queues differ by name and by the scope of the store."""
     async with Cluster("a") as cluster:
         queues = [Queue(cluster.store, "one"), Queue(cluster.store, "one2"), Queue(cluster.store.scoped("x/"), "one")]
@@ -102,7 +123,7 @@ async def test_two_queues_are_two(autojump_clock: trio.abc.Clock) -> None:
         ("a", {"retry_after_s": -1}, "retry_after_s must be at least 0"),
     ],
 )
-async def test_arguments_that_make_no_sense(
+async def test_invalid_arguments_are_refused(
     autojump_clock: trio.abc.Clock, name: str, options: dict[str, Any], sentence: str
 ) -> None:
     """They are rejected when the queue is created."""
@@ -130,7 +151,7 @@ async def test_an_exception_gives_the_item_back_at_its_old_place(autojump_clock:
         assert ([], 0) == left_behind(cluster)
 
 
-async def test_a_group_of_the_body_leaves_as_it_was_raised(autojump_clock: trio.abc.Clock) -> None:
+async def test_an_exception_group_of_the_body_is_unchanged(autojump_clock: trio.abc.Clock) -> None:
     """An exception group of the body is neither wrapped nor unwrapped."""
     async with Cluster("a") as cluster:
         queue = queue_of(cluster.store)
@@ -142,7 +163,7 @@ async def test_a_group_of_the_body_leaves_as_it_was_raised(autojump_clock: trio.
         assert caught.value is group
 
 
-async def test_whoever_waits_is_woken_by_a_put(autojump_clock: trio.abc.Clock) -> None:
+async def test_a_put_wakes_a_waiting_consumer(autojump_clock: trio.abc.Clock) -> None:
     """This includes consumers in other processes. Within a process, the first waiting task is woken."""
     async with running() as peers, trio.open_nursery() as nursery:
         await peers.leader()
@@ -165,7 +186,7 @@ async def test_whoever_waits_is_woken_by_a_put(autojump_clock: trio.abc.Clock) -
         await producer.put(3)
 
 
-async def test_whoever_waits_is_woken_by_what_is_given_back(autojump_clock: trio.abc.Clock) -> None:
+async def test_a_returned_item_wakes_a_waiting_consumer(autojump_clock: trio.abc.Clock) -> None:
     """A returned item wakes a waiting consumer at once, in any process."""
     async with running() as peers:
         await peers.leader()
@@ -186,17 +207,17 @@ async def test_whoever_waits_is_woken_by_what_is_given_back(autojump_clock: trio
             assert trio.current_time() - given_back < 0.5
 
 
-async def test_waiting_asks_nobody(autojump_clock: trio.abc.Clock) -> None:
-    """Many tasks that wait for an hour cause no command and no lease."""
+async def test_waiting_consumers_send_no_commands(autojump_clock: trio.abc.Clock) -> None:
+    """Many tasks that wait cause no command and no lease."""
     async with running() as peers, trio.open_nursery() as nursery:
         await peers.leader()
         for node_id in "abc":
             queue = queue_of(peers[node_id].store)
             for _ in range(10):
                 nursery.start_soon(Hands().hold, queue)
-        await trio.sleep(60.0)
+        await trio.sleep(15.0)
         before = peer_of(peers["a"]).replica.position
-        await trio.sleep(60.0)
+        await trio.sleep(15.0)
         assert before == peer_of(peers["a"]).replica.position
         assert ([], 0) == left_behind(peers["a"])
         nursery.cancel_scope.cancel()
@@ -205,7 +226,7 @@ async def test_waiting_asks_nobody(autojump_clock: trio.abc.Clock) -> None:
 # -- with the acknowledgement  -----------------------------------------------------------------------------------------
 
 
-async def test_what_is_done_in_the_map_with_the_acknowledgement_is_done_once(autojump_clock: trio.abc.Clock) -> None:
+async def test_writes_with_an_acknowledgement_are_atomic(autojump_clock: trio.abc.Clock) -> None:
     """Both have one revision. After it, the item is not delivered again, even if the body raises."""
     async with Cluster("a") as cluster:
         store, queue = cluster.store, queue_of(cluster.store)
@@ -224,7 +245,7 @@ async def test_what_is_done_in_the_map_with_the_acknowledgement_is_done_once(aut
         assert (["done/item"], 0) == left_behind(cluster)
 
 
-async def test_what_could_not_be_done_with_the_acknowledgement_leaves_the_item(autojump_clock: trio.abc.Clock) -> None:
+async def test_a_failed_acknowledgement_keeps_the_item(autojump_clock: trio.abc.Clock) -> None:
     """If the body catches the error, the end of the block does not acknowledge the item."""
     async with Cluster("a") as cluster:
         queue = queue_of(cluster.store)
@@ -240,7 +261,7 @@ async def test_what_could_not_be_done_with_the_acknowledgement_leaves_the_item(a
         assert (["done/item"], 0) == left_behind(cluster)
 
 
-async def test_a_dead_item_can_be_revived_by_who_has_not_heard_of_it(autojump_clock: trio.abc.Clock) -> None:
+async def test_a_lagging_peer_can_revive_a_dead_item(autojump_clock: trio.abc.Clock) -> None:
     """A replica that is behind is brought up to date before the call returns False."""
     async with running() as peers:
         leader = await peers.leader()
@@ -264,7 +285,7 @@ async def test_a_dead_item_can_be_revived_by_who_has_not_heard_of_it(autojump_cl
 # -- nothing to wait for -----------------------------------------------------------------------------------------------
 
 
-async def test_take_nowait(autojump_clock: trio.abc.Clock) -> None:
+async def test_take_nowait_returns_a_free_item_or_raises(autojump_clock: trio.abc.Clock) -> None:
     """It returns a free item, or raises trio.WouldBlock. Held items do not count."""
     async with Cluster("a") as cluster:
         queue = queue_of(cluster.store)
@@ -293,7 +314,7 @@ async def test_take_nowait_knows_of_every_put_that_has_returned(autojump_clock: 
 # -- the dead ----------------------------------------------------------------------------------------------------------
 
 
-async def test_an_item_that_nobody_survives_is_put_aside(autojump_clock: trio.abc.Clock) -> None:
+async def test_an_item_is_set_aside_after_too_many_deliveries(autojump_clock: trio.abc.Clock) -> None:
     """After too many deliveries, the next items follow. If it is revived, it has its old place."""
     async with Cluster("a") as cluster:
         queue = queue_of(cluster.store, max_deliveries=3)

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 import structlog.testing
 import trio
-from clusters import id_of, running
 from consuming import VISIBILITY_S, left_behind, queue_of
+from support.clusters import id_of, running
 
 from replikv import Cluster, Delete, EncodingError, Put, Settings
 from replikv.recipes import DeadItem, Queue, QueueStatistics
@@ -39,7 +39,7 @@ class Tries:
         return [round(later - earlier) for earlier, later in itertools.pairwise(times)]
 
 
-async def test_an_item_that_always_fails_holds_up_nobody(autojump_clock: trio.abc.Clock) -> None:
+async def test_a_failing_item_does_not_block_later_items(autojump_clock: trio.abc.Clock) -> None:
     """All consumers respect its growing pauses, and process later items at once."""
     async with running() as peers, trio.open_nursery() as nursery:
         await peers.leader()
@@ -89,7 +89,7 @@ async def test_an_item_that_fails_too_often_is_set_aside_by_default(autojump_clo
         nursery.cancel_scope.cancel()
 
 
-async def test_what_was_set_aside_is_put_back_or_dropped(autojump_clock: trio.abc.Clock) -> None:
+async def test_a_dead_item_can_be_revived_or_discarded(autojump_clock: trio.abc.Clock) -> None:
     """Any peer can do that. A revived item starts with one delivery and no pause, and no other key remains."""
     async with running() as peers:
         await peers.leader()
@@ -135,7 +135,7 @@ async def test_an_item_whose_consumers_died_is_set_aside_as_well(autojump_clock:
         assert ["warning"] == [line["log_level"] for line in logs if line.get("queue") == "mails"]
 
 
-async def test_an_acknowledgement_that_fails_is_a_failure(autojump_clock: trio.abc.Clock) -> None:
+async def test_a_failed_acknowledgement_delays_the_next_delivery(autojump_clock: trio.abc.Clock) -> None:
     """There is a pause even if the body catches the error. Otherwise the item would be delivered repeatedly without a
     pause."""
     async with Cluster("a") as cluster:
@@ -164,7 +164,7 @@ async def test_a_cancelled_body_gives_back_at_once_and_then_after_a_pause(autoju
         assert ["slow", "slow", "quick"] == taken
 
 
-async def test_a_failure_after_the_acknowledgement_is_none(autojump_clock: trio.abc.Clock) -> None:
+async def test_an_error_after_the_acknowledgement_does_not_redeliver(autojump_clock: trio.abc.Clock) -> None:
     """The item is done, even if the body raises afterwards."""
     async with Cluster("a") as cluster:
         queue = queue_of(cluster.store, max_deliveries=1, retry_after_s=5.0)

@@ -9,8 +9,8 @@ import contextlib
 import pytest
 import trio
 import trio.testing
-from clusters import id_of, peer_of, running
 from consuming import EXPIRED_S, VISIBILITY_S, Hands, left_behind, queue_of
+from support.clusters import id_of, peer_of, running
 
 from replikv import Cluster, LeaseExpiredError, Put, UnavailableError
 from replikv.recipes import Queue
@@ -47,7 +47,7 @@ async def hold_until_closed(hands: Hands, queue: Queue) -> None:
         await hands.hold(queue)
 
 
-async def test_whoever_is_cut_off_stops_before_anybody_else_begins(autojump_clock: trio.abc.Clock) -> None:
+async def test_a_disconnected_consumer_stops_before_redelivery(autojump_clock: trio.abc.Clock) -> None:
     """Its body is cancelled with LeaseExpiredError before the item is delivered to another consumer."""
     async with running() as peers, trio.open_nursery() as nursery:
         leader = await peers.leader()
@@ -98,7 +98,7 @@ async def test_a_lost_claim_cannot_acknowledge(autojump_clock: trio.abc.Clock) -
         assert "the holder" == cluster.store["by"]
 
 
-async def test_a_claim_that_somebody_deletes_ends_the_body(autojump_clock: trio.abc.Clock) -> None:
+async def test_deleting_a_claim_cancels_the_body(autojump_clock: trio.abc.Clock) -> None:
     """This happens as soon as the process receives the change. The item can be taken again at once."""
     async with running() as peers:
         await peers.leader()
@@ -129,7 +129,7 @@ async def test_nothing_is_done_with_the_acknowledgement_of_a_lost_claim(autojump
         assert 1 == queue.size
 
 
-async def test_what_was_acknowledged_by_hand_rests_on_no_lease(autojump_clock: trio.abc.Clock) -> None:
+async def test_the_body_needs_no_lease_after_an_explicit_acknowledgement(autojump_clock: trio.abc.Clock) -> None:
     """The rest of the body continues, even if its process is disconnected for longer than the lease."""
     async with running() as peers:
         victim = (await peers.followers())[0]
@@ -144,7 +144,7 @@ async def test_what_was_acknowledged_by_hand_rests_on_no_lease(autojump_clock: t
         assert ([], 0) == left_behind(victim)
 
 
-async def test_an_old_view_claims_nothing(autojump_clock: trio.abc.Clock) -> None:
+async def test_a_stale_replica_claims_no_item(autojump_clock: trio.abc.Clock) -> None:
     """A command that is based on an old state of the item does nothing if the item was claimed, taken or revived since.
     A revived item counts its deliveries from 0 again, so the number alone is not enough."""
     async with Cluster("a") as cluster:
@@ -188,6 +188,7 @@ async def fail_once(queue: Queue) -> None:
 # -- many --------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_many_consumers_in_many_processes_get_each_item_once(autojump_clock: trio.abc.Clock) -> None:
     """Seven processes with three consumers each wait when 210 items come at once. Each item is delivered once, with few
     commands, although all consumers try the first one."""
@@ -247,7 +248,7 @@ async def test_a_task_that_is_cancelled_while_it_claims_wakes_the_next(autojump_
         hands.may_finish.set()
 
 
-async def test_a_claim_that_is_not_made_in_time_is_told(autojump_clock: trio.abc.Clock) -> None:
+async def test_a_claim_that_times_out_raises_unavailable_error(autojump_clock: trio.abc.Clock) -> None:
     """The caller gets UnavailableError, and the next consumer gets the item."""
     async with running(request_timeout_s=2.0) as peers:
         leader = await peers.leader()

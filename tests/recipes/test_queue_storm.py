@@ -12,10 +12,11 @@ from typing import Any
 import pytest
 import trio
 import trio.testing
-from clusters import HEALED_S, Peers, id_of, running
 from consuming import EXPIRED_S, left_behind, queue_of
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.clusters import HEALED_S, Peers, id_of, running
+from support.tiers import examples
 
 from replikv import Cluster, LeaseExpiredError, OutcomeUnknownError, Store, UnavailableError
 from replikv.recipes import Delivery, Queue
@@ -157,7 +158,7 @@ class World:
         assert {number: number for number in self.dead} == self.queue.dead_letters()
 
 
-@settings(max_examples=60)
+@settings(max_examples=examples(60))
 @given(steps=st.lists(STEPS, max_size=30))
 def test_a_queue_equals_the_model(steps: list[tuple[str, int]]) -> None:
     """Items are taken, returned, lost, set aside and revived. At the end, all remaining items can be taken."""
@@ -272,11 +273,12 @@ class Storm:
                 assert not one.acknowledged, f"{item}: delivered after it was acknowledged"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("seed", "storm_s"),
     [(0, 10.0), (1, 10.0), *(pytest.param(seed, 120.0, marks=pytest.mark.long) for seed in range(2, 20))],
 )
-async def test_a_storm(autojump_clock: trio.abc.Clock, seed: int, storm_s: float) -> None:
+async def test_no_item_is_lost_under_random_faults(autojump_clock: trio.abc.Clock, seed: int, storm_s: float) -> None:
     """Leaders and others are disconnected repeatedly, and consumers fail or are slow. Each item whose put has returned
     is delivered, to one consumer at a time, and never after its acknowledgement. At the end, no item and no lease is
     left."""
@@ -325,7 +327,7 @@ def judged(*stays: tuple[Any, ...]) -> None:
         ([("a", 1, 0.0, 1.0, True), ("b", 1, 0.0, 1.0, True)], "nobody has put it"),
     ],
 )
-def test_the_judge_is_awake(stays: list[tuple[Any, ...]], reason: str) -> None:
+def test_the_checker_detects_each_kind_of_violation(stays: list[tuple[Any, ...]], reason: str) -> None:
     """The check detects each kind of violation."""
     judged(("a", 1, 0.0, 1.0), ("a", 2, 1.0, 2.0, True))
     with pytest.raises(AssertionError, match=reason):

@@ -6,8 +6,8 @@ from contextlib import AbstractAsyncContextManager
 
 import pytest
 import trio
-from clusters import id_of, running
 from contending import EXPIRED_S, TTL_S, Stays, left_behind, stay_until, until_in, until_keys
+from support.clusters import id_of, running
 
 from replikv import Claim, Cluster, Put, Store
 from replikv.recipes import ReadWriteLock
@@ -21,7 +21,7 @@ def block_of(store: Store, name: str) -> AbstractAsyncContextManager[Claim]:
     return lock.write() if name.startswith("w") else lock.read()
 
 
-async def test_readers_share_it_and_a_writer_has_it_alone_in_the_order_in_which_they_came(
+async def test_readers_share_and_writers_exclude_in_arrival_order(
     autojump_clock: trio.abc.Clock,
 ) -> None:
     """Readers that come after a waiting writer wait behind it, and a later writer waits behind them."""
@@ -52,7 +52,7 @@ async def test_readers_share_it_and_a_writer_has_it_alone_in_the_order_in_which_
 
 
 @pytest.mark.parametrize(("lost", "next_in"), [("w", ["r1", "r2"]), ("r", ["w1"])])
-async def test_the_next_ones_get_it_when_a_holder_is_cut_off(
+async def test_waiters_get_the_lock_when_a_holder_is_cut_off(
     autojump_clock: trio.abc.Clock, lost: str, next_in: list[str]
 ) -> None:
     """This applies to writers and readers, when the lease has expired."""

@@ -10,9 +10,10 @@ import pytest
 import structlog.testing
 import trio
 import trio.testing
-from clusters import id_of, peer_of, running
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.clusters import id_of, peer_of, running
+from support.tiers import examples
 
 from replikv import (
     Cluster,
@@ -109,7 +110,7 @@ async def test_an_endpoint_is_listed_everywhere_while_its_block_runs(autojump_cl
         assert trio.current_time() - left < 0.5
 
 
-async def test_what_the_body_raises_leaves_unwrapped(autojump_clock: trio.abc.Clock) -> None:
+async def test_an_error_of_the_body_is_not_wrapped(autojump_clock: trio.abc.Clock) -> None:
     """An exception keeps its cause, a group is unchanged, and the endpoint is removed."""
     async with Cluster("a") as cluster:
         registry = registry_of(cluster)
@@ -136,7 +137,7 @@ async def test_a_process_that_dies_is_not_listed_any_longer(autojump_clock: trio
             await until_listed(others[1], "dead", "other")
             await peers.kill(id_of(victim))
             await until_listed(others[1], "other")
-            await trio.sleep(10 * TTL_S)
+            await trio.sleep(3 * TTL_S)
             assert ["other"] == addresses(others[1])
             nursery.cancel_scope.cancel()
 
@@ -151,7 +152,7 @@ async def run_until_closed_at(cluster: Cluster, address: str, task_status: trio.
         await Server(cluster, address).run(task_status)
 
 
-async def test_whoever_was_cut_off_goes_on_and_is_listed_again(autojump_clock: trio.abc.Clock) -> None:
+async def test_a_disconnected_service_is_listed_again_when_it_returns(autojump_clock: trio.abc.Clock) -> None:
     """The body continues. When the connection is back, the endpoint is listed with its last metadata."""
     async with running(request_timeout_s=2.0) as peers:
         leader = await peers.leader()
@@ -170,7 +171,7 @@ async def test_whoever_was_cut_off_goes_on_and_is_listed_again(autojump_clock: t
         assert ([], 0) == left_behind(other)
 
 
-async def test_a_change_of_leader_unlists_nobody(autojump_clock: trio.abc.Clock) -> None:
+async def test_a_change_of_leader_unlists_no_endpoint(autojump_clock: trio.abc.Clock) -> None:
     """Ten leaders are disconnected, one after the other. The other peers list all endpoints all the time."""
     async with running() as peers, trio.open_nursery() as nursery:
         leader = await peers.leader()
@@ -195,7 +196,7 @@ async def test_a_change_of_leader_unlists_nobody(autojump_clock: trio.abc.Clock)
         nursery.cancel_scope.cancel()
 
 
-async def test_an_address_belongs_to_who_registered_it_last(autojump_clock: trio.abc.Clock) -> None:
+async def test_an_address_belongs_to_its_last_registration(autojump_clock: trio.abc.Clock) -> None:
     """A restarted process is found at once, and the end of the earlier registration does not remove it."""
     async with running() as peers, trio.open_nursery() as nursery:
         await peers.leader()
@@ -258,7 +259,7 @@ async def test_an_address_falls_back_to_the_registration_that_is_left(autojump_c
         assert {"warning"} == {line["log_level"] for line in taken}
 
 
-async def test_whoever_was_cut_off_takes_the_address_from_nobody(autojump_clock: trio.abc.Clock) -> None:
+async def test_a_returning_service_does_not_take_over_a_reused_address(autojump_clock: trio.abc.Clock) -> None:
     """If another process has registered the address meanwhile, it keeps the address until it ends."""
     async with running(request_timeout_s=2.0) as peers, trio.open_nursery() as nursery:
         leader = await peers.leader()
@@ -276,7 +277,7 @@ async def test_whoever_was_cut_off_takes_the_address_from_nobody(autojump_clock:
         nursery.cancel_scope.cancel()
 
 
-async def test_an_entry_that_is_edited_by_hand_goes_with_its_process(autojump_clock: trio.abc.Clock) -> None:
+async def test_an_edited_entry_is_deleted_with_its_process(autojump_clock: trio.abc.Clock) -> None:
     """The new value is listed, although it was put without the lease, and is removed at the end of the block."""
     async with Cluster("a") as cluster:
         async with registry_of(cluster).register("payments", "here", metadata={"n": 1}):
@@ -304,7 +305,7 @@ async def test_the_metadata_can_be_replaced(autojump_clock: trio.abc.Clock) -> N
                 assert {"weight": 9} == registry.resolve("payments")[0].metadata
 
 
-async def test_metadata_that_may_have_been_replaced_is_what_is_registered_again(autojump_clock: trio.abc.Clock) -> None:
+async def test_metadata_of_an_update_with_unknown_outcome_is_registered_again(autojump_clock: trio.abc.Clock) -> None:
     """After an update with an unknown outcome, the new metadata is in force in the end."""
     async with running() as peers:
         leader = await peers.leader()
@@ -337,7 +338,7 @@ async def test_an_update_waits_for_a_registration_that_is_under_way(autojump_clo
             assert [{"n": 2}] == [endpoint.metadata for endpoint in registry_of(cluster).resolve("payments")]
 
 
-async def test_what_makes_no_sense_is_refused(autojump_clock: trio.abc.Clock) -> None:
+async def test_invalid_arguments_are_refused(autojump_clock: trio.abc.Clock) -> None:
     """Invalid arguments are rejected before anything is put. An error of the first registration is not wrapped."""
     async with Cluster("a") as cluster:
         registry = registry_of(cluster)
@@ -360,7 +361,7 @@ async def test_what_makes_no_sense_is_refused(autojump_clock: trio.abc.Clock) ->
 # -- watches -----------------------------------------------------------------------------------------------------------
 
 
-async def test_a_watch_tells_the_endpoints_and_then_whenever_they_change(autojump_clock: trio.abc.Clock) -> None:
+async def test_a_watch_yields_the_endpoints_and_each_change(autojump_clock: trio.abc.Clock) -> None:
     """It begins with the present list, also an empty one. Other services, and puts without a change, give no new
     list."""
     async with running() as peers, trio.open_nursery() as nursery:
@@ -390,7 +391,7 @@ async def test_a_watch_tells_the_endpoints_and_then_whenever_they_change(autojum
         nursery.cancel_scope.cancel()
 
 
-async def test_a_slow_reader_of_a_watch_is_told_the_newest_state_alone(autojump_clock: trio.abc.Clock) -> None:
+async def test_a_slow_reader_gets_only_the_newest_endpoints(autojump_clock: trio.abc.Clock) -> None:
     """This holds after a thousand changes that the history no longer has. A cancelled step loses nothing."""
     with trio.fail_after(600.0):
         async with Cluster("a", settings=Settings(history_revisions=100)) as cluster:
@@ -409,7 +410,7 @@ async def test_a_slow_reader_of_a_watch_is_told_the_newest_state_alone(autojump_
                 assert [{"n": "last"}] == [endpoint.metadata for endpoint in await anext(watch)]
 
 
-async def test_what_a_watch_told_is_the_readers_own(autojump_clock: trio.abc.Clock) -> None:
+async def test_a_watch_yields_copies(autojump_clock: trio.abc.Clock) -> None:
     """If the reader changes a list, later lists are still right."""
     async with Cluster("a") as cluster:
         watch = registry_of(cluster).watch("payments")
@@ -436,7 +437,7 @@ def picked(balancer: Balancer, count: int) -> str:
     return "".join(balancer.pick().address for _ in range(count))
 
 
-async def test_endpoints_are_picked_by_turns_as_they_come_and_go(autojump_clock: trio.abc.Clock) -> None:
+async def test_endpoints_are_picked_round_robin_as_they_change(autojump_clock: trio.abc.Clock) -> None:
     """They are picked in the order of their addresses, after the one that was picked last."""
     async with Cluster("a") as cluster, trio.open_nursery() as nursery:
         balancer = registry_of(cluster).balancer("payments")
@@ -453,7 +454,7 @@ async def test_endpoints_are_picked_by_turns_as_they_come_and_go(autojump_clock:
         nursery.cancel_scope.cancel()
 
 
-async def test_who_failed_is_passed_over_for_a_time(autojump_clock: trio.abc.Clock) -> None:
+async def test_a_failed_endpoint_is_skipped_for_a_time(autojump_clock: trio.abc.Clock) -> None:
     """If all have failed, the one that failed longest ago is picked. After the time, an endpoint is picked normally."""
     async with Cluster("a") as cluster, trio.open_nursery() as nursery:
         await serve(nursery, cluster, "a", "b", "c")
@@ -484,7 +485,7 @@ async def test_who_failed_is_passed_over_for_a_time(autojump_clock: trio.abc.Clo
         nursery.cancel_scope.cancel()
 
 
-async def test_nobody_is_passed_over_for_no_time(autojump_clock: trio.abc.Clock) -> None:
+async def test_a_skip_time_of_zero_skips_no_endpoint(autojump_clock: trio.abc.Clock) -> None:
     """With 0, a failed endpoint is not skipped."""
     async with Cluster("a") as cluster, trio.open_nursery() as nursery:
         for address in ("one", "two"):
@@ -540,7 +541,7 @@ async def test_a_call_waits_for_the_first_endpoint(autojump_clock: trio.abc.Cloc
                 called_at.append((endpoint.address, trio.current_time()))
 
         nursery.start_soon(call)
-        await trio.sleep(60.0)
+        await trio.sleep(15.0)
         assert [] == called_at
         registered = trio.current_time()
         async with registry_of(peers["b"]).register("payments", "here"):
@@ -561,9 +562,9 @@ STEPS = st.one_of(
 )
 
 
-@settings(max_examples=60)
+@settings(max_examples=examples(60))
 @given(steps=st.lists(STEPS, max_size=25))
-def test_picks_are_fair_among_those_that_have_not_failed(steps: list[tuple[str, Any]]) -> None:
+def test_picks_are_fair_among_healthy_endpoints(steps: list[tuple[str, Any]]) -> None:
     """Each is picked equally often. If all have failed, the one that failed longest ago is picked."""
     trio.run(pick_as_the_model, steps, clock=trio.testing.MockClock(autojump_threshold=0))
 

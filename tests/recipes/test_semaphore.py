@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 import trio
-from clusters import id_of, running
 from contending import EXPIRED_S, TTL_S, Stays, left_behind, overlaps, stay_until, until_in, until_keys
+from support.clusters import id_of, running
 
 from replikv import Cluster, ConfigurationError, Put, Store
 from replikv.recipes import Semaphore
@@ -17,7 +17,7 @@ def semaphore_of(store: Store, limit: int = 2) -> Semaphore:
     return Semaphore(store, "job", limit, ttl_s=TTL_S)
 
 
-async def test_so_many_hold_it_at_a_time_and_first_come_is_first_served(autojump_clock: trio.abc.Clock) -> None:
+async def test_holders_are_limited_and_admitted_in_arrival_order(autojump_clock: trio.abc.Clock) -> None:
     """Tasks of three processes share it. When a holder leaves, the task that has waited longest enters."""
     stays = Stays()
     async with running() as peers:
@@ -43,7 +43,7 @@ async def test_so_many_hold_it_at_a_time_and_first_come_is_first_served(autojump
     assert all(len([pair for pair in overlaps(stays.done) if stay in pair]) >= 2 for stay in stays.done)
 
 
-async def test_room_that_a_waiter_gives_up_is_nobodys(autojump_clock: trio.abc.Clock) -> None:
+async def test_a_cancelled_waiter_frees_no_permit(autojump_clock: trio.abc.Clock) -> None:
     """If a waiting task is cancelled, no other task enters, but those behind it move up."""
     stays = Stays()
     async with running() as peers:
@@ -94,7 +94,7 @@ async def test_a_holder_that_is_cut_off_makes_room(autojump_clock: trio.abc.Cloc
             leave.set()
 
 
-async def test_an_attempt_does_not_wait_and_the_fence_stands_for_each_holder() -> None:
+async def test_an_attempt_does_not_wait_and_each_holder_has_a_fence() -> None:
     """It enters, or raises trio.WouldBlock. Each holder has its own token and fence."""
     async with Cluster("a") as cluster:
         store = cluster.store
@@ -123,7 +123,7 @@ async def test_a_task_takes_one_place() -> None:
 
 
 @pytest.mark.parametrize("limit", [0, -1, True, "2"])
-async def test_a_limit_that_is_none_is_refused(limit: int) -> None:
+async def test_an_invalid_limit_is_refused(limit: int) -> None:
     """It must be an int of at least 1."""
     async with Cluster("a") as cluster:
         with pytest.raises(ConfigurationError, match="limit must be"):

@@ -10,7 +10,7 @@ import pytest
 from replikv.errors import CorruptionError
 from replikv.raft.entries import Entry, HardState, SnapshotMetadata
 from replikv.raft.membership import Membership
-from replikv.storage.assembly import assemble, check_owner, encode_owner
+from replikv.storage.assembly import assemble, encode_owner, find_owner
 from replikv.storage.base import Identity
 from replikv.storage.records import Marker
 from replikv.storage.replay import Replay
@@ -67,12 +67,13 @@ def test_a_log_that_the_snapshot_contradicts_is_discarded(entries: list[tuple[in
 
 @pytest.mark.parametrize("newest", [None, 4])
 def test_a_snapshot_that_the_log_knows_of_must_be_there(newest: int | None) -> None:
-    """The log needs the snapshot that it names, or a newer one. An older one is not enough, even if the log has its
-    entries.
+    """The log needs the snapshot that it names, or a newer one. An older one is enough only if the log has all
+    entries since.
     """
-    replay = log(*((index, 1) for index in range(1, 8)), marker=5)
-    with pytest.raises(CorruptionError, match="needs a snapshot at index 5"):
-        assemble(DIRECTORY, replay, None if newest is None else at(newest))
+    assert 4 == assemble(DIRECTORY, log((5, 1), (6, 1), marker=5), at(4)).snapshot.index
+    for replay in (log((6, 1), marker=5), log((4, 1), marker=5), log((5, 2), marker=5)):
+        with pytest.raises(CorruptionError, match="needs a snapshot at index 5"):
+            assemble(DIRECTORY, replay, None if newest is None else at(newest))
     assert 5 == assemble(DIRECTORY, log((6, 1), marker=5), at(5)).snapshot.index
 
 
@@ -92,16 +93,16 @@ def test_term_vote_and_commit_never_go_back(known: HardState, expected: HardStat
 
 
 @pytest.mark.parametrize("field", ["cluster_id", "node_id", "incarnation"])
-def test_a_log_is_that_of_its_directory(field: str) -> None:
+def test_a_log_of_another_identity_is_damage(field: str) -> None:
     """A log of another cluster, peer or incarnation is damage. Only the addresses may differ."""
-    check_owner(DIRECTORY, dataclasses.replace(IDENTITY, address="elsewhere:1", listen="x:1"), log(), 9)
+    find_owner(DIRECTORY, dataclasses.replace(IDENTITY, address="elsewhere:1", listen="x:1"), None, log(), 9)
     with pytest.raises(CorruptionError, match="the log of another peer"):
-        check_owner(DIRECTORY, dataclasses.replace(IDENTITY, **{field: "another"}), log(), 9)
+        find_owner(DIRECTORY, dataclasses.replace(IDENTITY, **{field: "another"}), None, log(), 9)
 
 
-def test_a_log_without_meta_is_an_attempt_while_it_has_only_its_head() -> None:
+def test_an_empty_log_without_meta_is_an_unfinished_first_start() -> None:
     """A log without meta and with only its head is left from a failed start. With one more frame, meta was lost."""
-    check_owner(DIRECTORY, None, None, 0)
-    check_owner(DIRECTORY, None, log(), 1)
-    with pytest.raises(CorruptionError, match="meta is damaged: it is missing"):
-        check_owner(DIRECTORY, None, log(), 2)
+    assert None is find_owner(DIRECTORY, None, None, None, 0)
+    assert None is find_owner(DIRECTORY, None, IDENTITY.incarnation, log(), 1)
+    assert IDENTITY.incarnation == find_owner(DIRECTORY, None, None, log(), 2).incarnation
+    assert None is find_owner(DIRECTORY, None, "drawn before it was cleared", log(), 2)

@@ -39,7 +39,7 @@ def read(path: Path) -> tuple[Backup, list[bytes]]:
         return reader.backup, list(reader.chunks())
 
 
-def test_what_is_written_is_read(tmp_path: Path) -> None:
+def test_a_backup_round_trips(tmp_path: Path) -> None:
     """The reader returns the description and the chunks, also without write permission for the file."""
     path = tmp_path / "backup"
     write(path)
@@ -52,13 +52,13 @@ def test_format_1_is_readable() -> None:
     assert (BACKUP, CHUNKS) == read(GOLDEN)
 
 
-def test_format_1_is_what_is_written(tmp_path: Path) -> None:
+def test_written_bytes_match_format_1(tmp_path: Path) -> None:
     """This version writes format 1, byte for byte. So no change of the format is accidental."""
     write(tmp_path / "backup")
     assert GOLDEN.read_bytes() == (tmp_path / "backup").read_bytes()
 
 
-def test_every_byte_counts(tmp_path: Path) -> None:
+def test_any_changed_byte_is_damage(tmp_path: Path) -> None:
     """Every changed byte is found as damage, with the file and an offset at or before the byte."""
     data = GOLDEN.read_bytes()
     path = tmp_path / "backup"
@@ -71,7 +71,7 @@ def test_every_byte_counts(tmp_path: Path) -> None:
             assert caught.value.offset <= place
 
 
-def test_every_length_counts(tmp_path: Path) -> None:
+def test_any_other_length_is_damage(tmp_path: Path) -> None:
     """A backup that is cut anywhere, or has additional bytes at its end, is damaged."""
     data = GOLDEN.read_bytes()
     path = tmp_path / "backup"
@@ -81,7 +81,7 @@ def test_every_length_counts(tmp_path: Path) -> None:
             read(path)
 
 
-def test_two_chunks_that_changed_places(tmp_path: Path) -> None:
+def test_swapped_chunks_are_damage(tmp_path: Path) -> None:
     """Two chunks that are swapped are found by their chained checksums, and by the digest."""
     other = tmp_path / "other"
     writer = BackupWriter(OsFileSystem(), other, BACKUP)
@@ -94,7 +94,7 @@ def test_two_chunks_that_changed_places(tmp_path: Path) -> None:
         read(path)
 
 
-def test_durable_before_it_is_visible() -> None:
+def test_the_file_is_durable_before_it_is_visible() -> None:
     """The file has a temporary name until it is synced. After the renaming, the directory is synced."""
     disk = SimulatedDisk(Random(0), files={PATH.with_name("other"): b""})
     write(PATH, disk)
@@ -116,7 +116,7 @@ def test_durable_before_it_is_visible() -> None:
         ("rename", 0, errno.EIO),
     ],
 )
-def test_one_that_fails_leaves_nothing(operation: str, after: int, error: int, before: bytes | None) -> None:
+def test_a_failed_backup_leaves_no_file(operation: str, after: int, error: int, before: bytes | None) -> None:
     """A failed backup leaves no file, and an older backup of the same name stays."""
     files = {PATH.with_name("other"): b""} | ({} if before is None else {PATH: before})
     disk = SimulatedDisk(Random(0), files=files)
@@ -126,7 +126,7 @@ def test_one_that_fails_leaves_nothing(operation: str, after: int, error: int, b
     assert files == disk.files()
 
 
-def test_a_crash_leaves_the_one_before(tmp_path: Path) -> None:
+def test_a_crash_keeps_the_previous_backup(tmp_path: Path) -> None:
     """After a crash in any call, the final name has either the complete old backup or the complete new one."""
     counted = SimulatedDisk(Random(0), files={PATH: b"old"})
     write(PATH, counted)
@@ -144,7 +144,7 @@ def test_a_crash_leaves_the_one_before(tmp_path: Path) -> None:
     assert (BACKUP, CHUNKS) == read(tmp_path / "backup")
 
 
-def test_a_directory_that_is_there_or_is_not(tmp_path: Path) -> None:
+def test_the_path_must_be_a_file_in_an_existing_directory(tmp_path: Path) -> None:
     """The path of a backup must be a file, in an existing directory."""
     with pytest.raises(ConfigurationError, match="is a directory: give the name of a file"):
         write(tmp_path)
@@ -156,7 +156,7 @@ def test_a_directory_that_is_there_or_is_not(tmp_path: Path) -> None:
         read(tmp_path)
 
 
-def test_what_it_says_of_itself() -> None:
+def test_the_description_ignores_unknown_fields_and_uses_utc() -> None:
     """Fields of later versions are ignored. Times are stored in UTC."""
     fields = json.loads(BACKUP.encode()) | {"weather": "fine"}
     assert BACKUP == Backup.decode(json.dumps(fields).encode())
@@ -165,7 +165,7 @@ def test_what_it_says_of_itself() -> None:
 
 
 @pytest.mark.parametrize("body", [b"", b"[]", b"{}", b'{"cluster_id": 1}'])
-def test_a_head_that_says_nothing(tmp_path: Path, body: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_invalid_description_is_damage(tmp_path: Path, body: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
     """A description that is invalid is damage, even if its checksum is right."""
     monkeypatch.setattr(Backup, "encode", lambda _: body)
     write(tmp_path / "backup")
@@ -173,7 +173,7 @@ def test_a_head_that_says_nothing(tmp_path: Path, body: bytes, monkeypatch: pyte
         read(tmp_path / "backup")
 
 
-def test_a_digest_that_does_not_agree(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_wrong_digest_is_damage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The digest finds a change that all checksums miss, such as a fault in memory before they were computed."""
     monkeypatch.setattr("replikv.storage.backups._Digest.value", lambda _: bytes(32))
     write(tmp_path / "backup")
@@ -182,7 +182,7 @@ def test_a_digest_that_does_not_agree(tmp_path: Path, monkeypatch: pytest.Monkey
         read(tmp_path / "backup")
 
 
-def test_a_later_format(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_later_format_asks_for_an_upgrade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A newer format is not damage: the message says to upgrade."""
     with monkeypatch.context() as later:
         later.setattr(backups, "_FORM", dataclasses.replace(backups._FORM, version=2))

@@ -122,13 +122,14 @@ def test_missing_log_is_damage(disk: SimulatedDisk) -> None:
         open_disk(disk)
 
 
-def test_missing_meta_is_damage(disk: SimulatedDisk) -> None:
-    """A directory with entries but without meta is damaged. It does not count as empty, so that it is not initialized
-    again.
-    """
+def test_missing_meta_is_written_again(disk: SimulatedDisk) -> None:
+    """A directory with entries but without meta does not count as empty: its log has the identity."""
+    with open_disk(disk) as storage:
+        entries = held(storage)
     disk.remove(DIRECTORY / "meta")
-    with pytest.raises(CorruptionError, match="missing"):
-        open_disk(disk)
+    with open_disk(disk) as storage:
+        assert (IDENTITY.incarnation, entries) == (storage.identity.incarnation, held(storage))
+    assert DIRECTORY / "meta" in disk.files()
 
 
 # -- initialize --------------------------------------------------------------------------------------------------------
@@ -499,7 +500,7 @@ def test_log_that_begins_behind_the_snapshot_must_follow_it(disk: SimulatedDisk)
         assert held(storage) == [(5, 3)]
 
 
-def test_damaged_snapshot_is_told_at_the_start_or_when_it_is_read(disk: SimulatedDisk) -> None:
+def test_damaged_snapshot_is_detected_at_the_start_or_when_it_is_read(disk: SimulatedDisk) -> None:
     """A damaged head of a snapshot is found at the start. A damaged chunk is found when it is read."""
     with open_disk(disk) as storage:
         cover(storage, at(4))

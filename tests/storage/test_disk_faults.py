@@ -6,81 +6,16 @@ restarts and a move. The tests marked ``long`` use many seeds and every combinat
 
 from __future__ import annotations
 
-import contextlib
 import errno
 from random import Random
 
 import pytest
-from scripted_peer import SCRIPT, Run, recover, states
+from crashes import CALLS, CHANGES, EXPECTED, crash_twice, fail_and_go_on
+from scripted_peer import SCRIPT, Run
+from support.tiers import slow
 
-from replikv.errors import CorruptionError, StorageError
-from replikv.testing.simulated_disk import PowerCut, SimulatedDisk
-
-EXPECTED = states()
-CHANGES = frozenset({"create", "pwrite", "fdatasync", "fsync", "rename", "unlink", "make_directory", "sync_directory"})
-"""The calls that change the disk, and may fail because it is full."""
-
-
-def calls_of_the_script() -> list[str]:
-    """The operations of the script in order, if none fails."""
-    disk = SimulatedDisk(Random(0))
-    Run(disk).go()
-    return [operation for operation, _ in disk.calls]
-
-
-CALLS = calls_of_the_script()
-
-
-def run_until_it_stops(run: Run) -> None:
-    """Run the script until the given call, if it comes that far, then cut the power."""
-    with contextlib.suppress(PowerCut):
-        run.go()
-    run.disk.crash()
-
-
-def crash_twice(seed: int, number: int, *, ignored: tuple[str, ...] = ()) -> None:
-    """Cut the power in a call, again during the next start, and a third time later."""
-    random = Random(f"{seed}/{number}")
-    disk = SimulatedDisk(random, ignored=ignored)
-    run = Run(disk)
-    disk.stop(after=number)
-    run_until_it_stops(run)
-    disk.stop(after=random.randrange(30))
-    with contextlib.suppress(PowerCut):
-        recover(disk)
-    disk.crash()
-    run.settle(EXPECTED)
-    disk.stop(after=random.randrange(150))
-    run_until_it_stops(run)
-    run.settle(EXPECTED)
-    run.go()
-    disk.crash()
-    run.settle(EXPECTED)
-    assert run.done == len(SCRIPT)
-    assert disk.syncs_after_failure == []
-
-
-def fail_and_go_on(error: int, number: int, times: int | None, *, power: bool, seed: int = 0) -> str:
-    """Let a call fail, once or from then on. The peer goes on or ends, and is started again. Returns what happened."""
-    disk = SimulatedDisk(Random(f"{seed}/{number}"))
-    disk.fail(error, after=number, times=times)
-    run = Run(disk)
-    try:
-        run.go()
-        outcome = "went on"
-    except StorageError:
-        outcome = "ended"
-    assert disk.syncs_after_failure == []
-    if power:
-        disk.crash()
-    else:
-        disk.kill()
-    run.settle(EXPECTED)
-    run.go()
-    disk.crash()
-    run.settle(EXPECTED)
-    assert run.done == len(SCRIPT)
-    return outcome
+from replikv.errors import CorruptionError
+from replikv.testing.simulated_disk import SimulatedDisk
 
 
 def test_the_script_has_every_call() -> None:
@@ -89,7 +24,7 @@ def test_the_script_has_every_call() -> None:
     assert len(CALLS) > 200
 
 
-def test_the_script_leaves_what_the_words_of_storage_say() -> None:
+def test_a_start_finds_the_expected_state_after_each_step() -> None:
     """After each step, a start finds the expected state: after a close, after a kill, and after a power cut."""
     for done in range(len(SCRIPT) + 1):
         disk = SimulatedDisk(Random(0))
@@ -99,7 +34,8 @@ def test_the_script_leaves_what_the_words_of_storage_say() -> None:
         assert run.done == done or EXPECTED[run.done] == EXPECTED[done]
 
 
-def test_a_crash_at_any_call_loses_nothing_that_was_acknowledged() -> None:
+@pytest.mark.parametrize("stride", [5, slow(1)])
+def test_a_crash_at_any_call_loses_nothing_that_was_acknowledged(stride: int) -> None:
     """After a power cut in any call, and a second one during recovery or later, all acknowledged steps are there. The
     disk may keep any subset of the sectors and names that were not synced.
 
@@ -108,7 +44,7 @@ def test_a_crash_at_any_call_loses_nothing_that_was_acknowledged() -> None:
     (etcd#13766); a gap between snapshot and log (canonical/raft#199, hashicorp/raft#85, ratis-2507); a restart while a
     snapshot is received (etcd#18055, logcabin#174).
     """
-    for number, operation in enumerate(CALLS):
+    for number, operation in list(enumerate(CALLS))[::stride]:
         if operation in CHANGES:  # a crash in a call that only reads is the same as one in the next call
             crash_twice(0, number)
 
@@ -136,14 +72,15 @@ def test_a_disk_that_ignores_a_kind_of_sync_is_noticed(sync: str) -> None:
 
 
 @pytest.mark.parametrize("error", [errno.EIO, errno.ENOSPC])
-def test_a_call_that_fails_loses_nothing_that_was_acknowledged(error: int) -> None:
+@pytest.mark.parametrize("stride", [9, slow(1)])
+def test_a_call_that_fails_loses_nothing_that_was_acknowledged(error: int, stride: int) -> None:
     """If any call fails, once or from then on, the peer goes on or ends with an error. After a restart its state is
     right.
 
     A failed sync is never repeated ("fsyncgate"). A full disk does not block the log forever (arcadedb#5345).
     """
     outcomes = set()
-    for number in range(len(CALLS)):
+    for number in range(0, len(CALLS), stride):
         if error == errno.EIO or CALLS[number] in CHANGES:
             outcomes.add(fail_and_go_on(error, number, (1, None)[number % 2], power=bool(number // 2 % 2)))
     assert {errno.EIO: {"ended"}, errno.ENOSPC: {"ended", "went on"}}[error] <= outcomes
@@ -153,7 +90,7 @@ def test_a_call_that_fails_loses_nothing_that_was_acknowledged(error: int) -> No
 @pytest.mark.parametrize("error", [errno.EIO, errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EMFILE])
 @pytest.mark.parametrize("times", [1, None])
 @pytest.mark.parametrize("power", [False, True])
-def test_a_call_that_fails_in_every_way(error: int, times: int | None, power: bool) -> None:
+def test_no_combination_of_failures_loses_an_acknowledged_write(error: int, times: int | None, power: bool) -> None:
     """The same in all combinations."""
     for number in range(len(CALLS)):
         for seed in range(3):

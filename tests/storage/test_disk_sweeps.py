@@ -10,109 +10,42 @@ a peer each time.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Iterator, Sequence
-from pathlib import Path
+from collections.abc import Sequence
 from random import Random
 
 import pytest
-from scripted_peer import DIRECTORY, RESTART, Run, State, Step, entries, initialize, recover, release, snapshot, states
+from damage import (
+    EXPECTED,
+    FILES,
+    SCRIPT,
+    directory_of,
+    expect_damage,
+    start,
+    sweep_cuts,
+    sweep_flips,
+)
+from scripted_peer import DIRECTORY, Run, Step, entries, recover, states
 from scripted_peer import write as written
+from support.tiers import slow
 
 from replikv.errors import CorruptionError
-from replikv.raft.entries import HardState
 from replikv.raft.stable import Write
 from replikv.storage.filesystem import SECTOR_BYTES
-from replikv.storage.replay import LogScan, scan_log
+from replikv.storage.replay import scan_log
 from replikv.storage.verification import verify
 from replikv.testing.simulated_disk import SimulatedDisk
 
-SCRIPT: Sequence[Step] = (
-    initialize(),
-    written("one", Write(entries=entries(1, 3), hard_state=HardState(1, "a", 0))),
-    snapshot(2, 1, b"two"),
-    written("two", Write(entries=entries(4, 5, size=500))),
-    snapshot(4, 1, b"four", b"more of it"),
-    release(2),
-    RESTART,
-    written("three", Write(entries=entries(6, 6, size=20), hard_state=HardState(2, "b", 5))),
-    written("four", Write(entries=entries(7, 7, term=2, size=600))),
-)
 LARGER: Sequence[Step] = (
     *SCRIPT,
     *(written(str(index), Write(entries=entries(index, index, term=2, size=index * 97))) for index in range(8, 24)),
 )
 
 
-def directory_of(script: Sequence[Step]) -> tuple[dict[Path, bytes], State]:
-    """The files that the script leaves, except the lock, and the state that a start finds."""
-    disk = SimulatedDisk(Random(0))
-    Run(disk, script).go()
-    files = disk.files()
-    del files[DIRECTORY / "lock"]
-    return files, states(script)[-1]
-
-
-FILES, EXPECTED = directory_of(SCRIPT)
 SEGMENTS = sorted(path for path in FILES if path.suffix == ".wal")
 OLDER, NEWEST = sorted(path for path in FILES if path.suffix == ".snap")
 
 
-def start(files: dict[Path, bytes], path: Path, data: bytes) -> State:
-    """The state that a start finds if one file has another content."""
-    return recover(SimulatedDisk(Random(0), files=files | {path: data}))
-
-
-def scan(files: dict[Path, bytes], path: Path, data: bytes) -> object:
-    """As ``start``, but the log is only read."""
-    if path.suffix != ".wal":
-        return start(files, path, data)
-    found = LogScan()
-    segments = sorted(each for each in files if each.suffix == ".wal")
-    for each in segments:
-        found.read_segment(each, data if each == path else files[each], last=each == segments[-1])
-    return found
-
-
-Look = Callable[[dict[Path, bytes], Path, bytes], object]
-
-
-def expect_damage(files: dict[Path, bytes], path: Path, data: bytes, position: int, look: Look = start) -> None:
-    """The error names the file, and an offset at or before the position."""
-    with pytest.raises(CorruptionError) as caught:
-        look(files, path, data)
-    assert str(path) == caught.value.file
-    assert 0 <= caught.value.offset <= position
-
-
-def flips(data: bytes, bits: Sequence[int]) -> Iterator[tuple[int, bytes]]:
-    for position in range(len(data)):
-        for bit in bits or [position % 8]:
-            changed = bytearray(data)
-            changed[position] ^= 1 << bit
-            yield position, bytes(changed)
-
-
-def sweep_flips(files: dict[Path, bytes], expected: State, bits: Sequence[int] = (), look: Look = scan) -> None:
-    newest = max(path for path in files if path.suffix == ".snap")
-    for path, data in files.items():
-        for position, changed in flips(data, bits):
-            if path.suffix == ".snap" and path != newest:
-                assert expected == start(files, path, changed)  # no start needs an older snapshot
-            else:
-                expect_damage(files, path, changed, position, look)
-
-
-def sweep_cuts(files: dict[Path, bytes], expected: State, look: Look = scan) -> None:
-    newest = max(path for path in files if path.suffix == ".snap")
-    for path, data in files.items():
-        for length in range(len(data)):
-            if path.suffix == ".snap" and path != newest:
-                assert expected == start(files, path, data[:length])
-            else:
-                expect_damage(files, path, data[:length], length, look)
-
-
-def test_the_directory_has_everything() -> None:
+def test_the_swept_directory_covers_every_case() -> None:
     """The directory has several segments and snapshots, frames of several sectors, and free space at the end. Otherwise
     the sweeps below would miss a case.
     """
@@ -123,21 +56,23 @@ def test_the_directory_has_everything() -> None:
     assert EXPECTED == recover(SimulatedDisk(Random(0), files=FILES))
 
 
-def test_a_bit_flipped_in_any_byte_is_told() -> None:
+@pytest.mark.parametrize("stride", [23, slow(1)])
+def test_a_bit_flipped_in_any_byte_is_detected(stride: int) -> None:
     """A flipped bit in any byte is found, with file and offset. It is never taken for the torn end of the log
     (pebble#453).
     """
-    sweep_flips(FILES, EXPECTED)
+    sweep_flips(FILES, EXPECTED, stride=stride)
 
 
-def test_a_file_cut_at_any_byte_is_told() -> None:
+@pytest.mark.parametrize("stride", [23, slow(1)])
+def test_a_file_cut_at_any_byte_is_detected(stride: int) -> None:
     """Segments and snapshots have their full length before they are used. So a shorter file is damage."""
-    sweep_cuts(FILES, EXPECTED)
+    sweep_cuts(FILES, EXPECTED, stride=stride)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("script", [SCRIPT, LARGER])
-def test_any_bit_flipped_and_any_cut(script: Sequence[Step]) -> None:
+def test_any_bit_flipped_and_any_cut_is_detected(script: Sequence[Step]) -> None:
     """The same for all eight bits of each byte."""
     files, expected = directory_of(script)
     sweep_flips(files, expected, range(8), start)
@@ -192,7 +127,7 @@ def test_any_sectors_of_an_earlier_frame_missing_are_damage() -> None:
     assert tried >= 10
 
 
-def test_a_missing_file_is_told() -> None:
+def test_a_missing_file_is_detected() -> None:
     """A missing file is found, or nothing is lost: an older snapshot is enough if the log is longer. Only a missing
     last segment cannot be found.
     """
@@ -206,10 +141,11 @@ def test_a_missing_file_is_told() -> None:
         else:
             lost = EXPECTED.entries[len(found.entries) :] if path == SEGMENTS[-1] else ()
             assert EXPECTED.entries == found.entries[-len(EXPECTED.entries) + len(lost) :] + lost
-    assert {DIRECTORY / "meta", *SEGMENTS[1:-1]} <= told
+    assert set(SEGMENTS[1:-1]) <= told
+    assert DIRECTORY / "meta" not in told
 
 
-def test_verify_finds_what_a_start_finds_and_more() -> None:
+def test_verify_finds_damage_in_every_file() -> None:
     """``verify`` finds a flipped bit in every part of every file, also in an older snapshot."""
     for path, data in FILES.items():
         for position in range(0, len(data), 61):

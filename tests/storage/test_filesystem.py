@@ -26,7 +26,7 @@ def test_bytes_are_read_where_they_were_written(tmp_path: Path) -> None:
     file.close()
 
 
-def test_full_disk_is_told_apart() -> None:
+def test_a_full_disk_has_its_own_error() -> None:
     """A full disk raises StorageFullError (tested with ``/dev/full`` of the kernel)."""
     file = FILESYSTEM.open(Path("/dev/full"))
     with pytest.raises(StorageFullError, match=r"cannot write to /dev/full: .*; free some space") as caught:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.tiers import examples
 
 from replikv.storage.filesystem import SECTOR_BYTES
 from replikv.storage.frames import HEADER_BYTES, Tail, decode_frame, encode_frame, frame_bytes, judge_tail
@@ -51,7 +52,7 @@ def test_frame_has_as_few_sectors_as_its_marks_allow() -> None:
 
 
 @pytest.mark.parametrize(("sequence", "previous"), [(8, 7), (10, 7), (9, 8)])
-def test_frame_of_another_place_is_none(sequence: int, previous: int) -> None:
+def test_a_frame_from_another_position_is_invalid(sequence: int, previous: int) -> None:
     """A frame is valid only with the expected sequence number and the checksum of the frame before it."""
     frame, _ = encode_frame((b"payload",), sequence, previous)
     assert decode_frame(bytes(frame), 0, 9, 7) is None
@@ -79,7 +80,7 @@ def test_any_changed_bit_of_the_last_frame_is_damage() -> None:
 
 
 @given(payload=st.binary(max_size=3000), written=st.sets(st.integers(0, 6)))
-@settings(max_examples=200)
+@settings(max_examples=examples(200))
 def test_any_missing_sectors_are_torn(payload: bytes, written: set[int]) -> None:
     """Any subset of the sectors of the last frame may be written: none is a clean end, some are torn, all are a valid
     frame.

@@ -18,7 +18,7 @@ def directory(tmp_path: Path) -> Path:
     return directory
 
 
-def test_the_next_process_finds_what_was_noted(directory: Path) -> None:
+def test_the_next_process_reads_the_noted_leases(directory: Path) -> None:
     """The next process reads the notes, except those whose places were used again. It keeps them until the leases are
     gone, and adds its own.
     """
@@ -38,7 +38,7 @@ def test_the_next_process_finds_what_was_noted(directory: Path) -> None:
     assert {7, 8, 9} == set(LeaseNotes(directory, "one").former)
 
 
-def test_a_copy_finds_nothing(directory: Path, tmp_path: Path) -> None:
+def test_notes_in_a_copied_directory_are_ignored(directory: Path, tmp_path: Path) -> None:
     """Notes in a copy of the directory are ignored, because the process that wrote them may live. So are notes in a
     directory that was cleared and used again.
     """
@@ -51,7 +51,7 @@ def test_a_copy_finds_nothing(directory: Path, tmp_path: Path) -> None:
     assert () == LeaseNotes(directory, "another").former
 
 
-def test_a_peer_that_ends_leaves_what_could_not_be_revoked(directory: Path) -> None:
+def test_unrevoked_leases_stay_noted_at_shutdown(directory: Path) -> None:
     """Leases of blocks that have ended stay noted, because no code relies on them. Leases of running blocks are
     dropped, because they may go on in the same process.
     """
@@ -77,7 +77,7 @@ def test_leases_that_have_expired_do_not_pile_up(directory: Path) -> None:
     assert len(former) <= 2 * FEW
 
 
-def test_damage_and_a_missing_directory_harm_nobody(directory: Path) -> None:
+def test_damaged_or_missing_notes_are_ignored(directory: Path) -> None:
     """If the file is damaged or the directory is missing, there are no notes, and the leases expire by themselves."""
     notes = LeaseNotes(directory, "one")
     notes.add(5, ())

@@ -37,14 +37,14 @@ def test_any_byte_changed_is_damage(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("line", [b"", b"{}", b"[1]", b'{"format":1}', b'{"format":1,"more":2}'])
-def test_what_replikv_does_not_write_is_damage(tmp_path: Path, line: bytes) -> None:
+def test_invalid_content_with_a_valid_checksum_is_damage(tmp_path: Path, line: bytes) -> None:
     """Invalid content is damage, even with the right checksum."""
     (tmp_path / "meta").write_bytes(b"%b\ncrc32 %08x\n" % (line, zlib.crc32(line)))
     with pytest.raises(CorruptionError):
         read_meta(OsFileSystem(), tmp_path)
 
 
-def test_newer_format_says_which(tmp_path: Path) -> None:
+def test_a_newer_format_is_reported_with_its_number(tmp_path: Path) -> None:
     """A newer format is reported with its number, whatever fields it has. Only the two lines stay the same."""
     line = json.dumps({"format": 7, "something": "new"}).encode()
     (tmp_path / "meta").write_bytes(b"%b\ncrc32 %08x\n" % (line, zlib.crc32(line)))

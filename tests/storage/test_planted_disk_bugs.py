@@ -15,9 +15,9 @@ from random import Random
 from typing import Any, cast
 
 import pytest
+from crashes import CALLS, CHANGES, crash_twice, fail_and_go_on
+from damage import EXPECTED, FILES, sweep_flips
 from scripted_peer import IDENTITY
-from test_disk_faults import CALLS, CHANGES, crash_twice, fail_and_go_on
-from test_disk_sweeps import EXPECTED, FILES, sweep_flips
 
 from replikv.errors import InternalError, StorageError
 from replikv.raft.entries import HardState
@@ -283,6 +283,7 @@ def attempts() -> Iterator[Callable[[], object]]:
             yield partial(sweep_flips, FILES, EXPECTED)
 
 
+@pytest.mark.slow
 def test_the_real_code_passes() -> None:
     """The tests pass without a planted bug. So a failure below is caused by the bug."""
     for attempt in itertools.islice(attempts(), 60):

@@ -26,13 +26,13 @@ def test_writes_come_back_in_their_order() -> None:
     assert [SNAPSHOT, *first.entries, first.hard_state, second.hard_state] == list(decode_records(payload))
 
 
-def test_entry_data_is_passed_through() -> None:
+def test_entry_data_is_not_copied() -> None:
     """The data of an entry is the same object before and after encoding, so it is not copied."""
     data = bytes(150_000)
     assert any(part is data for part in encode_writes([Write(entries=(Entry(1, 1, data),))]))
 
 
-def test_head_says_whose_log_it_is_and_where_it_stands() -> None:
+def test_the_head_has_identity_marker_and_hard_state() -> None:
     """The head has the identity, the marker and the hard state. A marker differs from a snapshot that replaces
     the log.
     """
@@ -52,7 +52,7 @@ def test_head_says_whose_log_it_is_and_where_it_stands() -> None:
         pytest.param(struct.pack(">BI", 99, 0), id="an unknown kind"),
     ],
 )
-def test_what_nobody_writes_is_refused(payload: bytes) -> None:
+def test_invalid_records_are_refused(payload: bytes) -> None:
     """Invalid records raise ValueError. The reader of the log turns it into a CorruptionError with file and offset."""
     with pytest.raises(ValueError, match=r"."):
         list(decode_records(payload))

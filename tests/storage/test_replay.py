@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.tiers import examples
 
 from replikv.errors import CorruptionError, InternalError
 from replikv.raft.entries import Entry, HardState, SnapshotMetadata
@@ -63,8 +64,8 @@ def writes(draw: st.DrawFn) -> list[Write]:
 
 
 @given(asked=writes())
-@settings(max_examples=60)
-def test_the_log_is_what_the_core_reads(asked: list[Write]) -> None:
+@settings(max_examples=examples(60))
+def test_the_replayed_log_equals_the_log_in_memory(asked: list[Write]) -> None:
     """The replayed log is equal to the image in memory, with snapshots that replace it and entries that replace
     others.
     """
@@ -98,13 +99,13 @@ def test_an_entry_replaces_all_from_its_index_on() -> None:
         [marker(4), snapshot(7), *entries(8, 10)],
     ],
 )
-def test_a_gap_is_told(records: list[Record]) -> None:
+def test_a_gap_is_an_error(records: list[Record]) -> None:
     """A gap after an entry or after a snapshot is an error."""
     with pytest.raises(ValueError, match="there is a gap"):
         replayed(*records)
 
 
-def test_markers_move_nothing() -> None:
+def test_markers_do_not_change_the_log() -> None:
     """Markers change neither the entries nor the end of the log."""
     replay = replayed(marker(3), marker(7))
     assert (0, 7) == (replay.last_index, replay.marker and replay.marker.index)
@@ -112,7 +113,7 @@ def test_markers_move_nothing() -> None:
     assert (0, 7) == (older.last_index, older.marker and older.marker.index)
 
 
-def test_where_a_log_goes_on_whose_beginning_was_released() -> None:
+def test_replay_starts_after_released_segments() -> None:
     """If earlier segments were deleted, the first entry may follow the former end of the log, or replace entries before
     it.
     """
@@ -124,7 +125,7 @@ def test_where_a_log_goes_on_whose_beginning_was_released() -> None:
         assert first == replay.last_index
 
 
-def test_a_log_is_of_one_peer() -> None:
+def test_all_segments_must_have_one_identity() -> None:
     """All segments must have the same identity."""
     assert b"one" == replayed(b"one", *entries(1), b"one").identity
     with pytest.raises(ValueError, match="belongs to another log"):
@@ -132,7 +133,7 @@ def test_a_log_is_of_one_peer() -> None:
 
 
 @pytest.mark.parametrize("headed", [True, False])
-def test_a_segment_says_whose_it_is_before_anything_else(headed: bool) -> None:
+def test_a_segment_begins_with_its_identity(headed: bool) -> None:
     """A segment that does not begin with an identity is invalid, even if its checksums are right."""
     head = SegmentHead(sequence=1, first_index=1, length=4 * SECTOR_BYTES, frame_sequence=1, previous=0)
     parts = encode_writes([Write(entries=(Entry(1, 1, b"data"),))])

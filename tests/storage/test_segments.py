@@ -56,7 +56,7 @@ def test_a_segment_under_another_name_is_damage(tmp_path: Path, name: str) -> No
         SegmentHead.decode(tmp_path / name, segment.path.read_bytes())
 
 
-def test_head_of_a_newer_format_says_so(tmp_path: Path) -> None:
+def test_head_of_a_newer_format_asks_for_an_upgrade(tmp_path: Path) -> None:
     """A newer format is not damage: the message says to upgrade."""
     segment, file = supply(tmp_path).take(HEAD, 512)
     file.close()
@@ -109,7 +109,7 @@ def test_prepared_segment_waits_where_a_larger_one_is_needed(tmp_path: Path) -> 
     assert sorted(path.name for path in tmp_path.iterdir()) == [segment.head.name, next_one.head.name]
 
 
-def test_what_was_prepared_is_taken_once(tmp_path: Path) -> None:
+def test_a_prepared_segment_is_used_once(tmp_path: Path) -> None:
     """A prepared segment is used once. Without another call of ``prepare``, the next one is filled when it is
     needed.
     """
@@ -146,7 +146,7 @@ def test_close_leaves_neither_thread_nor_file(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-def test_without_ahead_there_is_no_thread(tmp_path: Path, disk: SimulatedDisk) -> None:
+def test_no_thread_runs_without_prepare_ahead(tmp_path: Path, disk: SimulatedDisk) -> None:
     """Simulations need one order of calls, so they run without a thread."""
     segments = supply(tmp_path, disk, ahead=False)
     segments.prepare()

@@ -109,7 +109,7 @@ def test_a_crash_leaves_the_one_before_or_the_new_one(kept: int) -> None:
     assert crashes > 30
 
 
-def test_no_room_to_remove_an_older_one(disk: SimulatedDisk) -> None:
+def test_a_snapshot_is_durable_even_if_an_older_one_cannot_be_removed(disk: SimulatedDisk) -> None:
     """If the disk is too full to delete an old snapshot, the new one is durable anyway, and the next one
     deletes both.
     """
@@ -155,7 +155,7 @@ def test_the_newest_is_not_removed_between_being_found_and_opened() -> None:
     assert (at(2), [b"two"]) == read(snapshots)
 
 
-def test_durable_before_it_is_visible(disk: SimulatedDisk) -> None:
+def test_the_file_is_durable_before_it_is_visible(disk: SimulatedDisk) -> None:
     """The file is synced before it is renamed, and the directory afterwards. The sync runs in steps, so that a sync of
     the log never waits for all of it.
     """
@@ -175,7 +175,7 @@ def test_durable_before_it_is_visible(disk: SimulatedDisk) -> None:
     ] == steps
 
 
-def test_no_room_for_a_snapshot(disk: SimulatedDisk) -> None:
+def test_a_full_disk_keeps_the_older_snapshots(disk: SimulatedDisk) -> None:
     """If the disk is full, the older snapshots stay, the new file is deleted, and the caller can try again."""
     snapshots = snapshotter(disk)
     take(snapshots, at(1), b"old")
@@ -255,7 +255,7 @@ def test_snapshot_under_another_name_is_damage(disk: SimulatedDisk, term: int, i
         snapshotter(disk)
 
 
-def test_snapshot_of_a_newer_format_says_so(disk: SimulatedDisk) -> None:
+def test_snapshot_of_a_newer_format_asks_for_an_upgrade(disk: SimulatedDisk) -> None:
     """A newer format is not damage: the message says to upgrade."""
     take(snapshotter(disk), at(1))
     path, whole = only_file(disk)

@@ -21,14 +21,18 @@ import sys
 
 import structlog
 import trio
-
+import trio.testing
 from replikv import Cluster, Settings
 
 
 SETTLED_S = 1.5  # once per election timeout, the commit index is saved where it has grown
 
 
+clock = trio.testing.MockClock(rate=1.0)
+
+
 def mark(what):
+    clock.rate = 0.0 if what in ("put", "together", "segment") else 1.0  # no timer adds a write to these
     os.write(1, f"MARK {what}\\n".encode())
 
 
@@ -36,7 +40,8 @@ async def main():
     settings = Settings(wal_segment_bytes=64 * 1024, trailing_entries=1)
     async with Cluster("a", data_dir=sys.argv[1], settings=settings) as cluster:
         await cluster.store.put("first", 0)
-        await trio.sleep(0.5)  # what a new leader has to say
+        await trio.sleep(SETTLED_S)
+        await cluster.store.put("second", 0)  # returns after all earlier writes
         for number in range(5):
             mark("put")
             await cluster.store.put("key", number)
@@ -61,7 +66,7 @@ async def main():
 
 
 structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
-trio.run(main)
+trio.run(main, clock=clock)
 """
 
 TRACED = "trace=pwrite64,fdatasync,fsync,rename,unlink,write,io_uring_setup,io_uring_enter"
@@ -153,6 +158,7 @@ def by(calls: list[str], *kinds: str) -> list[str]:
     return [call for call in calls if call.split(" ", 1)[1] in kinds]
 
 
+@pytest.mark.slow
 def test_a_put_is_one_write_and_one_sync(phases: dict[str, list[list[str]]], write: list[str]) -> None:
     """A put causes exactly one write and one sync. They end before the put returns, also in a cluster of one
     (etcd#14370).
@@ -160,11 +166,13 @@ def test_a_put_is_one_write_and_one_sync(phases: dict[str, list[list[str]]], wri
     assert [write] * 5 == phases["put"]
 
 
+@pytest.mark.slow
 def test_nothing_is_synced_without_a_reason(phases: dict[str, list[list[str]]]) -> None:
     """Without puts, nothing is synced, not even for reads."""
     assert [[]] == phases["idle"]
 
 
+@pytest.mark.slow
 def test_puts_at_the_same_time_share_a_sync(phases: dict[str, list[list[str]]], write: list[str]) -> None:
     """Concurrent puts share syncs: there is one for each write, and there are far fewer than puts."""
     (calls,) = phases["together"]
@@ -173,6 +181,7 @@ def test_puts_at_the_same_time_share_a_sync(phases: dict[str, list[list[str]]], 
     assert 1 <= syncs <= 10
 
 
+@pytest.mark.slow
 def test_a_segment_is_durable_before_it_is_used(phases: dict[str, list[list[str]]], write: list[str]) -> None:
     """A segment is filled, synced and renamed, and its directory is synced, before the log writes to it. A thread does
     the first write.
@@ -185,7 +194,8 @@ def test_a_segment_is_durable_before_it_is_used(phases: dict[str, list[list[str]
     assert [*write, "fsync wal", *IN_THREAD, *write] == frames
 
 
-def test_a_snapshot_is_durable_before_it_counts(phases: dict[str, list[list[str]]]) -> None:
+@pytest.mark.slow
+def test_a_snapshot_is_durable_before_segments_are_deleted(phases: dict[str, list[list[str]]]) -> None:
     """A snapshot is synced and renamed, and its directory is synced, before segments are deleted. Each deletion is
     synced.
     """

@@ -155,7 +155,7 @@ def test_any_sector_missing_of_the_last_frame_is_torn(disk: SimulatedDisk, log: 
         assert read_back(disk) == [1, 2, 3, 4, 5]
 
 
-def test_only_the_first_sectors_written(disk: SimulatedDisk, log: Path) -> None:
+def test_a_frame_with_only_its_first_sectors_is_torn(disk: SimulatedDisk, log: Path) -> None:
     """A write of which only the first sectors reached the disk is torn, wherever it ends.
 
     In etcd: TestRepairWriteTearLast. If none of its sectors was written, there is nothing to cut.
@@ -289,7 +289,7 @@ def test_entries_written_together_tear_together(disk: SimulatedDisk) -> None:
 
 
 @pytest.mark.parametrize("length", [1000, 2**31, 2**32 - 1])
-def test_length_that_lies_is_not_allocated(disk: SimulatedDisk, log: Path, length: int) -> None:
+def test_a_false_length_is_not_allocated(disk: SimulatedDisk, log: Path, length: int) -> None:
     """A length beyond the end of the file is damage, even with valid checksums (etcd:
     TestLastRecordLengthExceedFileEnd).
     """
@@ -388,7 +388,7 @@ def test_unfinished_segment_is_removed(disk: SimulatedDisk, log: Path) -> None:
 # -- segments ----------------------------------------------------------------------------------------------------------
 
 
-def test_cut_costs_no_write_of_its_own(disk: SimulatedDisk) -> None:
+def test_a_new_segment_needs_no_extra_write(disk: SimulatedDisk) -> None:
     """The first frame of a segment has its head records and the writes, so a new segment needs no additional sync."""
     wal = create(disk, segment_bytes=4096)
     wal.write([entry(1, 2500)])
@@ -401,7 +401,7 @@ def test_cut_costs_no_write_of_its_own(disk: SimulatedDisk) -> None:
     assert [*made, *renamed, ("open", second), ("pwrite", second), ("fdatasync", second)] == disk.calls
 
 
-def test_write_larger_than_a_segment(disk: SimulatedDisk) -> None:
+def test_write_larger_than_a_segment_gets_its_own_segment(disk: SimulatedDisk) -> None:
     """A write that is larger than a segment gets a segment of its own size."""
     wal = create(disk, segment_bytes=4096)
     wal.write([entry(1, 100_000)])
@@ -410,7 +410,7 @@ def test_write_larger_than_a_segment(disk: SimulatedDisk) -> None:
     assert read_back(disk) == [1, 2]
 
 
-def test_release_deletes_what_holds_only_older_entries(disk: SimulatedDisk) -> None:
+def test_release_deletes_segments_with_only_older_entries(disk: SimulatedDisk) -> None:
     """Segments are deleted in order, each deletion durable before the next. The last one always stays."""
     four_segments(disk)
     wal, _ = reopen(disk)
@@ -460,7 +460,7 @@ def test_release_counts_all_entries_that_were_written_together(disk: SimulatedDi
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_a_name_that_was_not_synced_is_synced_before_anything_rests_on_it(seed: int) -> None:
+def test_an_unsynced_rename_is_synced_at_the_next_start(seed: int) -> None:
     """A process may end between a renaming and its sync. The next start sees the name and syncs it before it uses the
     segment.
     """
@@ -499,7 +499,7 @@ def test_release_that_failed_is_final(disk: SimulatedDisk, operation: str) -> No
     assert read_back(disk)[-1] == 4
 
 
-def test_release_that_has_no_room_goes_on_the_next_time(disk: SimulatedDisk) -> None:
+def test_a_release_on_a_full_disk_resumes_the_next_time(disk: SimulatedDisk) -> None:
     """Copy-on-write file systems need free space to delete a file. If there is none, the segments stay until the next
     call.
     """

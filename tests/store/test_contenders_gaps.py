@@ -25,7 +25,7 @@ async def skip(replicator: LocalReplicator, *payloads: bytes) -> None:
     await trio.testing.wait_all_tasks_blocked()
 
 
-async def test_a_key_that_went_unseen_ends_the_block(
+async def test_a_key_deleted_during_a_gap_ends_the_block(
     store: Store, replicator: LocalReplicator, autojump_clock: trio.abc.Clock
 ) -> None:
     """The history of the snapshot begins after the deletion of the key. The holder of the claim gets the error."""
@@ -77,7 +77,7 @@ async def test_a_contender_looks_again_after_a_gap(
         await turn.wait()
 
 
-async def test_a_key_that_goes_in_the_sweep_that_puts_it(
+async def test_a_key_deleted_in_the_sweep_that_puts_it_is_noticed(
     store: Store, replicator: LocalReplicator, autojump_clock: trio.abc.Clock
 ) -> None:
     """No later change reports it: so a new contender checks once whether its key is there."""

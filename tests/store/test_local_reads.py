@@ -30,7 +30,7 @@ def filled(contents: Mapping[str, Any]) -> Store:
     return store
 
 
-def test_reads_of_one_key() -> None:
+def test_reads_of_one_key_work_as_in_a_dict() -> None:
     """They work as with a dict: value, KeyError, membership."""
     store = filled(FRUIT)
     assert store["apple"] == 1
@@ -79,7 +79,7 @@ def test_iteration_is_in_key_order() -> None:
         ({"limit": 9}, ["apple", "apricot", "banana", "cherry"]),
     ],
 )
-def test_ranges(arguments: dict[str, Any], expected: list[str]) -> None:
+def test_ranges_include_the_start_and_exclude_the_stop(arguments: dict[str, Any], expected: list[str]) -> None:
     """The start is included, the stop is not; keys, items and values agree."""
     store = filled(FRUIT)
     assert expected == list(store.keys(**arguments))

@@ -33,7 +33,7 @@ async def test_a_range_is_read_at_a_past_revision(store: Store) -> None:
 
 
 @pytest.mark.parametrize("view", ["keys", "items", "values", "entries", "count"])
-async def test_revisions_that_cannot_be_read(store: Store, view: str) -> None:
+async def test_revisions_that_cannot_be_read_raise(store: Store, view: str) -> None:
     """A compacted revision, one that does not exist yet, and an invalid one raise errors at the call."""
     read: Callable[..., Any] = getattr(store, view)
     for number in range(5):
@@ -61,7 +61,7 @@ async def test_every_call_that_takes_a_revision_raises_the_same_error(store: Sto
             pass
 
 
-async def test_count(store: Store) -> None:
+async def test_count_takes_the_arguments_of_keys(store: Store) -> None:
     """It has the arguments of ``keys``, and respects the scope."""
     await store.update(dict.fromkeys(["a/1", "a/2", "a/3", "b"], 0))
     assert (4, 3, 2, 1) == (
@@ -80,9 +80,7 @@ KEYS = ["", "a", "aa", "ab", "b", "ba"]
     steps=st.lists(st.tuples(st.sampled_from(KEYS), st.booleans()), max_size=30),
     bounds=st.tuples(st.sampled_from(["", "a", "b"]), *[st.none() | st.sampled_from(KEYS)] * 2),
 )
-def test_counts_are_those_of_the_iterators(
-    steps: list[tuple[str, bool]], bounds: tuple[str, str | None, str | None]
-) -> None:
+def test_counts_match_the_iterators(steps: list[tuple[str, bool]], bounds: tuple[str, str | None, str | None]) -> None:
     """This holds at every revision and for every range, whether the range or the history is shorter."""
     replicator = LocalReplicator()
     store = Store(replicator, WatchHub(replicator))

@@ -140,7 +140,7 @@ async def test_increment_counts_from_zero(store: Store) -> None:
 
 
 @pytest.mark.parametrize("stored", ["1", 1.0, True, None])
-async def test_increment_of_what_is_no_int_is_refused(store: Store, stored: object) -> None:
+async def test_increment_of_a_non_integer_is_refused(store: Store, stored: object) -> None:
     """Every replica rejects it, and the value stays."""
     await store.put("n", stored)
     with pytest.raises(EncodingError, match="not an int"):
@@ -150,7 +150,7 @@ async def test_increment_of_what_is_no_int_is_refused(store: Store, stored: obje
 
 
 @pytest.mark.parametrize("by", [1.0, True, "1", None])
-async def test_increment_by_what_is_no_int_is_refused(store: Store, by: Any) -> None:
+async def test_increment_by_a_non_integer_is_refused(store: Store, by: Any) -> None:
     """It raises an error at the call, and nothing is proposed."""
     with pytest.raises(EncodingError, match="int"):
         await store.increment("n", by)
@@ -205,7 +205,7 @@ async def test_replace_compares_the_revision_of_the_last_change(store: Store) ->
     assert store["key"] == "c"
 
 
-async def test_lease_is_refused_with_a_clear_word(store: Store) -> None:
+async def test_an_invalid_lease_is_refused_with_a_reason(store: Store) -> None:
     """An invalid lease is rejected with a clear error."""
     with pytest.raises(ConfigurationError, match="lease"):
         await store.put("key", 1, lease=object())  # type: ignore[arg-type]  # the mistake under test
@@ -315,7 +315,7 @@ async def test_limits_are_named_and_nothing_is_proposed(
         lambda store: store.transact(lambda tx: tx.put("here", 1j)),
     ],
 )
-async def test_what_cannot_be_stored_is_named(store: Store, call: Callable[[Store], Awaitable[object]]) -> None:
+async def test_an_encoding_error_names_the_key(store: Store, call: Callable[[Store], Awaitable[object]]) -> None:
     """The error has the key, because an update may have a thousand."""
     with pytest.raises(
         EncodingError, match="a value for 'here' cannot be stored: a value of type complex is not plain"
@@ -384,7 +384,7 @@ async def test_nan_equals_nan_in_compare_and_set(store: Store, value: object) ->
     assert "a" not in store
 
 
-async def test_a_nan_is_compared_with_what_is_newest(store: Store, replicator: LocalReplicator) -> None:
+async def test_a_nan_is_compared_with_the_newest_value(store: Store, replicator: LocalReplicator) -> None:
     """This also holds if this replica is behind, or changes while the command is sent."""
     await store.put("a", [NAN, 0])
     replicator.fall_behind()
@@ -519,7 +519,7 @@ async def test_get_of_nothing_is_the_default(store: Store) -> None:
     assert await store.get("none", 5) is None
 
 
-async def test_get_at_a_past_revision(store: Store, replicator: LocalReplicator) -> None:
+async def test_get_at_a_past_revision_is_a_local_read(store: Store, replicator: LocalReplicator) -> None:
     """The past is read without a request to another peer, missing keys included."""
     for value in "abc":
         await store.put("key", value)
@@ -629,7 +629,7 @@ def test_absent_is_one_object() -> None:
     assert pickle.loads(pickle.dumps(ABSENT)) is ABSENT
 
 
-async def test_entry_counts_as_etcd_does(store: Store) -> None:
+async def test_entry_versions_restart_after_a_delete(store: Store) -> None:
     """create_revision and version begin again when a deleted key is put again."""
     await store.put("key", "a")
     await store.put("other", 0)
@@ -642,7 +642,7 @@ async def test_entry_counts_as_etcd_does(store: Store) -> None:
     assert store.entry("key") == Entry("key", "c", 5, 5, 1, None)
 
 
-async def test_to_change_nothing_takes_an_open_cluster(store: Store, replicator: LocalReplicator) -> None:
+async def test_an_empty_update_raises_on_a_closed_cluster(store: Store, replicator: LocalReplicator) -> None:
     """An update of no keys sends nothing, but raises the same errors on a closed cluster."""
     assert 0 == await store.update({})
     replicator.close()

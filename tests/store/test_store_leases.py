@@ -27,7 +27,7 @@ from replikv.store.store import Store
 from replikv.store.txn import Compare, Put, Txn
 
 
-async def test_whatever_sets_a_key_takes_a_lease(store: Store) -> None:
+async def test_every_call_that_sets_a_key_takes_a_lease(store: Store) -> None:
     """It accepts the object of a block or an id. A key that is put again without a lease is detached."""
     async with store.lease(ttl_s=5) as lease:
         await store.put("put", 1, lease=lease)
@@ -62,7 +62,7 @@ async def test_a_lease_is_never_granted_for_less_than_was_asked_for(store: Store
     assert 2.5 == (await store.time_to_live(await store.grant_lease(2.5))).ttl_s
 
 
-async def test_attach_and_detach(store: Store) -> None:
+async def test_attach_and_detach_keep_the_value(store: Store) -> None:
     """A key can be attached and detached later, and keeps its value. The result is False for a missing key."""
     await store.put("key", 1)
     lease = await store.grant_lease(10)
@@ -129,7 +129,7 @@ async def test_a_lease_is_checked(store: Store, lease: int) -> None:
     assert position == store._replicator.replica.position
 
 
-async def test_no_command_names_a_lease_before_all_know_them(store: Store, replicator: LocalReplicator) -> None:
+async def test_leases_are_rejected_until_all_members_support_them(store: Store, replicator: LocalReplicator) -> None:
     """Older members would not handle such a command alike, so replicas would differ. The call is rejected."""
     replicator.leader, replicator.replica = Replica(), Replica()  # of a cluster that has members of an older version
     for call in (
@@ -164,7 +164,7 @@ async def test_a_replica_that_is_behind_waits_before_it_rejects_a_lease(
     assert lease == store.entry("key").lease
 
 
-async def test_the_keys_of_a_lease_are_those_of_now(
+async def test_listing_the_keys_of_a_lease_is_linearizable(
     store: Store, replicator: LocalReplicator, nursery: trio.Nursery
 ) -> None:
     """If this replica is behind, the call waits for it."""
@@ -184,7 +184,7 @@ async def test_the_keys_of_a_lease_are_those_of_now(
     assert [("key",)] == [status.keys for status in found]
 
 
-async def test_a_lease_is_over_with_its_block(store: Store) -> None:
+async def test_a_lease_ends_with_its_block(store: Store) -> None:
     """A later put with it raises an error, also if the cluster has not applied the end yet."""
     async with store.lease() as lease:
         pass
@@ -209,7 +209,7 @@ async def test_in_a_scope_keys_are_relative(store: Store) -> None:
     assert 0 == len(store)
 
 
-async def test_an_error_of_the_body_leaves_as_it_is(store: Store) -> None:
+async def test_an_error_of_the_body_is_not_wrapped(store: Store) -> None:
     """It is not wrapped in a group, and the lease is revoked first."""
     error = LookupError("the body's own")
     with pytest.raises(LookupError) as caught:  # noqa: PT012  # the block is the point
@@ -220,7 +220,7 @@ async def test_an_error_of_the_body_leaves_as_it_is(store: Store) -> None:
     assert 0 == len(store)
 
 
-async def test_a_cancelled_body_revokes_all_the_same(store: Store) -> None:
+async def test_a_cancelled_body_still_revokes_its_lease(store: Store) -> None:
     """This happens in a shield, before the cancellation continues."""
     with trio.CancelScope() as scope:
         async with store.lease() as lease:
@@ -258,7 +258,7 @@ async def test_a_lease_that_was_granted_slowly_is_kept_alive_first(
         await trio.sleep(20)
 
 
-async def test_the_holder_counts_from_before_it_was_granted(
+async def test_the_holder_counts_from_its_grant_request(
     replicator: LocalReplicator, nursery: trio.Nursery, store: Store, autojump_clock: trio.abc.Clock
 ) -> None:
     """The leader may have granted it at once, and the answer may have taken long."""
@@ -273,7 +273,7 @@ async def test_the_holder_counts_from_before_it_was_granted(
         assert pytest.approx(4.5 - 2.0) == lease.remaining_s
 
 
-async def test_the_holder_counts_from_its_request(
+async def test_the_holder_counts_from_its_renewal_request(
     replicator: LocalReplicator, store: Store, autojump_clock: trio.abc.Clock
 ) -> None:
     """The leader may count from the arrival of the request, not from its answer. A tenth of the time is not used."""
@@ -387,7 +387,7 @@ async def test_a_body_that_blocks_for_too_long_gets_the_error(store: Store, mock
             mock_clock.jump(4.6)
 
 
-async def test_the_time_of_day_is_not_asked(
+async def test_leases_do_not_use_the_wall_clock(
     store: Store, autojump_clock: trio.abc.Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The time of day may jump without an effect. Elsewhere, locks depended on the clocks of their callers."""
@@ -431,7 +431,7 @@ async def test_a_key_keeps_its_lease_when_asked(store: Store, way: str) -> None:
 
 
 @pytest.mark.parametrize("way", ["put", "update", "txn", "transact"])
-async def test_what_lived_by_a_lease_does_not_come_back_without_one(
+async def test_keep_does_not_recreate_an_expired_key_without_a_lease(
     store: Store, replicator: LocalReplicator, autojump_clock: trio.abc.Clock, way: str
 ) -> None:
     """If the key was deleted, and this replica does not know it yet, the call raises LeaseExpiredError and changes
@@ -454,7 +454,7 @@ async def install_later(replicator: LocalReplicator) -> None:
     replicator.install_snapshot()
 
 
-async def test_the_lease_that_is_kept_is_the_one_that_the_key_has_then(
+async def test_keep_uses_the_lease_that_the_key_has_at_commit(
     store: Store, replicator: LocalReplicator, autojump_clock: trio.abc.Clock
 ) -> None:
     """It may differ from the one in this replica at the call."""
@@ -476,7 +476,7 @@ async def test_a_branch_that_is_not_taken_needs_no_lease_to_keep(store: Store) -
 
 
 @pytest.mark.parametrize("settings", [Settings(operations_per_command_max=10)])
-async def test_to_keep_leases_is_bounded_as_transactions_are(store: Store) -> None:
+async def test_kept_leases_count_towards_the_operation_limit(store: Store) -> None:
     """The added comparisons count as operations."""
     await store.update({str(number): 1 for number in range(4)})
     await store.update({str(number): 2 for number in range(3)}, lease=KEEP)

@@ -82,7 +82,7 @@ async def test_otherwise_is_done_when_a_comparison_does_not_hold(store: Store) -
         assert (1, ["somebody"]) == (result.revision, [entry.value for entry in result.results])
 
 
-async def test_a_scope_is_kept_to(store: Store) -> None:
+async def test_a_transaction_stays_in_its_scope(store: Store) -> None:
     """Keys, ranges and results are relative to it, and other keys are not visible."""
     await store.update({"a/x": 1, "b/x": 2, "c/x": 3})
     scoped = store.scoped("b/")
@@ -100,7 +100,7 @@ async def test_a_scope_is_kept_to(store: Store) -> None:
     assert {"a/x": 1, "b/y": 4, "c/x": 3} == dict(store.items())
 
 
-async def test_leases_in_transactions(store: Store) -> None:
+async def test_transactions_put_and_compare_leases(store: Store) -> None:
     """Keys are put with leases and compared by them, as objects or by id. A missing lease is rejected."""
     async with store.lease() as held:
         puts = [Put("a", 1, lease=held), Put("b", 2, lease=held.id)]
@@ -131,7 +131,7 @@ async def test_leases_in_transactions(store: Store) -> None:
         (lambda: Compare.value("k", "<", ABSENT), "less or greater than ABSENT"),
     ],
 )
-def test_comparisons_that_make_no_sense(make: Callable[[], Compare], words: str) -> None:
+def test_invalid_comparisons_are_refused(make: Callable[[], Compare], words: str) -> None:
     """They raise an error when they are created."""
     with pytest.raises(ConfigurationError, match=words):
         make()
@@ -158,7 +158,7 @@ def test_comparisons_that_make_no_sense(make: Callable[[], Compare], words: str)
     "settings",
     [Settings(value_bytes_max=1000, key_bytes_max=100, command_bytes_max=4000, operations_per_command_max=8)],
 )
-async def test_transactions_that_make_no_sense(
+async def test_invalid_transactions_are_refused(
     store: Store, arguments: tuple[Any, ...], error: type[Exception], words: str
 ) -> None:
     """They raise an error at the call, and nothing is proposed."""
@@ -184,7 +184,7 @@ async def test_nesting_is_limited(store: Store) -> None:
     await store.txn(txn.compares, txn.then)
 
 
-async def test_what_turns_out_too_large_is_refused(store: Store) -> None:
+async def test_a_transaction_over_too_many_keys_is_refused(store: Store) -> None:
     """Every replica rejects it, because the caller does not know the number of keys in the range."""
     for number in range(2):
         await store.update({f"k{number}/{each}": each for each in range(1000)})
@@ -220,7 +220,7 @@ async def test_a_function_is_run_as_a_transaction(store: Store) -> None:
     assert 5 == await store.transact(add, "n", 5)
 
 
-async def test_it_sees_one_revision_and_its_own_writes(store: Store) -> None:
+async def test_a_function_sees_one_revision_and_its_own_writes(store: Store) -> None:
     """This holds for every kind of read. Later writes do not change an iterator."""
     await store.scoped("s/").update({"a": 1, "b": 2, "c": 3})
     await store.update({"r": 0, "t": 0})
@@ -255,7 +255,7 @@ async def test_it_sees_one_revision_and_its_own_writes(store: Store) -> None:
     assert 3 == store.revision
 
 
-async def test_it_is_run_again_when_what_it_read_has_changed(store: Store, replicator: LocalReplicator) -> None:
+async def test_a_function_is_retried_after_a_conflict(store: Store, replicator: LocalReplicator) -> None:
     """It reads the state with the conflicting change, so no update is lost."""
     replicator.held = True
     runs: list[int] = []
@@ -298,7 +298,7 @@ async def test_it_is_run_again_when_what_it_read_has_changed(store: Store, repli
     ],
 )
 @pytest.mark.parametrize("writes", [True, False])
-async def test_what_is_read_is_what_conflicts(
+async def test_only_keys_and_ranges_that_were_read_conflict(
     store: Store,
     replicator: LocalReplicator,
     read: Callable[[Transaction], Any],
@@ -344,7 +344,7 @@ async def test_an_exception_passes_and_nothing_is_written(store: Store) -> None:
     assert 0 == store.revision
 
 
-async def test_an_exception_does_not_come_of_the_past(store: Store, replicator: LocalReplicator) -> None:
+async def test_an_exception_from_stale_reads_causes_a_retry(store: Store, replicator: LocalReplicator) -> None:
     """The state that was read is confirmed before the caller gets the exception."""
     await store.put("balance", 0)
     replicator.fall_behind()
@@ -416,7 +416,7 @@ async def test_a_transaction_ends_with_its_function(store: Store) -> None:
     "settings",
     [Settings(value_bytes_max=1000, key_bytes_max=100, command_bytes_max=4000, operations_per_command_max=8)],
 )
-async def test_mistakes_show_where_they_are_made(store: Store) -> None:
+async def test_invalid_calls_raise_inside_the_function(store: Store) -> None:
     """An invalid value raises at the put, and too many reads at the read. Too many bytes raise after the function has
     returned."""
 
@@ -449,7 +449,7 @@ async def test_mistakes_show_where_they_are_made(store: Store) -> None:
     assert {"k": 1} == dict(store.items())
 
 
-async def test_leases_of_functions(store: Store, replicator: LocalReplicator) -> None:
+async def test_a_put_in_a_function_needs_an_existing_lease(store: Store, replicator: LocalReplicator) -> None:
     """A put needs an existing lease."""
     replicator.sweep(encode_grant(10_000))
     await store.transact(lambda tx: tx.put("a", 1, lease=1))

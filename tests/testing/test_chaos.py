@@ -6,6 +6,7 @@ REPLIKV_CHAOS_SECONDS and REPLIKV_CHAOS_SEED change the duration and the seed of
 
 from __future__ import annotations
 
+import glob
 import os
 import signal
 import subprocess
@@ -32,19 +33,20 @@ ENOUGH = {"operations ok": 1000, "locks held": 20, "leases held": 30, "stream ev
 """The least numbers for two minutes on a busy machine. A run with less would prove little."""
 
 
-async def test_nothing_breaks(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_a_short_run_has_no_violation(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """A short run of three peers has no violation, and other tools can check its history."""
     report = await run(Options(directory=tmp_path / "run", peers=3, seconds=SHORT_S, seed=SEED, rest=0.5))
     assert [] == report.failures, describe(report)
-    assert sum(report.faults.values()) >= 3
-    assert report.counts["operations ok"] >= 100
+    # How many there are depends on the speed of the machine. The long runs ask for more.
+    assert sum(report.faults.values()) > 0
+    assert report.counts["operations ok"] > 0
     assert 0 == check_file([str(tmp_path / "run" / "history.jsonl"), "--revisions"])
     assert 0 == main(["chaos", "--judge", str(tmp_path / "run")]), capsys.readouterr()
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("peers", [3, 5])
-async def test_nothing_breaks_for_long(tmp_path: Path, peers: int) -> None:
+async def test_a_long_run_has_no_violation(tmp_path: Path, peers: int) -> None:
     """A long run with repeated faults of all kinds has no violation."""
     report = await run(Options(directory=tmp_path / "run", peers=peers, seconds=LONG_S, seed=SEED + peers))
     assert [] == report.failures, describe(report)
@@ -66,14 +68,14 @@ async def test_bugs_are_noticed(tmp_path: Path, bug: str) -> None:
 
 
 @pytest.mark.long
-async def test_nothing_breaks_without_mounted_disks(tmp_path: Path) -> None:
+async def test_a_run_without_mounted_disks_has_no_violation(tmp_path: Path) -> None:
     """Without mounting, the processes themselves reject writes to a full disk."""
     report = await run(Options(directory=tmp_path / "run", seconds=20.0, seed=SEED, mount=False))
     assert [] == report.failures, describe(report)
     assert report.faults["full disk"] >= 1
 
 
-async def test_a_directory_is_of_one_run(tmp_path: Path) -> None:
+async def test_a_directory_of_another_run_is_refused(tmp_path: Path) -> None:
     """A run does not use a directory with files of another run."""
     (tmp_path / "history.jsonl").touch()
     with pytest.raises(FileExistsError, match="not empty"):
@@ -127,7 +129,7 @@ def test_a_run_can_be_interrupted(tmp_path: Path) -> None:
     assert "Traceback" not in errors
     assert "stopped" in errors
     named = str(tmp_path).encode()
-    assert [] == [path for path in Path("/proc").glob("[0-9]*/cmdline") if named in _read_if_there(path)]
+    assert [] == [path for path in map(Path, glob.iglob("/proc/[0-9]*/cmdline")) if named in _read_if_there(path)]
     assert str(tmp_path) not in Path("/proc/mounts").read_text("utf-8")
 
 

@@ -38,10 +38,10 @@ def test_a_disk_that_is_full_for_a_while(tmp_path: Path, mount: bool) -> None:
     assert b"first second" == kept.rstrip(b"\0")  # a failed write may be done in part
 
 
-async def test_waiting_for_room(tmp_path: Path) -> None:
+async def test_wait_room_returns_when_there_is_room(tmp_path: Path) -> None:
     """``wait_room`` returns at once on a disk with room, and otherwise once there is room again."""
     disk = Disk(tmp_path / "n1", mount=False)
-    with trio.fail_after(5):
+    with trio.fail_after(60):
         await disk.wait_room()
         disk.fill()
         async with trio.open_nursery() as nursery:
@@ -64,7 +64,7 @@ def test_a_disk_is_gone_with_its_process(tmp_path: Path) -> None:
     assert errno.ENOENT == caught.value.errno
 
 
-async def test_a_disk_that_hangs_for_a_while(tmp_path: Path) -> None:
+async def test_a_hanging_disk_blocks_writes_until_released(tmp_path: Path) -> None:
     """A blocked write ends only after ``go_on``."""
     disk = Disk(tmp_path / "n1")
     filesystem = FlaggedFileSystem(full=None, hangs=disk.hangs)
@@ -78,7 +78,7 @@ async def test_a_disk_that_hangs_for_a_while(tmp_path: Path) -> None:
         await trio.to_thread.run_sync(file.fdatasync)
         written.set()
 
-    with trio.fail_after(10):
+    with trio.fail_after(60):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(write)
             with trio.move_on_after(0.1):

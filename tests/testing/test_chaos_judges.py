@@ -36,7 +36,7 @@ PUT = HistoryChange(5, "register/1", "put", "v")
         [operation("txn", None, value={"then": {"register/1": "v"}, "reads": []}, rev=5)],
     ],
 )
-def test_effects_as_they_were_told(right: list[Operation]) -> None:
+def test_effects_that_match_the_answers_pass(right: list[Operation]) -> None:
     """A value is put at the revision that its client knows. After an unknown outcome it may be put or not."""
     assert [] == judge_effects(right, [PUT])
 
@@ -50,7 +50,7 @@ def test_effects_as_they_were_told(right: list[Operation]) -> None:
         ([], [PUT, HistoryChange(7, "register/1", "put", "v")], "2 times"),
     ],
 )
-def test_effects_that_are_wrong(wrong: list[Operation], changes: list[HistoryChange], why: str) -> None:
+def test_effects_that_are_wrong_are_reported(wrong: list[Operation], changes: list[HistoryChange], why: str) -> None:
     """Violations: a failed write that took effect, an effect at another revision, and a repeated effect."""
     (found,) = judge_effects(wrong, changes)
     assert why in found
@@ -63,7 +63,7 @@ TWO = operation("increment", "counter/1", result=2)
 LOST = operation("increment", "counter/1", status="unknown")
 
 
-def test_counters_that_add_up() -> None:
+def test_counters_that_add_up_pass() -> None:
     """An increment with an unknown outcome counts once, or not at all."""
     assert [] == judge_counters([ONE, TWO], [], {"n1": {"counter/1": 2}})
     for total in (2, 3):
@@ -80,7 +80,9 @@ def test_counters_that_add_up() -> None:
         ([ONE, TWO], 2, [HistoryChange(9, "counter/1", "put", 3, previous=1)], "from 1 to 3"),
     ],
 )
-def test_counters_that_do_not(operations: list[Operation], total: int, changes: list[HistoryChange], why: str) -> None:
+def test_counters_that_do_not_add_up_are_reported(
+    operations: list[Operation], total: int, changes: list[HistoryChange], why: str
+) -> None:
     """Violations: a sum that is too large or too small, a repeated sum, and a step of more than one."""
     (found,) = judge_counters(operations, changes, {"n1": {"counter/1": total}})
     assert why in found
@@ -105,7 +107,7 @@ def deleted(rev: int, token: int) -> HistoryChange:
     return HistoryChange(rev, f"key/{token}", "expire")
 
 
-def test_holders_one_after_the_other() -> None:
+def test_consecutive_holders_pass() -> None:
     """Each holder begins after the last sure time of the previous one, and is sure only while its key exists."""
     holds = [hold(2, 1.0, 2.0), hold(5, 2.0, 3.0), hold(6, 1.0, 3.0, "lock/1")]
     gone = [Gone("key/2", 4, 2.0), Gone("key/5", 7, 3.5), Gone("key/9", 9, 0.0)]
@@ -122,7 +124,9 @@ def test_holders_one_after_the_other() -> None:
         ([], [], [created(2), deleted(4, 2), fenced(6, 2)], "not held"),
     ],
 )
-def test_holders_that_overlap(holds: list[Hold], gone: list[Gone], changes: list[HistoryChange], why: str) -> None:
+def test_holders_that_overlap_are_reported(
+    holds: list[Hold], gone: list[Gone], changes: list[HistoryChange], why: str
+) -> None:
     """Violations: two holders at once, a holder that is sure after its key is gone, and a fenced write with an old
     token.
     """
@@ -175,7 +179,7 @@ def leave(directory: Path, **final: Any) -> None:
     (directory / "n1.0.watches").write_text("".join(json.dumps(one) + "\n" for one in lines))
 
 
-def test_a_run_that_is_right(tmp_path: Path) -> None:
+def test_a_correct_run_passes(tmp_path: Path) -> None:
     """No judge reports a violation, and the counts cover all records."""
     leave(tmp_path)
     verdicts, counts = judge(tmp_path, 10.0)
@@ -191,14 +195,14 @@ def test_a_run_that_is_right(tmp_path: Path) -> None:
         ("equal replicas", {"items": {**FINAL["items"], "n2": {"revision": 1, "items": {}}}}),
     ],
 )
-def test_a_run_that_ended_badly(tmp_path: Path, judge_name: str, wrong: dict[str, Any]) -> None:
+def test_a_run_that_ended_badly_is_reported(tmp_path: Path, judge_name: str, wrong: dict[str, Any]) -> None:
     """A failed recovery and different replicas are reported."""
     leave(tmp_path, **wrong)
     verdicts, _ = judge(tmp_path, 10.0)
     assert [judge_name] == [name for name, found in verdicts.items() if found]
 
 
-def test_a_stale_read(tmp_path: Path) -> None:
+def test_a_stale_read_is_reported(tmp_path: Path) -> None:
     """A read of a replaced value violates linearizability."""
     leave(tmp_path)
     file = OperationFile(tmp_path / "n2.0.calls")
@@ -211,7 +215,7 @@ def test_a_stale_read(tmp_path: Path) -> None:
     assert {"linearizability", "linearizability by revisions"} == {name for name, found in verdicts.items() if found}
 
 
-def test_a_watcher_that_missed_a_change(tmp_path: Path) -> None:
+def test_a_watcher_that_missed_a_change_is_reported(tmp_path: Path) -> None:
     """Two watchers of all keys must receive the same changes."""
     leave(tmp_path)
     text = (tmp_path / "n1.0.watches").read_text()

@@ -345,7 +345,7 @@ def test_bad_keys_are_found_among_good_ones(name: str) -> None:
 # -- the explanation of a violation ------------------------------------------------------------------------------------
 
 
-def test_a_violation_shows_what_could_be_placed_and_what_could_not() -> None:
+def test_a_violation_shows_the_longest_valid_order() -> None:
     """The verdict has the longest beginning of an order, and the operations that cannot come next, with the reason."""
     history = [put((0, 1), "x", 1), put((2, 3), "x", 2), get((4, 5), "x", 2), get((6, 7), "x", 9), get((8, 9), "x", 2)]
     verdict = check(history)
@@ -399,7 +399,7 @@ def test_unseen_unknown_operations_cost_nothing() -> None:
     assert "violation" == check([*unseen, *deletes, delete((200, 201), "x", True)]).outcome
 
 
-def test_alike_unknown_increments_are_counted_not_chosen() -> None:
+def test_equal_unknown_increments_are_searched_by_count() -> None:
     """With 40 equal increments, only the number of applied ones matters."""
     unknown = [increment(0, "x") for _ in range(40)]
     reads = [get((2 * number + 1, 2 * number + 2), "x", number) for number in range(1, 41)]
@@ -407,7 +407,7 @@ def test_alike_unknown_increments_are_counted_not_chosen() -> None:
     assert "violation" == check([*unknown, *reads, get((100, 101), "x", 41)]).outcome
 
 
-def test_a_search_that_takes_too_long_says_so() -> None:
+def test_a_search_that_takes_too_long_has_an_unknown_verdict() -> None:
     """Finding the subset of different increments that gives a sum takes too long: the verdict is unknown, with the
     keys.
     """
@@ -439,13 +439,13 @@ def test_a_search_that_takes_too_long_says_so() -> None:
         (txn((0, 1), {"then": {"x": 1}}, False), "without compares succeeds"),
     ],
 )
-def test_an_operation_that_makes_no_sense_is_refused(malformed: Operation, words: str) -> None:
+def test_an_invalid_operation_is_refused(malformed: Operation, words: str) -> None:
     """A recording error raises ValueError, and is not reported as a violation."""
     with pytest.raises(ValueError, match=words):
         check([malformed])
 
 
-def test_a_custom_model() -> None:
+def test_a_custom_model_can_add_operations() -> None:
     """A model can add any operation made of conditions and writes: here a queue with one place."""
 
     def slot(operation: Operation) -> list[Step]:
@@ -497,7 +497,7 @@ def test_revisions_in_order_are_ok(history: list[Operation]) -> None:
     assert "ok" == check_revisions(history).outcome
 
 
-def test_a_history_that_is_bad_is_so_with_revisions_too() -> None:
+def test_a_bad_history_also_fails_the_revision_check() -> None:
     """``check_revisions`` checks more than ``check``."""
     assert ["violation"] * len(BAD) == [check_revisions(history).outcome for history in BAD.values()]
 
@@ -542,7 +542,7 @@ def test_the_command_gives_up_in_time(tmp_path: Path, capsys: pytest.CaptureFixt
     assert "unknown: time ran out" in capsys.readouterr().out
 
 
-def test_the_command_refuses_a_file_that_is_no_history(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_command_refuses_an_invalid_history(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """An invalid line gives exit code 2 and the number of the line."""
     (tmp_path / "history.jsonl").write_text("\n{}\n")
     assert 2 == main([str(tmp_path / "history.jsonl")])

@@ -34,7 +34,7 @@ FULL = Operation(
         Operation(client=1, op="txn", called=0, value={"then": {"x": ABSENT}, "compares": [["y", "==", ABSENT]]}),
     ],
 )
-def test_what_is_written_is_read(operation: Operation, tmp_path: Path) -> None:
+def test_a_history_round_trips(operation: Operation, tmp_path: Path) -> None:
     """A written history is read back unchanged, with null and ABSENT as different values, by path or open file."""
     write_history([operation, operation], tmp_path / "history.jsonl")
     stream = io.StringIO()
@@ -73,7 +73,7 @@ def test_the_lines_in_the_docs_are_a_history() -> None:
     assert set(re.findall(r"^\| `(\w+)`", table, re.MULTILINE)) == {each.op for each in history}
 
 
-def test_other_fields_and_empty_lines_are_passed_over() -> None:
+def test_unknown_fields_and_empty_lines_are_ignored() -> None:
     """Unknown fields and empty lines are ignored, and operations without an answer need few fields."""
     line = '{"client": 1, "op": "put", "key": "x", "value": 1, "call": 0, "status": "unknown", "node": "a"}'
     assert [Operation(client=1, op="put", key="x", value=1, called=0)] == read_history(["", line, " \n"])
@@ -94,7 +94,7 @@ def test_other_fields_and_empty_lines_are_passed_over() -> None:
         ({"rev": 1.5}, "rev is 1.5"),
     ],
 )
-def test_a_line_that_is_no_operation_is_refused(change: dict[str, Any], words: str) -> None:
+def test_an_invalid_operation_is_refused(change: dict[str, Any], words: str) -> None:
     """The error has the number of the line and the reason."""
     good = {"client": 1, "op": "get", "key": "x", "call": 1, "return": 2, "status": "ok", "result": 1}
     with pytest.raises(ValueError, match=f"line 2 is no operation: .*{words}"):
@@ -102,7 +102,7 @@ def test_a_line_that_is_no_operation_is_refused(change: dict[str, Any], words: s
 
 
 @pytest.mark.parametrize("line", ["[1]", "{", '"x"', "[" * 100_000])
-def test_a_line_that_is_no_object_is_refused(line: str) -> None:
+def test_a_line_that_is_not_a_json_object_is_refused(line: str) -> None:
     """This includes an incomplete line, which a killed process leaves behind."""
     with pytest.raises(ValueError, match="line 1 is no operation"):
         read_history([line])
@@ -116,7 +116,7 @@ def test_a_get_without_a_result_is_refused() -> None:
 
 
 @pytest.mark.parametrize("value", [b"bytes", {1, 2}, float("nan"), {"$absent": True}, [{"$absent": 1}]])
-def test_a_value_that_json_cannot_tell_is_not_written(value: Any) -> None:
+def test_a_value_that_json_cannot_represent_is_refused(value: Any) -> None:
     """Writing raises an error instead of changing the value."""
     with pytest.raises((ValueError, TypeError)):
         write_history([Operation(client=1, op="put", key="x", value=value, called=0)], io.StringIO())
@@ -159,7 +159,7 @@ def test_an_answer_is_recorded_at_its_moment() -> None:
         (KeyboardInterrupt(), "unknown"),
     ],
 )
-def test_an_error_is_recorded_and_goes_on(error: BaseException, status: str) -> None:
+def test_an_error_is_recorded_and_raised_again(error: BaseException, status: str) -> None:
     """Errors that exclude an effect count as failures, all others as unknown. The exception is raised again."""
     recorder = Recorder(iter(range(9)).__next__)
     with pytest.raises(type(error)), recorder.call(1, "increment", "x"):

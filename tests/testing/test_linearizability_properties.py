@@ -14,6 +14,7 @@ from hypothesis import given
 from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
 from sequential_map import Map, is_linearizable, perform
+from support.tiers import examples
 
 from replikv import ABSENT
 from replikv.testing.linearizability import Operation, check, check_revisions
@@ -115,20 +116,21 @@ OTHER_RESULTS: dict[str, Callable[[st.DrawFn, Operation], Any]] = {
 }
 
 
-@hypothesis_settings(max_examples=150)
+@hypothesis_settings(max_examples=examples(150))
 @given(recorded(30))
-def test_what_a_real_map_has_answered_is_linearizable(history: list[Operation]) -> None:
+def test_histories_of_a_sequential_map_are_linearizable(history: list[Operation]) -> None:
     """This holds for all possible moments of effect, and the order of effects fits the revisions."""
     assert ("ok", "ok") == (check(history).outcome, check_revisions(history).outcome)
 
 
-@hypothesis_settings(max_examples=400)
+@hypothesis_settings(max_examples=examples(400))
 @given(falsified())
-def test_the_verdict_is_that_of_trying_every_order(history: list[Operation]) -> None:
+def test_the_verdict_matches_an_exhaustive_search(history: list[Operation]) -> None:
     """The histories are almost correct, so that both verdicts are frequent."""
     assert ("ok" if is_linearizable(history) else "violation") == check(history).outcome
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_many_clients_on_few_keys_are_decided(seed: int) -> None:
     """Thousands of operations, ten at a time, 2 % unknown: ok as recorded, a violation with one stale read."""
@@ -165,6 +167,7 @@ def _busy_history(rng: random.Random, *, operations: int, keys: int) -> list[Ope
     return history
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("operations", "keys", "seconds"),
     [pytest.param(2_000, 10, 30), pytest.param(100_000, 100, 60, marks=pytest.mark.long)],

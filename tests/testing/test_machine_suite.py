@@ -281,6 +281,7 @@ class HashedSuite(LedgerSuite):
         return [f"account-{number} 1".encode() for number in range(50)]
 
 
+@pytest.mark.slow
 def test_the_order_of_a_set_is_found() -> None:
     """Within one process, sets have the same order. Another process shows the difference."""
     assert finds(HashedSuite(), "another_process_comes_to_the_same")

@@ -91,7 +91,7 @@ async def test_a_killed_peer_returns_with_its_disk(peers: Peers, autojump_clock:
     assert await peers["a"].store.get("key") == 1
 
 
-async def test_a_kill_gives_nothing_up(peers: Peers, autojump_clock: MockClock) -> None:
+async def test_a_kill_releases_nothing(peers: Peers, autojump_clock: MockClock) -> None:
     """The lease of a killed process expires after its time. A process that is stopped revokes it at once."""
     log: list[tuple[str, float]] = []
     for node_id in peers:
@@ -246,7 +246,7 @@ class Tally(StateMachine):
         self.count = int(b"".join(chunks))
 
 
-async def test_settings_and_machines_are_those_of_the_application(autojump_clock: MockClock) -> None:
+async def test_peers_use_the_given_settings_and_machines(autojump_clock: MockClock) -> None:
     """Each start of a peer makes a new machine, which gets its state back from the disk."""
     async with Peers(2, seed=1, settings=Settings(request_timeout_s=2), machine=Tally) as peers:
         assert await peers["a"].propose(b"") == b"1"

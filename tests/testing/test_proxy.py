@@ -100,7 +100,7 @@ async def refused(attempt: Callable[[], Awaitable[object]]) -> bool:
     return False
 
 
-async def test_bytes_and_ends_pass() -> None:
+async def test_bytes_and_end_of_stream_are_forwarded() -> None:
     """Bytes and the end of the stream arrive unchanged and in order, in both directions."""
     data = bytes(range(256)) * 4096
     async with proxied() as (proxy, target), await dial(proxy) as stream, trio.open_nursery() as nursery:
@@ -118,7 +118,7 @@ async def test_bytes_and_ends_pass() -> None:
         )
 
 
-async def test_a_delay_holds_each_way() -> None:
+async def test_a_delay_applies_to_each_direction() -> None:
     """A delay applies to each direction. When it ends, the bytes in transit arrive at once."""
     async with proxied() as (proxy, target), await dial(proxy) as stream:
         proxy.forward = Faults(delay_s=0.05)
@@ -189,7 +189,7 @@ async def test_the_end_of_a_stream_is_dropped() -> None:
         await target.wait(lambda: target.ends == ["reset"])
 
 
-async def test_drop_in_one_direction() -> None:
+async def test_a_drop_can_affect_one_direction() -> None:
     """The other direction of the same connection still works."""
     async with proxied() as (proxy, target), await dial(proxy) as stream:
         await stream.send_all(b"a")
@@ -263,7 +263,7 @@ async def test_refusing_affects_new_connections_and_keeps_the_port() -> None:
                 assert b"c" == await receive(again, 1)
 
 
-async def test_half_open() -> None:
+async def test_held_connections_are_accepted_but_not_forwarded() -> None:
     """With ``hold``, new connections are accepted but never answered or forwarded."""
     async with proxied() as (proxy, target):
         proxy.welcome = "hold"
@@ -305,7 +305,7 @@ async def test_connections_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
                 assert 2 == proxy.statistics()["connections"]
 
 
-async def test_nothing_is_left_when_it_ends() -> None:
+async def test_a_stopped_proxy_resets_connections_and_frees_its_port() -> None:
     """The end of ``run`` resets all connections during any fault, and frees the port."""
     async with contextlib.AsyncExitStack() as stack:
         async with proxied() as (proxy, _):

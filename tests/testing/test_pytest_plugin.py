@@ -68,7 +68,7 @@ def run_pytest(directory: Path, *options: str, **environment: str) -> str:
     return done.stdout + done.stderr
 
 
-def test_the_plugin_costs_others_nothing() -> None:
+def test_the_plugin_imports_neither_peers_nor_trio() -> None:
     """Pytest loads it in every run, also of projects that do not use replikv: it imports neither the peers nor trio."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
     assert project["entry-points"]["pytest11"] == {"pytest_replikv": "replikv.testing.pytest_plugin"}

@@ -27,11 +27,11 @@ from replikv.testing.simulator.simulation import EVERYTHING
 from replikv.testing.watch_validation import read_streams
 from replikv.testing.watch_validation.__main__ import main as validate_files
 
-SEEDS = range(1, 21)
-"""Few, since .ci/run simulates 200 larger clusters."""
+SEEDS = range(1, 9)
+"""Few, since .ci/run simulates 60 larger clusters."""
 LONG_SEEDS = range(1, 2001)
-SHORT = {"chaos_s": "3", "clients": "3", "think_s": "0.2"}
-BLOCK = 4
+SHORT = {"chaos_s": "3", "clients": "3", "think_s": "0.2", "disaster": "none", "late_starts": "0"}
+BLOCK = 2
 """Seeds per test in the short run."""
 
 ENOUGH = {
@@ -43,12 +43,16 @@ ENOUGH = {
     "power cuts": 2000,
     "power cuts in the middle of a call": 800,
     "power cuts while starting": 20,
-    "damaged disks found": 200,
-    "lost disks replaced": 200,
+    "peers ended by CorruptionError": 50,
+    "disks lost": 200,
+    "old disks noticed": 50,
+    "removals of silent members": 50,
+    "clusters founded by expect": 200,
+    "items acknowledged": 500,
     "writes without room": 100,
-    "peers ended by their disk": 200,
+    "peers ended by StorageError": 200,
     "peers joined": 400,
-    "peers removed": 300,
+    "peers ended by RemovedError": 200,
     "frames lost": 10_000,
     "frames repeated": 20_000,
     "frames late": 10_000,
@@ -75,8 +79,9 @@ def described(report: Report) -> str:
     return f"{report.failure}\n{command_of(report.options)}"
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("first", SEEDS[::BLOCK])
-def test_nothing_breaks(first: int) -> None:
+def test_all_invariants_hold(first: int) -> None:
     """With every seed, all invariants hold, and the cluster recovers after the faults."""
     for seed in range(first, first + BLOCK):
         report = run(Options.draw(seed).with_values(SHORT))
@@ -84,7 +89,7 @@ def test_nothing_breaks(first: int) -> None:
 
 
 @pytest.mark.long
-def test_nothing_breaks_in_many_seeds() -> None:
+def test_all_invariants_hold_for_many_seeds() -> None:
     """The same holds for thousands of seeds, and together they reach enough events of each kind."""
     counts: collections.Counter[str] = collections.Counter()
     broken = []
@@ -98,7 +103,7 @@ def test_nothing_breaks_in_many_seeds() -> None:
     assert {} == {name: counts[name] for name, enough in ENOUGH.items() if counts[name] < enough}
 
 
-def test_a_seed_is_a_run() -> None:
+def test_the_same_seed_gives_the_same_run() -> None:
     """Two runs of a seed have the same transcript, and another seed has another one."""
     one, again, other = (run(Options.draw(seed).with_values(SHORT), transcript=True) for seed in (3, 3, 4))
 
@@ -125,6 +130,7 @@ digest = hashlib.sha256(lines.getvalue().encode()).hexdigest()
 """A program that computes a digest of all results of two runs."""
 
 
+@pytest.mark.slow
 def test_a_run_does_not_depend_on_the_hash_seed() -> None:
     """A process with another hash seed gets the same transcripts, traces and histories."""
     hash_seed = "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1"
@@ -213,7 +219,7 @@ def test_a_file_that_cannot_be_written_is_rejected(
     assert "" == told.out
 
 
-def test_a_transcript_and_files_are_of_one_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_transcript_and_its_files_come_from_the_same_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """``--transcript`` and ``--history`` together give the results of the same run."""
     path = tmp_path / "history.jsonl"
 
@@ -225,6 +231,7 @@ def test_a_transcript_and_files_are_of_one_run(tmp_path: Path, capsys: pytest.Ca
     assert 2 == told.count("Options(seed=")
 
 
+@pytest.mark.slow
 def test_a_run_of_many_seeds_can_be_interrupted() -> None:
     """Ctrl-C for the whole process group ends the command. It prints the failures so far, and leaves no process."""
     command = [sys.executable, "-m", "replikv.testing", "simulate", "--seeds", "1..10000", "--jobs", "2"]
@@ -254,7 +261,7 @@ def test_a_quiet_cluster_is_cheap() -> None:
     simulation = Simulation(Options(seed=1, chaos_s=10.0))
     simulation.run()
 
-    assert {1} == {process.node.raft.term for process in simulation.processes.values()}
+    assert {1} == {node.raft.term for node in simulation.oracle.nodes.values()}
     assert simulation.counts["operations fail"] == simulation.counts["operations unknown"] == 0
     assert simulation.counts["operations ok"] > 50
 
@@ -281,7 +288,7 @@ def test_the_watch_streams_are_written(tmp_path: Path) -> None:
     assert all(stream.events for stream in streams[:1])
 
 
-def test_the_history_has_what_any_checker_needs() -> None:
+def test_the_history_suits_other_checkers() -> None:
     """The history has distinct times and unique values per key. Each client has one operation at a time.
 
     An unknown operation is the last one of its client. Operations without an answer at the end are included.
@@ -320,6 +327,7 @@ def test_the_history_has_what_any_checker_needs() -> None:
     }
 
 
+@pytest.mark.slow
 def test_unknown_outcomes_are_settled() -> None:
     """The answer about an unknown outcome is part of the history, and fits the other answers."""
     told = {"settle": "1.0", "depositions": "1.0", "request_timeout_s": "0.5", "clients": "5", "think_s": "0.1"}

@@ -13,11 +13,11 @@ from replikv.testing.simulator.simulation import run
 QUICK = (
     "acknowledge-alone-before-the-sync",
     "acknowledge-before-sync",
-    "begin-a-segment-without-the-vote",
     "count-half-as-a-majority",
     "elect-by-one-vote",
     "end-leases-with-their-leader",
-    "lead-on-without-a-quorum",
+    "found-without-asking",
+    "install-a-snapshot-without-its-state",
     "let-match-go-back",
     "lose-the-hard-state",
     "tell-a-watch-the-last-change-again",
@@ -44,7 +44,7 @@ def test_each_planted_bug_is_detected(name: str) -> None:
     assert run(report.options).failure is None
 
 
-def test_the_catalogue_says_what_is_wrong() -> None:
+def test_the_catalogue_describes_each_bug() -> None:
     """Each entry has a description and a number of seeds, and the page has the number of entries."""
     page = (Path(__file__).parents[2] / "docs" / "reliability.md").read_text("utf-8")
     assert f"a catalogue of {len(CATALOGUE)} bugs" in page

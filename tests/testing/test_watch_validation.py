@@ -192,7 +192,7 @@ def test_streams_that_contradict_each_other_are_rejected() -> None:
 # -- lines of JSON -----------------------------------------------------------------------------------------------------
 
 
-def test_what_is_written_is_read(tmp_path: Path) -> None:
+def test_streams_round_trip(tmp_path: Path) -> None:
     """Written streams are read back with all their options."""
     streams = [dataclasses.replace(one, stream=number) for number, one in enumerate(RIGHT.values(), 1)]
     write_streams(streams, tmp_path / "streams.jsonl")
@@ -291,7 +291,7 @@ def test_streams_of_some_keys_alone_are_not_judged(tmp_path: Path, capsys: pytes
         assert "nothing to hold" in capsys.readouterr().err
 
 
-def test_a_history_as_a_stream() -> None:
+def test_a_history_round_trips_through_a_stream() -> None:
     """``as_stream`` returns a stream that gives the same history."""
     for history in (HISTORY, ChangeHistory([one for rev in (1, 2, 7) for one in (HISTORY.at(rev) or {}).values()])):
         told = history.as_stream("all")

@@ -110,7 +110,7 @@ def carry(
 
 @pytest.mark.parametrize("purpose", [FRAMES, CHANNEL, CALL])
 @pytest.mark.parametrize("secret", [SECRET, SECRET.encode(), [SECRET], b"\x00" * 16, "ü" * 100])
-def test_the_same_secret(secret: Secret, purpose: str) -> None:
+def test_the_same_secret_authenticates_both_sides(secret: Secret, purpose: str) -> None:
     """For every purpose, both sides authenticate each other and derive the same two keys, one for each direction."""
     one, other = dialer(secret, purpose=purpose), accepter(secret)
     sent = carry(one, other)
@@ -128,7 +128,7 @@ def test_the_same_secret(secret: Secret, purpose: str) -> None:
     [(SECRET, OTHER), (SECRET, SECRET + "\n"), ([OLD, NEW], OTHER), (SECRET, None), (None, SECRET)],
     ids=["another", "almost", "several", "they have none", "we have none"],
 )
-def test_another_secret_or_none(ours: Secret, theirs: Secret, purpose: str) -> None:
+def test_a_wrong_or_missing_secret_is_refused(ours: Secret, theirs: Secret, purpose: str) -> None:
     """If the secrets differ, neither side calls ``admit``, and both have a sentence that says what to change."""
     one, other = dialer(ours, purpose=purpose, admit=never), accepter(theirs, admit=never)
     carry(one, other)
@@ -167,7 +167,7 @@ def test_a_secret_is_changed_in_two_rounds(ours: Secret, theirs: Secret) -> None
         ("\ud800" * 16, "UTF-8"),
     ],
 )
-def test_what_is_no_secret(secret: Any, words: str) -> None:
+def test_an_invalid_secret_is_refused(secret: Any, words: str) -> None:
     """An invalid secret is rejected when it is configured, and the message does not contain it."""
     with pytest.raises(ConfigurationError, match=words) as caught:
         SharedSecret(secret)
@@ -194,7 +194,7 @@ def test_refusals_after_the_proof_are_authentic() -> None:
 
 
 @pytest.mark.parametrize("proof", [None, b"", b"\x00" * 32, "text"])
-def test_a_refusal_of_somebody_else(proof: Any) -> None:
+def test_a_refusal_cannot_be_forged(proof: Any) -> None:
     """An attacker without the secret can break a connection, but cannot forge a refusal of a member."""
     refusal = MAGIC + cbor2.dumps({"kind": "refusal", "reason": "removed: ha", "proof": proof})
     for frames in (0, 1, 2):
@@ -211,7 +211,7 @@ def test_a_refusal_of_somebody_else(proof: Any) -> None:
         assert ("removed: ha", True) == (other.refusal, other.unauthenticated)
 
 
-def test_a_refusal_that_is_bound_to_no_connection() -> None:
+def test_a_refusal_without_a_transcript_is_not_authentic() -> None:
     """A tag without a transcript would be valid on every connection, so such a refusal is not authenticated."""
     words = "removed: again"
     replayable = tag(SECRET.encode(), Label.RESPONDER_REFUSES, b"", words)
@@ -228,7 +228,7 @@ def test_a_refusal_of_many_words_is_cut() -> None:
     assert ("removed: " + "x" * 491, False) == (one.refusal, one.unauthenticated)
 
 
-def test_a_refusal_that_was_changed_or_turned_round() -> None:
+def test_a_tampered_or_reflected_refusal_is_not_authentic() -> None:
     """A refusal is not authenticated if its words were changed, or if its proof is for the opposite direction."""
 
     def reword(number: int, body: bytes) -> bytes:
@@ -249,7 +249,7 @@ def test_a_refusal_that_was_changed_or_turned_round() -> None:
 # -- attacks -----------------------------------------------------------------------------------------------------------
 
 
-def test_nothing_is_said_twice() -> None:
+def test_no_two_handshakes_are_equal() -> None:
     """No two handshakes of the same peers have the same nonce, proof or key."""
     seen: list[bytes] = []
     for _ in range(20):
@@ -261,7 +261,7 @@ def test_nothing_is_said_twice() -> None:
     assert len(seen) == len(set(seen))
 
 
-def test_replay_to_the_responder() -> None:
+def test_replay_to_the_responder_fails() -> None:
     """The recorded frames of a dialer are not accepted on another connection."""
     recorded: list[bytes] = carry(dialer(), accepter())
     hello, proof = recorded[0], recorded[3]
@@ -271,7 +271,7 @@ def test_replay_to_the_responder() -> None:
     assert (True, True, None) == (victim.declined, victim.unauthenticated, victim.keys)
 
 
-def test_replay_to_the_dialer() -> None:
+def test_replay_to_the_dialer_fails() -> None:
     """The recorded frames of a responder are not accepted on another connection."""
     _, challenge, proofs, _, admitted = carry(dialer(), accepter())
     victim = dialer(admit=never)
@@ -285,7 +285,7 @@ def test_replay_to_the_dialer() -> None:
 
 
 @pytest.mark.parametrize("purpose", [FRAMES, CHANNEL, CALL])
-def test_reflection(purpose: str) -> None:
+def test_reflected_frames_are_refused(purpose: str) -> None:
     """A peer does not accept its own frames, sent back to it in either role."""
     victim = dialer(purpose=purpose, admit=never)
     (hello,) = bodies(victim.start())
@@ -301,14 +301,14 @@ def test_reflection(purpose: str) -> None:
     assert victim_responder.unauthenticated
 
 
-def test_labels_are_apart() -> None:
+def test_each_use_of_the_secret_has_its_own_tag() -> None:
     """Each use of the secret has a different tag."""
     made = {tag(SECRET.encode(), label, bytes(32)) for label in Label}
     assert len(Label) == len(made)
 
 
 @pytest.mark.parametrize("label", [label for label in Label if label is not Label.DIALER])
-def test_a_tag_for_something_else_is_no_proof_to_the_responder(label: Label) -> None:
+def test_the_responder_refuses_a_tag_with_another_label(label: Label) -> None:
     """The responder accepts no tag with another label, even with the right secret and transcript."""
     (hello,) = bodies(dialer().start())
     victim = accepter(admit=never)
@@ -322,7 +322,7 @@ def test_a_tag_for_something_else_is_no_proof_to_the_responder(label: Label) -> 
     ("secret", "label"),
     [(NEW, Label.ADMITTED), *((OLD.encode(), label) for label in Label if label is not Label.ADMITTED)],
 )
-def test_a_tag_for_something_else_admits_nobody(secret: bytes, label: Label) -> None:
+def test_the_dialer_refuses_a_tag_with_another_label(secret: bytes, label: Label) -> None:
     """The dialer accepts no tag with another label, nor one of another secret that both sides know."""
     victim = dialer([OLD, NEW])
     (hello,) = bodies(victim.start())
@@ -334,7 +334,7 @@ def test_a_tag_for_something_else_admits_nobody(secret: bytes, label: Label) -> 
         victim.receive(MAGIC + cbor2.dumps({"kind": "proof", "proof": made}))
 
 
-def test_proofs_beyond_the_secrets_that_there_may_be() -> None:
+def test_too_many_proofs_are_refused() -> None:
     """The dialer checks at most SECRETS_MAX proofs, so a responder cannot try more secrets in one handshake."""
     ours, transcript = SharedSecret(SECRET), bytes(32)
     good, junk = ours.proofs(transcript), bytes(32)
@@ -342,7 +342,7 @@ def test_proofs_beyond_the_secrets_that_there_may_be() -> None:
     assert ours.shared(transcript, junk * SECRETS_MAX + good) is None
 
 
-def test_the_bytes_of_proofs_and_seals_are_those_of_the_format() -> None:
+def test_proofs_and_seals_match_the_documented_format() -> None:
     """The bytes are those of ``docs/format.md``, computed here without the code under test. Any difference would break
     the protocol.
     """
@@ -378,7 +378,7 @@ class Comparisons:
         return self.equal and one == other
 
 
-def test_what_somebody_could_guess_is_compared_in_constant_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tags_are_compared_in_constant_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """Proofs, refusals and seals are compared with ``compare_digest``, and all alternatives are always compared."""
     compare = Comparisons()
     monkeypatch.setattr(hmac, "compare_digest", compare)
@@ -415,7 +415,7 @@ CHANGES: list[dict[str, Any]] = [
 
 @pytest.mark.parametrize("number", [0, 1], ids=["hello", "challenge"])
 @pytest.mark.parametrize("change", CHANGES, ids=[next(iter(change)) for change in CHANGES])
-def test_what_is_changed_on_the_way(number: int, change: dict[str, Any]) -> None:
+def test_a_tampered_handshake_field_is_detected(number: int, change: dict[str, Any]) -> None:
     """If an attacker changes any field of a hello or a challenge, neither side admits the other."""
     one, other = dialer(admit=never), accepter(admit=never)
     carry(one, other, lambda at, body: changed(body, **change) if at == number else body)
@@ -425,7 +425,7 @@ def test_what_is_changed_on_the_way(number: int, change: dict[str, Any]) -> None
 
 
 @pytest.mark.parametrize(("asked", "heard"), [(FRAMES, CALL), (CALL, FRAMES), (CHANNEL, FRAMES)])
-def test_another_purpose_on_the_way(asked: str, heard: str) -> None:
+def test_a_tampered_purpose_is_detected(asked: str, heard: str) -> None:
     """An attacker cannot change the purpose of a connection, not even in both frames."""
     one, other = dialer(purpose=asked, admit=never), accepter(admit=never)
     carry(one, other, lambda at, body: changed(body, purpose=(heard, asked)[at]) if at < 2 else body)
@@ -433,7 +433,7 @@ def test_another_purpose_on_the_way(asked: str, heard: str) -> None:
 
 
 @pytest.mark.parametrize("nonce", [b"", bytes(31), bytes(33)])
-def test_a_nonce_of_another_length(nonce: bytes) -> None:
+def test_a_nonce_of_another_length_is_refused(nonce: bytes) -> None:
     """A nonce with another length, or a copy of the own one, ends the connection."""
     (hello,) = bodies(dialer().start())
     with pytest.raises(ProtocolError, match="the nonce has"):
@@ -444,7 +444,7 @@ def test_a_nonce_of_another_length(nonce: bytes) -> None:
         victim.receive(changed(hello, kind="challenge", node_id="b", nonce=nonce))
 
 
-def test_downgrade() -> None:
+def test_a_downgrade_to_no_authentication_is_refused() -> None:
     """If an attacker tells each side that the other has no secret, both refuse."""
     one, other = dialer(admit=never), accepter(admit=never)
     carry(one, other, lambda number, body: changed(body, auth="none", nonce=b"") if number < 2 else body)
@@ -452,7 +452,7 @@ def test_downgrade() -> None:
     assert (True, True) == (one.unauthenticated, other.unauthenticated)
 
 
-def test_the_mechanism_of_a_later_version() -> None:
+def test_the_mechanism_of_a_later_version_is_refused() -> None:
     """An unknown mechanism of a later version is refused with a sentence."""
     other = accepter()
     other.receive(changed(bodies(dialer().start())[0], auth="ed25519"))
@@ -460,7 +460,7 @@ def test_the_mechanism_of_a_later_version() -> None:
 
 
 @given(data=st.data())
-def test_one_changed_byte_anywhere(data: st.DataObject) -> None:
+def test_any_changed_byte_fails_the_handshake(data: st.DataObject) -> None:
     """If any byte of a handshake changes, the handshake fails."""
     number = data.draw(st.integers(0, 4))
 
@@ -479,7 +479,7 @@ def test_one_changed_byte_anywhere(data: st.DataObject) -> None:
 
 
 @given(pieces=st.lists(st.binary(max_size=100), max_size=5))
-def test_any_bytes_to_a_side_with_a_secret(pieces: list[bytes]) -> None:
+def test_random_bytes_never_authenticate(pieces: list[bytes]) -> None:
     """Random bytes cause a ProtocolError, and are never accepted."""
     one, other = dialer(admit=never), accepter(admit=never)
     for side in (one, other):
@@ -532,7 +532,7 @@ def test_a_changed_byte_breaks_a_seal(frames: list[bytes], position: int, flip: 
 @pytest.mark.parametrize(
     "order", [[0, 0], [1], [0, 2], [1, 0], [0, 1, 2, 1]], ids=["repeated", "first lost", "lost", "moved", "old"]
 )
-def test_frames_that_are_repeated_left_out_or_moved(order: list[int]) -> None:
+def test_frames_that_are_repeated_left_out_or_moved_are_detected(order: list[int]) -> None:
     """A frame is valid only at its position in its connection."""
     sealer, decoder = Sealer(KEY), SealedFrameDecoder(40, KEY)
     sealed = [sealer.encode([b"same"]) for _ in range(3)]
@@ -540,7 +540,7 @@ def test_frames_that_are_repeated_left_out_or_moved(order: list[int]) -> None:
         decoder.feed(b"".join(sealed[number] for number in order))
 
 
-def test_frames_of_the_other_direction() -> None:
+def test_frames_of_the_other_direction_are_refused() -> None:
     """A frame of one direction is not valid in the other."""
     one, other = dialer(), accepter()
     carry(one, other)
@@ -552,7 +552,7 @@ def test_frames_of_the_other_direction() -> None:
 
 
 @pytest.mark.parametrize(("length", "allowed"), [(0, True), (40, True), (41, False)])
-def test_the_limit_is_that_of_the_frame(length: int, allowed: bool) -> None:
+def test_the_frame_limit_excludes_the_seal(length: int, allowed: bool) -> None:
     """The limit applies to the frame without its seal."""
     stream, decoder = Sealer(KEY).encode([bytes(length)]), SealedFrameDecoder(40, KEY)
     if allowed:
@@ -562,7 +562,7 @@ def test_the_limit_is_that_of_the_frame(length: int, allowed: bool) -> None:
         decoder.feed(stream[:4])
 
 
-def test_a_frame_too_short_for_a_seal() -> None:
+def test_a_frame_too_short_for_a_seal_is_refused() -> None:
     """A frame without a seal is invalid, also an empty one."""
     for frame in (b"", b"x" * 15):
         with pytest.raises(ProtocolError, match="seal is invalid"):

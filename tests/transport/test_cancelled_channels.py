@@ -8,14 +8,14 @@ from collections.abc import Awaitable, Callable
 import pytest
 import trio
 from certificates import contexts
-from steps import CancelAtStep
+from support.steps import CancelAtStep
 
 from replikv.testing.transport_suite.fixture import RunningTransport, TransportFixture
 from replikv.transport.base import Channel, Transport
 from replikv.transport.memory import MemoryNetwork, MemoryTransport
 from replikv.transport.tcp import TcpTransport
 
-SETTLED_S = 10.0
+SETTLED_S = 60.0
 """The time limit, on a busy machine, for the other side to notice."""
 
 
@@ -75,7 +75,7 @@ async def exchange(channel: Channel) -> None:
 
 @pytest.mark.parametrize("kind", [Memory, Tcp, TcpWithSecret, TcpWithTls])
 @pytest.mark.parametrize("opening", [open_channel, call])
-async def test_cancelled_at_any_checkpoint(
+async def test_a_channel_call_can_be_cancelled_at_any_checkpoint(
     kind: type[TransportFixture], opening: Callable[[RunningTransport, RunningTransport], Awaitable[Channel]]
 ) -> None:
     """A call that is cancelled at any checkpoint leaves nothing open on either side, and the next one works."""

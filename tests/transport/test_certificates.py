@@ -31,14 +31,14 @@ LONG_AGO, SOON = NOW - datetime.timedelta(days=300), NOW + datetime.timedelta(da
         (365, -1, "the certificate of a has expired"),
     ],
 )
-def test_when_it_is_told(life_days: float, left_days: float, words: str | None) -> None:
+def test_the_expiry_warning_begins_in_time(life_days: float, left_days: float, words: str | None) -> None:
     """The warning begins 30 days before the end, or in the last sixth of a shorter validity."""
     end_s = 335 * DAY_S
     told = expiring("a", Validity(end_s - life_days * DAY_S, end_s), end_s - left_days * DAY_S)
     assert words is None if told is None else words is not None and words in told
 
 
-def test_the_own_certificate_is_read_as_others_see_it() -> None:
+def test_the_validity_of_the_local_certificate_is_read() -> None:
     """The validity of the own certificate is the earlier end of both contexts. None if no peer would accept it."""
     early, late = contexts(not_after=SOON), contexts(not_after=SOON + datetime.timedelta(days=9))
     for pair in ((early[0], late[1]), (late[0], early[1])):
@@ -48,7 +48,7 @@ def test_the_own_certificate_is_read_as_others_see_it() -> None:
     assert None is TlsContexts(contexts(not_after=NOW), names=False).own_validity(HOST)
 
 
-async def test_the_doctor_and_the_log_tell_of_all_that_expire() -> None:
+async def test_the_doctor_and_the_log_warn_of_expiring_certificates() -> None:
     """The doctor and the log warn of the own certificate, and of those that other members sent."""
     members = {node_id: f"{HOST}:{port}" for node_id, port in zip("ab", free_ports(2), strict=True)}
     settings = Settings(heartbeat_interval_s=0.05, election_timeout_s=0.5, reconnect_delay_max_s=0.1)
@@ -62,7 +62,7 @@ async def test_the_doctor_and_the_log_tell_of_all_that_expire() -> None:
         )
         for node_id, end in ends.items()
     }
-    with trio.fail_after(10), structlog.testing.capture_logs() as logs:
+    with trio.fail_after(60), structlog.testing.capture_logs() as logs:
         async with clusters["a"], clusters["b"]:
             for cluster in clusters.values():
                 await cluster.wait_leader()

@@ -105,7 +105,7 @@ def test_both_sides_learn_of_each_other() -> None:
     ("ours", "theirs", "version"),
     [((1, 1), (1, 3), 1), ((1, 3), (2, 5), 3), ((2, 2), (1, 9), 2), ((4, 7), (7, 7), 7)],
 )
-def test_the_highest_common_version(ours: tuple[int, int], theirs: tuple[int, int], version: int) -> None:
+def test_the_highest_common_version_is_used(ours: tuple[int, int], theirs: tuple[int, int], version: int) -> None:
     """The two sides use the highest version that both support, whichever side dials."""
     hello = dataclasses.replace(A, protocol_min=ours[0], protocol_max=ours[1])
     answer = dataclasses.replace(B, protocol_min=theirs[0], protocol_max=theirs[1])
@@ -116,7 +116,7 @@ def test_the_highest_common_version(ours: tuple[int, int], theirs: tuple[int, in
 
 
 @pytest.mark.parametrize("purpose", [FRAMES, CHANNEL, CALL])
-def test_no_common_version(purpose: str) -> None:
+def test_a_peer_without_a_common_version_is_refused(purpose: str) -> None:
     """Without a common version, the refusal has both ranges, and ``admit`` is not called."""
     hello = dataclasses.replace(A, protocol_min=3, protocol_max=4)
     dialer, accepter = initiator(hello, purpose=purpose), responder(dataclasses.replace(B, protocol_max=2))
@@ -150,7 +150,7 @@ def test_the_dialer_refuses(sentence: str) -> None:
 
 
 @pytest.mark.parametrize("hello", [A, B, dataclasses.replace(A, cluster_id=""), dataclasses.replace(B, cluster_id="x")])
-def test_who_calls_may_be_anybody(hello: Hello) -> None:
+def test_a_call_is_accepted_from_any_cluster_and_node_id(hello: Hello) -> None:
     """A call is accepted from a dialer with another cluster id, or with the node id of the responder."""
     dialer, accepter = initiator(hello, purpose=CALL), responder(B)
     assert ["hello", "challenge", "proof", "proof"] == carry(dialer, accepter)
@@ -159,7 +159,7 @@ def test_who_calls_may_be_anybody(hello: Hello) -> None:
 
 
 @pytest.mark.parametrize("purpose", [FRAMES, CHANNEL])
-def test_a_namesake_is_refused(purpose: str) -> None:
+def test_a_responder_with_the_node_id_of_the_dialer_is_refused(purpose: str) -> None:
     """A peer that answers with the node id of the dialer is refused: it is the dialer itself, or configured wrongly."""
     dialer, accepter = initiator(purpose=purpose), responder(A)
     assert ["hello", "refusal"] == carry(dialer, accepter)
@@ -174,7 +174,7 @@ def test_a_namesake_is_refused(purpose: str) -> None:
         ({"purpose": "gossip"}, "gossip"),
     ],
 )
-def test_what_a_later_version_may_ask_for(fields: dict[str, Any], words: str) -> None:
+def test_an_unknown_authentication_or_purpose_is_refused(fields: dict[str, Any], words: str) -> None:
     """An unknown authentication or purpose, as of a later version, is refused with a sentence."""
     accepter = responder()
     answer = accepter.receive(frame(**fields))
@@ -212,7 +212,7 @@ def test_unknown_fields_and_attributes_are_skipped() -> None:
         ({"later": [[[[[[[[[[]]]]]]]]]]}, "plain CBOR"),
     ],
 )
-def test_malformed_fields(fields: dict[str, Any], words: str) -> None:
+def test_malformed_fields_are_a_protocol_error(fields: dict[str, Any], words: str) -> None:
     """A missing field, another type, a tag, a key that is not text, or deep nesting is a ProtocolError."""
     with pytest.raises(ProtocolError, match=words):
         responder().receive(frame(**fields))
@@ -236,7 +236,7 @@ def test_malformed_fields(fields: dict[str, Any], words: str) -> None:
     ],
     ids=range(12),
 )
-def test_malformed_bytes(body: bytes, words: str) -> None:
+def test_malformed_bytes_are_rejected(body: bytes, words: str) -> None:
     """Both sides reject malformed bytes: without magic or map, cut, too long, indefinite, duplicate or deep."""
     for side in (responder(), initiator()):
         with pytest.raises(ProtocolError, match=words):
@@ -254,7 +254,7 @@ def test_a_proof_is_empty_without_authentication(purpose: str) -> None:
 
 
 @pytest.mark.parametrize(("asked", "answered"), [(FRAMES, CHANNEL), (FRAMES, CALL), (CALL, CHANNEL), (CHANNEL, CALL)])
-def test_an_answer_for_another_purpose(asked: str, answered: str) -> None:
+def test_an_answer_for_another_purpose_is_a_protocol_error(asked: str, answered: str) -> None:
     """A responder that answers with another purpose causes a ProtocolError."""
     with pytest.raises(ProtocolError, match=f"'{asked}', but the responder answered '{answered}'"):
         initiator(purpose=asked).receive(frame(kind="challenge", node_id="b", purpose=answered))
@@ -289,7 +289,7 @@ def test_any_bytes_are_a_protocol_error(body: bytes, rest: bytes) -> None:
     position=st.integers(min_value=0, max_value=len(frame(purpose=CALL)) - 1),
     value=st.integers(min_value=0, max_value=255),
 )
-def test_one_changed_byte(purpose: str, position: int, value: int) -> None:
+def test_a_changed_byte_causes_no_unexpected_error(purpose: str, position: int, value: int) -> None:
     """A hello with one changed byte is accepted, refused with a sentence, or a ProtocolError."""
     body = bytearray(frame(purpose=purpose))
     body[position] = value
@@ -313,7 +313,7 @@ def test_one_changed_byte(purpose: str, position: int, value: int) -> None:
         max_size=4,
     )
 )
-def test_any_values(fields: dict[str, Any]) -> None:
+def test_arbitrary_values_cause_no_unexpected_error(fields: dict[str, Any]) -> None:
     """Valid CBOR with any values gets an answer or causes a ProtocolError."""
     accepter = responder()
     try:

@@ -67,7 +67,7 @@ def test_backoff_doubles_up_to_its_cap() -> None:
     assert backoff.pause_s() <= 0.1
 
 
-async def test_failures_are_dialed_less_and_less(autojump_clock: trio.testing.MockClock) -> None:
+async def test_an_unreachable_peer_is_dialed_with_backoff(autojump_clock: trio.testing.MockClock) -> None:
     """An unreachable peer is dialed after longer and longer pauses, without a call of the receiver."""
     drawn, receiver = await pauses([PeerConnectionError("no route")] * 6)
     for pause_s, longest_s in zip(drawn, [0.1, 0.2, 0.4, 0.8, 1.0, 1.0], strict=True):
@@ -75,7 +75,7 @@ async def test_failures_are_dialed_less_and_less(autojump_clock: trio.testing.Mo
     assert [] == receiver.events
 
 
-async def test_a_connection_that_was_up_starts_over(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_long_connection_resets_the_backoff(autojump_clock: trio.testing.MockClock) -> None:
     """After a long connection, the pauses are short again. After a short one, they go on growing."""
     failure = PeerConnectionError("no route")
     drawn, _ = await pauses([failure, failure, failure, 5.0])
@@ -84,14 +84,14 @@ async def test_a_connection_that_was_up_starts_over(autojump_clock: trio.testing
     assert drawn[3] >= 0.4
 
 
-async def test_a_refusal_is_dialed_slowly(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_refusing_peer_is_dialed_slowly(autojump_clock: trio.testing.MockClock) -> None:
     """After a refusal, the receiver gets its sentence, and the next pause is the longest."""
     drawn, receiver = await pauses([RefusedError("lost its disk")])
     assert drawn[0] >= 0.5
     assert [("refused", "b", "lost its disk")] == receiver.events
 
 
-async def test_whoever_we_decline_is_dialed_slowly(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_rejected_peer_is_dialed_slowly(autojump_clock: trio.testing.MockClock) -> None:
     """If we reject the other side, the next pause is the longest, and the receiver is not called."""
     drawn, receiver = await pauses([DeclinedError("lost its disk")])
     assert drawn[0] >= 0.5

@@ -55,7 +55,7 @@ async def wait_open(cluster: Cluster) -> str:
 # -- addresses that cannot be bound ------------------------------------------------------------------------------------
 
 
-async def test_a_port_that_is_taken(autojump_clock: trio.abc.Clock) -> None:
+async def test_a_taken_port_raises_address_error(autojump_clock: trio.abc.Clock) -> None:
     """A port that is taken raises AddressError, an OSError, with the address and advice."""
     (port,) = free_ports(1)
     with socket.create_server((HOST, port)), pytest.raises(AddressError) as caught:
@@ -68,7 +68,7 @@ async def test_a_port_that_is_taken(autojump_clock: trio.abc.Clock) -> None:
     assert "give this peer another port" in str(caught.value)
 
 
-async def test_a_port_that_is_about_to_be_free() -> None:
+async def test_binding_a_busy_port_is_retried() -> None:
     """The former process of a peer may still have the port for a moment, so the bind is repeated."""
     (port,) = free_ports(1)
     cluster = Cluster("a", address=f"{HOST}:{port}", settings=QUICK)
@@ -82,7 +82,7 @@ async def test_a_port_that_is_about_to_be_free() -> None:
             await cluster.shutdown()
 
 
-async def test_an_own_name_that_is_known_later(names: LateNames) -> None:
+async def test_a_peer_waits_until_its_host_name_resolves(names: LateNames) -> None:
     """The peer waits until its host name can be resolved, and reports it in the log and the doctor. Then it starts
     normally.
     """
@@ -103,7 +103,7 @@ async def test_an_own_name_that_is_known_later(names: LateNames) -> None:
     assert ["waiting for the own address", "the own address can be bound"] == warnings
 
 
-async def test_who_waits_for_its_name_can_be_cancelled(names: LateNames) -> None:
+async def test_waiting_for_the_host_name_can_be_cancelled(names: LateNames) -> None:
     """A peer that waits for its host name can be cancelled, and leaves nothing open."""
     with trio.move_on_after(0.2) as scope:
         async with Cluster("a", address="typing-eror:7001", settings=QUICK):
@@ -148,7 +148,7 @@ def test_only_names_are_tried_again(host: str, error: OSError, mends: bool, word
         (["fe80::1%eth0"], True),
     ],
 )
-def test_what_other_machines_can_reach(hosts: list[str], exposed: bool) -> None:
+def test_only_loopback_addresses_count_as_local(hosts: list[str], exposed: bool) -> None:
     """Other machines can reach every address except loopback."""
     assert exposed == is_exposed(hosts)
 
@@ -191,7 +191,7 @@ async def test_a_secret_takes_one_argument_or_one_variable(variable: pytest.Monk
     assert not await meet(a, Cluster("b", members=both, settings=settings, transport=other), within_s=2)
 
 
-def test_a_secret_that_is_none_is_told_at_once(variable: pytest.MonkeyPatch) -> None:
+def test_an_invalid_secret_raises_at_once(variable: pytest.MonkeyPatch) -> None:
     """An invalid secret raises at once, also an empty variable, because without a secret any process could join."""
     with pytest.raises(ConfigurationError, match="secret has 5 bytes"):
         Cluster("a", secret="short")

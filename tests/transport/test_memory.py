@@ -72,7 +72,9 @@ ALL = {"a>b", "a>c", "b>a", "b>c", "c>a", "c>b"}
     ],
     ids=["none", "majority", "all apart", "one in no group", "bridge", "isolate", "one way", "both"],
 )
-async def test_who_hears_whom(fault: object, expected: set[str], autojump_clock: trio.testing.MockClock) -> None:
+async def test_each_fault_drops_only_its_directions(
+    fault: object, expected: set[str], autojump_clock: trio.testing.MockClock
+) -> None:
     """Each fault drops the frames of exactly its directions, and ``heal`` ends them all."""
     network = MemoryNetwork()
     async with connected(network, *NODES) as peers:
@@ -85,7 +87,7 @@ async def test_who_hears_whom(fault: object, expected: set[str], autojump_clock:
             assert {"connected"} == {event[0] for event in peer.receiver.events}
 
 
-async def test_a_frame_on_its_way_into_a_partition_is_lost(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_partition_drops_frames_in_transit(autojump_clock: trio.testing.MockClock) -> None:
     """A partition also drops frames that were sent before it and have not arrived."""
     network = MemoryNetwork()
     network.set_faults(delay_s=(1.0, 1.0))
@@ -114,7 +116,7 @@ async def test_dialing_into_a_partition_fails_until_it_heals(autojump_clock: tri
         nursery.cancel_scope.cancel()
 
 
-async def test_delay(autojump_clock: trio.testing.MockClock) -> None:
+async def test_delayed_frames_arrive_in_order(autojump_clock: trio.testing.MockClock) -> None:
     """Frames take the configured delay, and arrive in order."""
     network = MemoryNetwork(seed=1)
     async with connected(network, "a", "b") as peers:
@@ -149,7 +151,7 @@ async def test_without_faults_nothing_takes_time(autojump_clock: trio.testing.Mo
         ({"duplication": 1.0}, 2000, 2000),
     ],
 )
-async def test_loss_and_duplication(
+async def test_loss_and_duplication_have_the_configured_rates(
     faults: dict[str, float], least: int, most: int, autojump_clock: trio.testing.MockClock
 ) -> None:
     """The configured shares of frames are lost or duplicated, without an error for the sender. Both can be switched
@@ -169,7 +171,7 @@ async def test_loss_and_duplication(
 
 
 @pytest.mark.parametrize("delay_s", [(0.0, 0.0), (0.1, 0.2)])
-async def test_reordering(delay_s: tuple[float, float], autojump_clock: trio.testing.MockClock) -> None:
+async def test_reordering_loses_no_frame(delay_s: tuple[float, float], autojump_clock: trio.testing.MockClock) -> None:
     """Some frames are overtaken, and none is lost."""
     network = MemoryNetwork(seed=3)
     async with connected(network, "a", "b") as peers:
@@ -198,7 +200,7 @@ async def test_the_same_seed_gives_the_same_faults(autojump_clock: trio.testing.
     assert await run(7) != await run(8)
 
 
-async def test_the_bound_counts_frames_on_their_way(autojump_clock: trio.testing.MockClock) -> None:
+async def test_frames_in_transit_count_towards_the_limit(autojump_clock: trio.testing.MockClock) -> None:
     """With a long delay, ``outbox_bytes_max`` bounds the frames in transit."""
     network = MemoryNetwork()
     async with connected(network, "a", "b") as peers:
@@ -246,20 +248,20 @@ async def test_a_partition_breaks_channels(fault: str, autojump_clock: trio.test
     "faults",
     [{"loss": -0.1}, {"loss": 1.1}, {"duplication": 2}, {"reordering": float("nan")}],
 )
-def test_chances_out_of_range(faults: dict[str, float]) -> None:
+def test_chances_out_of_range_are_refused(faults: dict[str, float]) -> None:
     """A probability must be between 0 and 1."""
     with pytest.raises(ConfigurationError, match="probability from 0 to 1"):
         MemoryNetwork().set_faults(**faults)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("delay_s", [(-1.0, 1.0), (2.0, 1.0), (0.0, float("inf"))])
-def test_delays_out_of_range(delay_s: tuple[float, float]) -> None:
+def test_delays_out_of_range_are_refused(delay_s: tuple[float, float]) -> None:
     """The shortest delay must not be above the longest, and neither may be negative or infinite."""
     with pytest.raises(ConfigurationError, match="shortest and the longest"):
         MemoryNetwork().set_faults(delay_s=delay_s)
 
 
-async def test_alone_without_a_network(autojump_clock: trio.testing.MockClock) -> None:
+async def test_transports_without_a_common_network_are_isolated(autojump_clock: trio.testing.MockClock) -> None:
     """Transports without a common network do not reach each other."""
     async with trio.open_nursery() as nursery:
         for _ in range(2):
@@ -330,7 +332,7 @@ async def test_faults_count_a_caller_by_its_node_id(autojump_clock: trio.testing
         assert ["b", "newcomer", "newcomer"] == [hello.node_id for hello in peers["a"].receiver.strangers]
 
 
-async def test_a_call_over_a_slow_way(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_call_over_a_slow_link_takes_a_round_trip_or_times_out(autojump_clock: trio.testing.MockClock) -> None:
     """A call takes one round trip, and fails after ``connect_timeout_s``."""
     network = MemoryNetwork()
     async with connected(network, "a") as peers:

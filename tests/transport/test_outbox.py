@@ -33,7 +33,7 @@ async def test_a_batch_is_bounded() -> None:
     assert [400_000 + 100_000 + 8, 100_000 + 4, 1_000_000 + 4, 1 + 4] == taken
 
 
-async def test_the_bound_counts_what_is_in_hand() -> None:
+async def test_a_taken_batch_counts_towards_the_limit() -> None:
     """A batch counts until the reader calls again. So the memory is bounded if the other side reads nothing."""
     outbox = Outbox(3 * COST)
     assert [True, True, True, False] == [outbox.put(FRAME) for _ in range(4)]
@@ -52,7 +52,7 @@ def test_an_empty_outbox_takes_any_frame() -> None:
     assert [True, False] == [outbox.put(FRAME), outbox.put(b"")]
 
 
-async def test_take_waits() -> None:
+async def test_take_waits_for_a_frame() -> None:
     """``take`` waits until a frame is queued."""
     outbox, taken = Outbox(1000), []
 

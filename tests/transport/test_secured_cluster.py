@@ -71,7 +71,7 @@ def connected(transport: TcpTransport) -> set[str]:
 
 
 @pytest.mark.parametrize("kind", ["secret", "both"])
-async def test_a_cluster_that_authenticates(kind: str) -> None:
+async def test_an_authenticated_cluster_replicates_and_grows(kind: str) -> None:
     """The cluster elects a leader and commits puts from any peer. A new peer joins by a snapshot, and all admit it."""
     async with three(kind) as peers:
         for number, peer in enumerate(peers):
@@ -86,6 +86,7 @@ async def test_a_cluster_that_authenticates(kind: str) -> None:
                 await trio.sleep(0.02)
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize(
     ("kind", "strangers"),
     [
@@ -95,7 +96,9 @@ async def test_a_cluster_that_authenticates(kind: str) -> None:
     ],
     ids=["secret", "none", "TLS"],
 )
-async def test_who_may_not_join_is_told_so(kind: str, strangers: list[dict[str, Any]]) -> None:
+async def test_a_joiner_with_wrong_credentials_gets_authentication_error(
+    kind: str, strangers: list[dict[str, Any]]
+) -> None:
     """A process with the wrong credentials cannot join, and gets AuthenticationError at once. The cluster goes on."""
     async with three(kind) as peers:
         await peers[0].store.put("key", 1)
@@ -107,7 +110,7 @@ async def test_who_may_not_join_is_told_so(kind: str, strangers: list[dict[str, 
         assert {"a", "b", "c"} == peers[0].status().members.keys()
 
 
-async def test_who_joins_by_several_asks_them_all() -> None:
+async def test_a_joiner_tries_every_join_address() -> None:
     """A process with the right secret joins, even if one address in ``join=`` belongs to another cluster."""
     async with three("secret") as peers, Cluster(
         "z", address=free_addresses(1)[0], transport=TcpTransport(secret=OTHER), settings=QUICK
@@ -138,7 +141,7 @@ async def test_a_member_with_the_wrong_secret_is_named() -> None:
             assert "key" not in peers[2].store
 
 
-async def test_a_new_authority_without_downtime(tmp_path: Path) -> None:
+async def test_the_authority_can_be_replaced_without_downtime(tmp_path: Path) -> None:
     """The steps of docs/security.md: trust both authorities, use new certificates, trust only the new one. Puts always
     work.
     """

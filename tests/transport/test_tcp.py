@@ -14,6 +14,8 @@ from typing import Any
 import pytest
 import trio
 import trio.testing
+from timers import wait_for_timer
+from trio.testing import MockClock
 
 from replikv.errors import InternalError
 from replikv.settings import Settings
@@ -32,7 +34,7 @@ PATIENT = dataclasses.replace(SETTINGS, connect_timeout_s=60.0)
 STRANGER = RecordingReceiver("stranger").hello()
 
 
-DEADLINE_S = 10.0
+DEADLINE_S = 60.0
 """The limit for a test that hangs."""
 
 
@@ -119,14 +121,14 @@ async def test_garbage_is_hung_up_on(said: bytes) -> None:
             assert [b"frame"] == await receiver.wait_frames(1)
 
 
-async def test_tls_where_there_is_none() -> None:
+async def test_a_tls_dialer_gets_an_alert_from_a_plain_listener() -> None:
     """A dialer that uses TLS gets an alert if this side does not."""
     async with serving() as (_, _, address), await dial(address) as stream:
         await stream.send_all(b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03")
         assert b"\x15\x03\x01\x00\x02\x02\x46" == await wait_closed(stream)
 
 
-async def test_a_handshake_may_drip() -> None:
+async def test_a_handshake_may_arrive_byte_by_byte() -> None:
     """The handshake may arrive byte by byte, and the first frames in the same packet as the proof."""
     async with serving() as (_, receiver, address), await dial(address) as stream:
         handshake = Initiator(STRANGER, FRAMES, lambda hello: None)
@@ -137,7 +139,7 @@ async def test_a_handshake_may_drip() -> None:
         assert [b"frame"] == await receiver.wait_frames(1)
 
 
-async def test_wrong_version() -> None:
+async def test_a_peer_without_a_common_version_is_refused() -> None:
     """A peer without a common version is refused, with both ranges in the sentence."""
     async with serving() as (_, receiver, address), await dial(address) as stream:
         future = dataclasses.replace(STRANGER, protocol_min=8, protocol_max=9)
@@ -147,14 +149,14 @@ async def test_wrong_version() -> None:
 
 
 @pytest.mark.parametrize("said", [b"", b"\x00", struct.pack(">I", 4096) + b"replikv\n"], ids=["none", "some", "more"])
-async def test_a_handshake_that_never_ends(said: bytes) -> None:
+async def test_a_handshake_that_never_ends_times_out(mock_clock: MockClock, said: bytes) -> None:
     """A handshake that is not finished within ``connect_timeout_s`` is closed."""
     async with serving(IMPATIENT) as (_, _, address), await dial(address) as stream:
         if said:
             await stream.send_all(said)
-        began = trio.current_time()
+        await wait_for_timer(IMPATIENT.connect_timeout_s)
+        mock_clock.jump(IMPATIENT.connect_timeout_s)
         assert b"" == await wait_closed(stream)
-        assert 0.1 < trio.current_time() - began < 2.0
 
 
 async def test_silent_connections_do_not_keep_peers_out() -> None:
@@ -170,7 +172,7 @@ async def test_silent_connections_do_not_keep_peers_out() -> None:
         await expect_open(silent[6], silent[-1])
 
 
-async def test_who_has_finished_keeps_nobody_out() -> None:
+async def test_admitted_connections_do_not_count_as_handshakes() -> None:
     """The limit for handshakes does not count admitted connections."""
     async with serving(PATIENT) as (_, _, address), await dial(address) as slow:
         for _ in range(HANDSHAKES_MAX + 1):
@@ -212,7 +214,7 @@ async def test_a_newer_connection_takes_the_place_of_the_older() -> None:
         assert [b"newer"] == await receiver.wait_frames(1)
 
 
-async def test_a_responder_that_talks() -> None:
+async def test_unexpected_data_from_a_responder_ends_the_connection() -> None:
     """If the responder sends data on a ``frames`` connection, the connection ends, and the peer is dialed again."""
     async with serving() as (transport, receiver, _), raw_peer() as (address, listener):
         transport.set_peer("b", address)
@@ -232,7 +234,7 @@ async def test_a_peer_that_hangs_up_is_noticed_at_once() -> None:
         await receiver.wait_event("disconnected", "b")
 
 
-async def test_a_slow_peer_delays_nobody_and_is_bounded() -> None:
+async def test_a_slow_peer_has_a_bounded_queue_and_delays_no_others() -> None:
     """The queue for a peer that reads nothing is bounded, and frames for other peers are not delayed."""
     async with serving() as (a, receiver, _), serving_as("b") as (other, b_address), raw_peer() as (address, listener):
         a.set_peer("slow", address)
@@ -251,7 +253,7 @@ async def test_a_slow_peer_delays_nobody_and_is_bounded() -> None:
 
 
 @pytest.mark.skipif(not hasattr(socket, "TCP_USER_TIMEOUT"), reason="no TCP_USER_TIMEOUT on this system")
-async def test_a_connection_that_takes_nothing_dies() -> None:
+async def test_a_stalled_connection_is_closed(mock_clock: MockClock) -> None:
     """A half-open connection with queued frames is closed after about ``connect_timeout_s``, and its memory is
     freed.
     """
@@ -259,6 +261,7 @@ async def test_a_connection_that_takes_nothing_dies() -> None:
         transport.set_peer("b", address)
         async with await accept_admitted(listener, "b"):
             await receiver.wait_event("connected", "b")
+            mock_clock.rate = 1.0  # the handshake had all the time it needed
             for _ in range(3):
                 transport.send("b", bytes(SETTINGS.frame_bytes_max))
             await receiver.wait_event("disconnected", "b")
@@ -281,7 +284,7 @@ async def serving_as(node_id: str) -> AsyncIterator[tuple[RecordingReceiver, str
 # -- dialing -----------------------------------------------------------------------------------------------------------
 
 
-async def test_a_responder_that_never_answers() -> None:
+async def test_a_responder_that_never_answers_times_out() -> None:
     """A dial without an answer fails after ``connect_timeout_s``. ``open_channel`` raises with the reason."""
     async with serving(IMPATIENT) as (transport, _, _), raw_peer() as (address, _):
         transport.set_peer("b", address)
@@ -289,7 +292,7 @@ async def test_a_responder_that_never_answers() -> None:
             await transport.open_channel("b")
 
 
-async def test_a_port_that_nobody_listens_on() -> None:
+async def test_a_closed_port_is_reported_with_the_system_error() -> None:
     """If no process listens on a port, the error has the reason of the system."""
     async with serving() as (transport, _, _):
         async with raw_peer() as (address, _):
@@ -299,7 +302,7 @@ async def test_a_port_that_nobody_listens_on() -> None:
             await transport.open_channel("b")
 
 
-async def test_a_frame_over_the_limit_is_our_bug() -> None:
+async def test_sending_an_oversized_frame_is_an_internal_error() -> None:
     """A frame over the limit raises InternalError, and is not sent."""
     async with serving() as (transport, receiver, _), raw_peer() as (address, listener):
         transport.set_peer("b", address)
@@ -378,7 +381,7 @@ async def test_a_channel_that_ends_within_a_frame_is_broken() -> None:
         assert ["BrokenResourceError", "EndOfChannel"] == outcome
 
 
-async def test_a_channel_that_comes_too_late() -> None:
+async def test_opening_a_channel_fails_if_the_transport_stops() -> None:
     """If the transport stops during a dial, ``open_channel`` raises, and the connection is closed."""
     transport = TcpTransport()
 
@@ -499,7 +502,7 @@ async def test_callers_take_no_room_from_members(monkeypatch: pytest.MonkeyPatch
             await dial_admitted(address, CHANNEL)
 
 
-async def test_a_call_to_another_version() -> None:
+async def test_a_call_to_another_version_fails() -> None:
     """A call without a common version raises OSError with the sentence of the responder."""
     async with serving() as (transport, receiver, address):
         future = dataclasses.replace(STRANGER, protocol_min=8, protocol_max=9)
@@ -518,7 +521,7 @@ async def test_a_call_to_another_version() -> None:
     ],
     ids=["nothing", "hangs up", "http", "frame"],
 )
-async def test_a_call_to_who_is_no_peer(said: bytes | None, words: str) -> None:
+async def test_a_call_to_another_kind_of_server_fails(said: bytes | None, words: str) -> None:
     """A call to a process that is not a peer raises OSError with the reason within ``connect_timeout_s``, and closes
     its connection.
     """
@@ -552,7 +555,7 @@ async def test_a_call_that_is_cancelled_leaves_nothing() -> None:
                     assert b"" == await wait_closed(stream)
 
 
-async def test_a_caller_that_misbehaves() -> None:
+async def test_an_oversized_frame_ends_only_its_call() -> None:
     """A frame over the limit ends the call, and no other connection."""
     async with serving() as (_, receiver, address):
         async with await dial_admitted(address, CALL) as stream:

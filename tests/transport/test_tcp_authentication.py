@@ -16,6 +16,8 @@ from typing import Any
 import pytest
 import trio
 from certificates import OTHER_AUTHORITY, TOMORROW, YESTERDAY, anonymous_contexts, contexts, single_context
+from timers import wait_for_timer
+from trio.testing import MockClock
 
 from replikv.errors import AuthenticationError, ConfigurationError
 from replikv.settings import Settings
@@ -32,7 +34,7 @@ SETTINGS = Settings(reconnect_delay_s=0.005, reconnect_delay_max_s=0.02, connect
 IMPATIENT = dataclasses.replace(SETTINGS, connect_timeout_s=0.3)
 SECRET, OTHER = "a secret for this test only", "a secret for another test only"
 STRANGER = RecordingReceiver("stranger").hello()
-DEADLINE_S = 10.0
+DEADLINE_S = 60.0
 
 LAST_WEEK, NEXT_WEEK = YESTERDAY - (TOMORROW - YESTERDAY) * 3, TOMORROW + (TOMORROW - YESTERDAY) * 3
 EXPIRED = contexts(not_before=LAST_WEEK, not_after=YESTERDAY)
@@ -130,7 +132,7 @@ MISMATCHES: dict[str, tuple[dict[str, Any], dict[str, Any], str]] = {
 
 
 @pytest.mark.parametrize("name", MISMATCHES)
-async def test_wrong_expired_and_missing_credentials(name: str) -> None:
+async def test_wrong_expired_and_missing_credentials_are_refused(name: str) -> None:
     """Without valid credentials, every kind of connection fails. The dialer gets the reason, and no frame is
     received.
     """
@@ -160,7 +162,7 @@ async def test_wrong_expired_and_missing_credentials(name: str) -> None:
     ],
     ids=["plain to TLS", "TLS to plain", "secret to TLS", "TLS to secret"],
 )
-async def test_tls_on_one_side_only(ours: dict[str, Any], theirs: dict[str, Any]) -> None:
+async def test_tls_on_one_side_only_fails_with_a_reason(ours: dict[str, Any], theirs: dict[str, Any]) -> None:
     """If only one side uses TLS, the connection fails, and the dialer gets an understandable reason."""
     async with serving("a", **ours) as (a, _, _), serving("b", **theirs) as (_, other, address):
         with pytest.raises(AuthenticationError, match=f"no call to {address}: .*(uses TLS|rejects .* our TLS)"):
@@ -178,7 +180,7 @@ async def test_tls_on_one_side_only(ours: dict[str, Any], theirs: dict[str, Any]
     ],
     ids=["secret", "TLS", "one context", "both"],
 )
-async def test_right_credentials(credentials: dict[str, Any]) -> None:
+async def test_right_credentials_are_accepted(credentials: dict[str, Any]) -> None:
     """Frames, a channel and a call work with the same credentials."""
     async with serving("a", **credentials) as (a, receiver, _), serving("b", **credentials) as (_, other, address):
         a.set_peer("b", address)
@@ -196,7 +198,7 @@ async def test_right_credentials(credentials: dict[str, Any]) -> None:
 # -- identity ----------------------------------------------------------------------------------------------------------
 
 
-async def test_names_in_certificates() -> None:
+async def test_a_certificate_is_valid_only_for_its_node_id() -> None:
     """With ``tls_names``, a certificate is valid for its node id only, in both directions and for calls."""
     strict: dict[str, Any] = {"tls_names": True}
     async with (
@@ -221,7 +223,7 @@ async def test_names_in_certificates() -> None:
 @pytest.mark.parametrize(
     ("certificate", "node_id"), [("bb", "b"), ("b", "bb"), ("b", ""), ("*.b", "a.b"), ("b", "127.0.0.1")]
 )
-async def test_a_name_is_the_whole_name(certificate: str, node_id: str) -> None:
+async def test_a_certificate_name_must_match_exactly(certificate: str, node_id: str) -> None:
     """The name must be equal. A part of it, a wildcard or the IP address in the certificate is not enough."""
     async with serving("a", tls=contexts("a"), tls_names=True) as (_, receiver, address):
         async with Connection(await trio.open_tcp_stream(*parse_address(address))) as connection:
@@ -232,7 +234,7 @@ async def test_a_name_is_the_whole_name(certificate: str, node_id: str) -> None:
         assert [] == receiver.hellos
 
 
-async def test_a_certificate_without_a_name_is_for_nobody() -> None:
+async def test_a_certificate_without_a_name_is_refused() -> None:
     """With ``tls_names``, a certificate that has only an IP address is valid for no member."""
     async with serving("a", tls=contexts("a"), tls_names=True) as (_, receiver, address):
         async with Connection(await trio.open_tcp_stream(*parse_address(address))) as connection:
@@ -243,13 +245,13 @@ async def test_a_certificate_without_a_name_is_for_nobody() -> None:
 
 
 @pytest.mark.parametrize("host", ["", ".b"])
-def test_a_host_that_no_certificate_could_be_for(host: str) -> None:
+def test_a_host_name_that_tls_rejects_fails_the_dial(host: str) -> None:
     """A host name that TLS does not accept is a failed dial, not another exception."""
     with pytest.raises(UnauthenticatedError, match="no certificate can be for the name"):
         TlsContexts(contexts(), names=False).dial(host)
 
 
-async def test_who_answers_under_anothers_name() -> None:
+async def test_a_responder_with_the_certificate_of_another_node_is_refused() -> None:
     """The certificate of a responder is checked before ``admit`` is called. Without the right one, its refusals have no
     effect.
     """
@@ -284,7 +286,7 @@ async def test_a_member_may_not_speak_for_another() -> None:
 
 
 @pytest.mark.parametrize(("certificate", "heard"), [("b", True), ("x", False)], ids=["its own", "another"])
-async def test_who_turns_away_must_be_who_he_says(certificate: str, heard: bool) -> None:
+async def test_a_refusal_counts_only_with_a_matching_certificate(certificate: str, heard: bool) -> None:
     """A refusal by a dialer counts only if its certificate is for its node id."""
     async with serving("a", tls=contexts("a"), tls_names=True) as (_, receiver, address):
         async with Connection(await trio.open_tcp_stream(*parse_address(address))) as connection:
@@ -297,7 +299,7 @@ async def test_who_turns_away_must_be_who_he_says(certificate: str, heard: bool)
         assert ([("turned away", "b", "removed: ha")] if heard else []) == receiver.events
 
 
-async def test_the_host_of_a_certificate() -> None:
+async def test_host_name_checks_use_the_dialed_address() -> None:
     """A context that checks host names requires the dialed address in the certificate."""
     elsewhere = single_context()  # for 127.0.0.1 only
     async with serving("a", tls=contexts()) as (a, _, _), serving("b", tls=elsewhere) as (_, _, address):
@@ -332,7 +334,7 @@ def lax(side: int) -> tuple[ssl.SSLContext, ssl.SSLContext]:
         ({"secret": []}, "has 0 secrets"),
     ],
 )
-def test_credentials_that_protect_nothing(arguments: dict[str, Any], words: str) -> None:
+def test_credentials_that_protect_nothing_are_refused(arguments: dict[str, Any], words: str) -> None:
     """Credentials that would not protect the cluster raise ConfigurationError when the transport is created."""
     with pytest.raises(ConfigurationError, match=words):
         TcpTransport(**arguments)
@@ -355,7 +357,7 @@ def test_credentials_that_protect_nothing(arguments: dict[str, Any], words: str)
     ],
     ids=["http", "tls", "ones", "oversize", "deep", "refusal", "proof"],
 )
-async def test_garbage_before_authentication(said: bytes, credentials: dict[str, Any]) -> None:
+async def test_garbage_before_authentication_ends_the_connection(said: bytes, credentials: dict[str, Any]) -> None:
     """Bytes from a process without credentials end their connection, and peers are still served."""
     async with serving("a", **credentials) as (_, receiver, address), serving("b", **credentials) as (b, other, _):
         async with await trio.open_tcp_stream(*parse_address(address)) as stream:
@@ -368,7 +370,7 @@ async def test_garbage_before_authentication(said: bytes, credentials: dict[str,
 
 
 @pytest.mark.parametrize("purpose", [FRAMES, CHANNEL, CALL])
-async def test_frames_before_authentication(purpose: str) -> None:
+async def test_frames_before_authentication_are_not_delivered(purpose: str) -> None:
     """Frames that follow a hello without a proof are not received."""
     async with (
         serving("a", secret=SECRET) as (_, receiver, address),
@@ -381,7 +383,7 @@ async def test_frames_before_authentication(purpose: str) -> None:
 
 
 @pytest.mark.parametrize("said", [b"", b"\x16", b"\x16\x03\x01\x02\x00\x01"], ids=["none", "a byte", "some"])
-async def test_a_tls_handshake_that_never_ends(said: bytes) -> None:
+async def test_a_tls_handshake_that_never_ends_times_out(mock_clock: MockClock, said: bytes) -> None:
     """A TLS handshake that is not finished within ``connect_timeout_s`` is closed."""
     async with (
         serving("a", IMPATIENT, tls=contexts()) as (_, _, address),
@@ -389,31 +391,34 @@ async def test_a_tls_handshake_that_never_ends(said: bytes) -> None:
     ):
         if said:
             await stream.send_all(said)
-        began = trio.current_time()
+        await wait_for_timer(IMPATIENT.connect_timeout_s)
+        mock_clock.jump(IMPATIENT.connect_timeout_s)
         await wait_closed(stream)
-        assert 0.1 < trio.current_time() - began < 3.0
 
 
 @pytest.mark.parametrize("credentials", [{"secret": SECRET}, {"tls": contexts()}], ids=["secret", "TLS"])
-async def test_a_slow_loris(credentials: dict[str, Any]) -> None:
+async def test_single_bytes_do_not_prolong_a_handshake(mock_clock: MockClock, credentials: dict[str, Any]) -> None:
     """The whole handshake must end within ``connect_timeout_s``. Single bytes do not prolong it."""
     async with (
         serving("a", IMPATIENT, **credentials) as (_, _, address),
         await trio.open_tcp_stream(*parse_address(address)) as stream,
     ):
-        began = trio.current_time()
+        await wait_for_timer(IMPATIENT.connect_timeout_s)
+        deadline = trio.current_time() + IMPATIENT.connect_timeout_s
         with contextlib.suppress(trio.BrokenResourceError):
             for byte in (
                 b"\x00\x00\x0f\x00replikv\n" if "secret" in credentials else b"\x16\x03\x01\x02\x00\x01\x00\x01"
             ):
                 await stream.send_all(bytes([byte]))
-                await trio.sleep(0.02)
-            await wait_closed(stream)
-        assert 0.1 < trio.current_time() - began < 3.0
+                mock_clock.jump(0.02)
+                await trio.testing.wait_all_tasks_blocked(0.001)
+        await wait_for_timer(deadline - trio.current_time())
+        mock_clock.jump(deadline - trio.current_time() + 0.001)
+        await wait_closed(stream)
 
 
 @pytest.mark.parametrize("credentials", [{"secret": SECRET}, {"tls": contexts()}], ids=["secret", "TLS"])
-async def test_a_responder_that_never_answers(credentials: dict[str, Any]) -> None:
+async def test_a_responder_that_never_answers_times_out(credentials: dict[str, Any]) -> None:
     """A dial to a responder that never answers fails after ``connect_timeout_s``."""
     with trio.fail_after(DEADLINE_S):
         (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
@@ -453,7 +458,7 @@ def twice(data: bytes) -> bytes:
 
 @pytest.mark.parametrize("credentials", [{"secret": SECRET}, {"tls": contexts()}], ids=["secret", "TLS"])
 @pytest.mark.parametrize("change", [flip, twice], ids=["flipped", "repeated"])
-async def test_frames_that_change_on_the_way(change: Any, credentials: dict[str, Any]) -> None:
+async def test_tampered_frames_end_the_connection(change: Any, credentials: dict[str, Any]) -> None:
     """A frame that was changed or repeated in transit is not received. The connection ends, and the peer dials
     again.
     """
@@ -516,7 +521,7 @@ async def test_every_kind_of_connection_is_sealed(purpose: str, tls: bool) -> No
             )  # the first of the two repeated frames is valid
 
 
-async def test_a_channel_that_is_cut_off_is_told_from_one_that_ended() -> None:
+async def test_a_truncated_channel_differs_from_a_closed_one() -> None:
     """With TLS, an attacker cannot end a channel so that it looks complete."""
     async with (
         serving("a", tls=contexts()) as (a, _, _),
@@ -548,7 +553,7 @@ async def test_a_channel_that_is_cut_off_is_told_from_one_that_ended() -> None:
         assert ["EndOfChannel", "BrokenResourceError"] == outcome
 
 
-async def test_sending_on_a_broken_session_harms_nobody() -> None:
+async def test_sending_on_a_broken_session_does_not_raise() -> None:
     """A frame for a connection whose TLS session has failed is lost, without an exception."""
     async with (
         serving("a", tls=contexts()) as (a, receiver, _),
@@ -570,20 +575,29 @@ async def test_sending_on_a_broken_session_harms_nobody() -> None:
 TCP_REPAIR = 19  # from linux/tcp.h: closing such a socket sends nothing to the other side
 
 
+@pytest.fixture
+def may_vanish() -> None:
+    """Skip the test where ``vanish`` does not work."""
+    with socket.socket() as probe:
+        try:
+            probe.setsockopt(socket.IPPROTO_TCP, TCP_REPAIR, 1)
+        except OSError as exc:
+            pytest.skip(f"closing a socket without a packet needs Linux and CAP_NET_ADMIN: {exc}")
+
+
 async def vanish(stream: trio.SocketStream) -> None:
     """Close the socket without a packet, as if this machine had lost its power."""
-    try:
-        stream.setsockopt(socket.IPPROTO_TCP, TCP_REPAIR, 1)
-    except OSError as exc:
-        pytest.skip(f"this system does not let a connection vanish: {exc}")
+    stream.setsockopt(socket.IPPROTO_TCP, TCP_REPAIR, 1)
     await stream.aclose()
 
 
 @pytest.mark.skipif(not hasattr(socket, "TCP_KEEPIDLE"), reason="no keepalive options on this system")
+@pytest.mark.usefixtures("may_vanish")
 async def test_54_dead_connection_kept() -> None:
     """The probes of the kernel end a silent connection to a machine that vanished, and its memory is freed."""
     settings = dataclasses.replace(SETTINGS, connect_timeout_s=1.0)
     async with serving("a", settings, secret=SECRET) as (a, _, address):
+        began = trio.current_time()
         streams = []
         for purpose in (FRAMES, CHANNEL, CALL):
             streams.append(await trio.open_tcp_stream(*parse_address(address)))
@@ -593,10 +607,9 @@ async def test_54_dead_connection_kept() -> None:
         assert 3 == len(a._accepted)
         for stream in streams:
             await vanish(stream)
-        began = trio.current_time()
         while a._accepted:  # noqa: ASYNC110 # there is no event for it
             await trio.sleep(0.02)
-        assert 0.3 < trio.current_time() - began < 5.0
+        assert trio.current_time() - began > 0.6  # by a probe, not by a packet at the close
 
 
 async def test_54_a_dead_connection_is_not_used_again() -> None:

@@ -44,7 +44,7 @@ def test_any_bytes_give_frames_or_a_protocol_error(pieces: list[bytes]) -> None:
     ("length", "allowed"), [(0, True), (1, True), (99, True), (100, True), (101, False), (2**32 - 1, False)]
 )
 @pytest.mark.parametrize("header_in_two", [False, True])
-def test_the_limit(length: int, allowed: bool, header_in_two: bool) -> None:
+def test_a_frame_over_the_limit_is_refused_at_its_header(length: int, allowed: bool, header_in_two: bool) -> None:
     """A frame of the length of the limit is accepted. A longer one is rejected when its header arrives."""
     decoder, header = FrameDecoder(100), struct.pack(">I", length)
     if header_in_two:
@@ -69,7 +69,7 @@ def test_an_announced_frame_is_not_allocated() -> None:
         tracemalloc.stop()
 
 
-def test_drops_of_one_byte_cost_no_more_than_the_frame() -> None:
+def test_single_byte_reads_cost_no_more_than_the_frame() -> None:
     """The memory for a frame that arrives byte by byte is about its size."""
     frame = bytes(50_000)
     decoder, stream = FrameDecoder(len(frame)), encode_frames([frame])

@@ -54,6 +54,7 @@ def fill(browser, selector, text):
     browser.run(f"{field}.value = {json.dumps(text)}; {field}.dispatchEvent(new Event('input'))")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("width", "dark"), [(360, True), (1400, False)])
 def test_hostile_keys_are_text(browser, cluster, address, width, dark):
     """On a phone and on a wide screen, nothing of the map is read as HTML, and nothing scrolls sideways."""
@@ -77,7 +78,8 @@ def test_hostile_keys_are_text(browser, cluster, address, width, dark):
     assert browser.console == []
 
 
-def test_search_and_history(browser, cluster, address):
+@pytest.mark.slow
+def test_the_page_searches_keys_and_shows_their_history(browser, cluster, address):
     """The server looks for keys. A key has its value and its earlier ones, and the page follows its changes."""
     browser.show(address, 1400)
     ready(browser)
@@ -101,7 +103,8 @@ def test_search_and_history(browser, cluster, address):
     assert browser.console == []
 
 
-def test_changing_keys(browser, cluster, address):
+@pytest.mark.slow
+def test_the_page_puts_and_deletes_keys(browser, cluster, address):
     """With the token, the page puts and deletes keys. It does not overwrite what somebody else has put meanwhile."""
     browser.show(address, 1400)
     ready(browser)
@@ -130,7 +133,8 @@ def test_changing_keys(browser, cluster, address):
     browser.console.clear()  # the refused requests are in it
 
 
-def test_a_peer_that_is_away(browser, tmp_path):
+@pytest.mark.slow
+def test_the_page_reports_an_absent_peer_and_reconnects(browser, tmp_path):
     """The page may begin before the peer. It says that the peer is away, and shows it as soon as it is back."""
     with served(tmp_path / "a") as address:
         assert "#" not in address

@@ -69,7 +69,7 @@ def test_changes_need_the_token(cluster, address):
     ],
     ids=["text", "deep", "list", "names", "types", "nan", "value", "key", "surrogate", "null", "long"],
 )
-def test_broken_requests(cluster, address, path, body):
+def test_broken_requests_change_nothing(cluster, address, path, body):
     """They get a sentence, and change nothing."""
     revision = cluster.store.revision
     status, text = ask(address, "POST", f"/api/{path}", body, Authorization=f"Bearer {TOKEN}")
@@ -78,7 +78,7 @@ def test_broken_requests(cluster, address, path, body):
     assert revision == cluster.store.revision
 
 
-async def test_mounted_in_an_application(tmp_path):
+async def test_the_page_can_be_mounted_in_an_application(tmp_path):
     """Below any path, for the hosts that the application names."""
     sent = []
 
@@ -100,7 +100,7 @@ async def test_mounted_in_an_application(tmp_path):
         status_page(tmp_path, token="short")
 
 
-def test_the_command_says_what_is_wrong(capsys, monkeypatch):
+def test_the_command_explains_its_errors(capsys, monkeypatch):
     """Without a directory, with a port that is not free, and without the extra."""
     monkeypatch.delenv("REPLIKV_DATA_DIR", raising=False)
     assert main(["page"]) == 1

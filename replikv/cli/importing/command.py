@@ -7,17 +7,17 @@ import contextlib
 import dataclasses
 import functools
 import json
-import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 from replikv.cli.escapes import printable
 from replikv.cli.importing.files import FORMATS, Reading, read_file
-from replikv.cli.importing.running import Difference, compare, write
+from replikv.cli.importing.running import Difference, compare, fit_to_settings, write
 from replikv.cli.restore import checked_address, left_out, report
 from replikv.control.client import ControlClient, socket_of
+from replikv.control.protocol import default_data_dir
 from replikv.errors import ConfigurationError, EncodingError, ReplikvError, StorageError, UnavailableError
 from replikv.machine.json_values import to_json
 from replikv.machine.values import decode_value
@@ -90,8 +90,8 @@ def add_import(commands: Commands) -> None:
 
 def run_import(parser: argparse.ArgumentParser, options: argparse.Namespace) -> int:
     """Import. Returns the exit code. Raises ReplikvError."""
-    if options.data_dir is None and options.node_id is None and (named := os.environ.get("REPLIKV_DATA_DIR")):
-        options.data_dir = Path(named)
+    if options.data_dir is None and options.node_id is None:
+        options.data_dir = default_data_dir()
     if options.data_dir is None:
         parser.error("the following arguments are required: --data-dir")
     try:
@@ -134,11 +134,11 @@ def _import_running(options: argparse.Namespace) -> None:
     with peer:
         limits = peer.call("limits")
         with _items(options, limits["key_bytes_max"], limits["value_bytes_max"]) as items:
-            found = dict(items.items())
+            found, secrets = fit_to_settings(peer, dict(items.items()))
             leased = items.leased
         difference = compare(peer, found)
         if options.dry_run:
-            _tell(difference, found, leased)
+            _tell(difference, found, leased, secrets)
             return
         changes = {key: value for key, value in found.items() if key not in difference.same}
         _write(peer, changes, limits)
@@ -192,12 +192,12 @@ def _opened(file: str) -> Iterator[BinaryIO]:
         yield opened
 
 
-def _tell(difference: Difference, found: dict[str, bytes], leased: int) -> None:
+def _tell(difference: Difference, found: dict[str, bytes], leased: int, secrets: Collection[str] = ()) -> None:
     """Print what an import would change."""
     for key, value in found.items():
         if key in difference.same:
             continue
-        name, after = printable(key), _shown(decode_value(value))
+        name, after = printable(key), "(a secret)" if key in secrets else _shown(decode_value(value))
         if key in difference.changed:
             print(f"changed  {name}: {_shown(difference.changed[key])} -> {after}")
         else:

@@ -9,12 +9,12 @@ from typing import Any, Final
 
 from replikv.control.client import ControlClient
 from replikv.control.protocol import LINE_BYTES_MAX
-from replikv.errors import ValueTooLargeError
+from replikv.errors import ConfigurationError, EncodingError, ValueTooLargeError
 from replikv.machine.commands import ITEM, UPDATE
 from replikv.machine.json_values import from_json, to_json
 from replikv.machine.values import decode_value
 
-__all__ = ["Difference", "compare", "write"]
+__all__ = ["Difference", "compare", "fit_to_settings", "write"]
 
 _REQUEST_BYTES: Final = 1024
 """What a request has beside the keys and values."""
@@ -28,6 +28,29 @@ class Difference:
     changed: dict[str, Any] = dataclasses.field(default_factory=dict)
     """Key -> the present value."""
     same: set[str] = dataclasses.field(default_factory=set)
+
+
+def fit_to_settings(peer: ControlClient, items: dict[str, bytes]) -> tuple[dict[str, bytes], set[str]]:
+    """The items with the keys of bound fields in place of the names of their variables; and the keys of secrets.
+
+    Raises EncodingError if the class of bound settings refuses a value.
+    """
+    try:
+        bindings = peer.call("bindings")
+    except ConfigurationError:  # a peer of a release without this call
+        bindings = []
+    fields = {key for each in bindings for key in each["keys"]}
+    spellings = {name: key for each in bindings for name, key in each["spellings"].items()}
+    prefixes = tuple(each["prefix"] for each in bindings)
+    fitted: dict[str, bytes] = {}
+    for name, value in items.items():
+        key = spellings.get(name.lower(), name) if name.startswith(prefixes) and name not in fields else name
+        if key in fitted:
+            raise EncodingError(f"{key} is there twice, in different spellings")
+        fitted[key] = value
+    if bound := {key: to_json(decode_value(value)) for key, value in fitted.items() if key.startswith(prefixes)}:
+        peer.call("check", values=bound)
+    return fitted, {key for each in bindings for key in each["secrets"]}
 
 
 def compare(peer: ControlClient, items: dict[str, bytes]) -> Difference:

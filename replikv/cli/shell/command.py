@@ -15,7 +15,8 @@ import click
 from replikv.cli.escapes import discard_output, printable
 from replikv.cli.suggestions import in_the_shell, option_suggestion
 from replikv.control.client import ControlClient, NoPeerError, socket_of
-from replikv.errors import ClusterClosedError, OutcomeUnknownError, ReplikvError, UnavailableError
+from replikv.control.protocol import default_data_dir
+from replikv.errors import ClusterClosedError, OutcomeUnknownError, ReplikvError, SchemaError, UnavailableError
 
 __all__ = ["Body", "Exit", "command", "run", "seconds"]
 
@@ -65,15 +66,21 @@ def command(name: str, *examples: str, json: bool = True) -> Callable[[Body], cl
             click.Option(
                 ["--data-dir"],
                 type=click.Path(path_type=Path, readable=False),
-                envvar="REPLIKV_DATA_DIR",
-                required=True,
+                callback=_or_default,
                 metavar="DIR",
-                help="The data_dir of the running peer, or its socket. Default: REPLIKV_DATA_DIR.",
+                help="The data_dir of the running peer, or its socket. Default: REPLIKV_DATA_DIR, or in .replikv.",
             )
         )
         return made
 
     return decorate
+
+
+def _or_default(context: click.Context, option: click.Parameter, given: Path | None) -> Path | None:
+    data_dir = given or default_data_dir()
+    if data_dir is None and not context.resilient_parsing:
+        raise click.MissingParameter("Or set REPLIKV_DATA_DIR, or run this where your program runs.", context, option)
+    return data_dir
 
 
 def connect(data_dir: Path) -> ControlClient:
@@ -91,9 +98,6 @@ def connect(data_dir: Path) -> ControlClient:
 def run(commands: dict[str, click.Command], words: Sequence[str]) -> int:
     """Run a command, of which the first word is the name. Returns the exit code."""
     name, *arguments = words
-    for stream in (sys.stdout, sys.stderr):
-        if hasattr(stream, "reconfigure"):
-            stream.reconfigure(errors="backslashreplace")  # a terminal that does not know all characters
     try:
         with commands[name].make_context(f"replikv {name}", arguments) as context:
             code = commands[name].invoke(context)
@@ -117,6 +121,9 @@ def run(commands: dict[str, click.Command], words: Sequence[str]) -> int:
     except BrokenPipeError:  # the reader has ended, as ``head`` does
         discard_output()
         return Exit.CLOSED_PIPE
+    except SchemaError as exc:  # it begins with the key, and has the words of the application
+        print(printable(str(exc)), file=sys.stderr)
+        return Exit.FAILED
     except ReplikvError as exc:
         code = exit_code(exc)
         reads_locally = any(each.name == "local" for each in commands[name].params)

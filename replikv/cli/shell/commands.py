@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from replikv.cli.shell import holding, keys, members
 from replikv.cli.shell.command import run
+from replikv.cli.shell.jobs import jobs
 from replikv.cli.shell.top import top
 
 __all__ = ["run_shell"]
@@ -20,6 +21,7 @@ COMMANDS = {
         keys.watch,
         holding.lock,
         holding.lead,
+        jobs,
         members.status,
         members.members,
         members.doctor,

@@ -7,14 +7,16 @@ import os
 import signal
 import sys
 import threading
+from functools import partial
 from typing import Any
 
 import click
 
 from replikv.cli.shell.command import Exit, command, seconds
 from replikv.cli.shell.output import as_text, printable, remark, styled, write_json
-from replikv.cli.shell.values import parse_value
+from replikv.cli.shell.values import read_value
 from replikv.control.client import ControlClient
+from replikv.errors import SchemaError
 
 __all__ = ["delete", "get", "ls", "put", "watch"]
 
@@ -115,8 +117,17 @@ def put(
     What is JSON is stored as such: true, 12, "12", [1, 2]. All else is text. A number that JSON writes in another way,
     such as 1.10, is text, too.
     """
-    parsed = parse_value(value, text=text, binary=binary)
-    revision = peer.call("put", key=key, value=parsed, ttl_s=ttl, lease=lease, if_revision=if_revision)
+    parsed, word = read_value(value, text=text, binary=binary)
+    send = partial(peer.call, "put", key=key, ttl_s=ttl, lease=lease, if_revision=if_revision)
+    try:
+        revision = send(value=parsed)
+    except SchemaError as refusal:
+        if binary or isinstance(parsed, str | int | float):
+            raise
+        try:
+            revision = send(value=word)  # the bound field may be one of text
+        except SchemaError:
+            raise refusal from None
     if as_json:
         write_json({"revision": revision})
     if revision is None:

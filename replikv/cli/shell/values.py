@@ -17,14 +17,14 @@ import click
 from replikv.control.protocol import LINE_BYTES_MAX
 from replikv.machine.json_values import to_json
 
-__all__ = ["STDIN", "parse_value"]
+__all__ = ["STDIN", "read_value"]
 
 STDIN: Final = "-"
 """Stands for standard input."""
 
 
-def parse_value(word: str, *, text: bool, binary: bool) -> Any:
-    """A value in the form of the control socket. Raises click.UsageError."""
+def read_value(word: str, *, text: bool, binary: bool) -> tuple[Any, str]:
+    """A value in the form of the control socket, and the text that was given. Raises click.UsageError."""
     if text and binary:
         raise click.UsageError("a value is either --text or --bytes")
     if word == STDIN:
@@ -34,14 +34,14 @@ def parse_value(word: str, *, text: bool, binary: bool) -> Any:
     elif binary:
         data = os.fsencode(word)
     else:
-        return word if text else _parse(word)
+        return (word if text else _parse(word)), word
     if binary:
-        return {"$bytes": base64.b64encode(data).decode()}
+        return {"$bytes": base64.b64encode(data).decode()}, word
     try:
         word = data.decode()
     except UnicodeDecodeError as exc:
         raise click.UsageError(f"byte {exc.start + 1} of standard input is not UTF-8: add --bytes") from exc
-    return word if text else _parse(word)
+    return (word if text else _parse(word)), word
 
 
 def _parse(word: str) -> Any:

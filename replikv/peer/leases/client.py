@@ -12,10 +12,10 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Final
 
-import outcome
 import trio
 
 from replikv.peer.protocol import LeaseAnswers, LeaseQuestions
+from replikv.results import Raised, Result, Returned, resume
 
 __all__ = ["LeaseClient"]
 
@@ -59,6 +59,11 @@ class LeaseClient:
         # peer must not be taken for an answer to this one.
         self._sent: dict[int, Sent] = {}
         self._number = first_number
+
+    @property
+    def idle(self) -> bool:
+        """Whether no caller waits."""
+        return not (self._waiting or self._sent)
 
     @trio.lowlevel.enable_ki_protection
     async def ask(self, lease: int, *, renew: bool, deadline: float) -> tuple[float, int, int]:
@@ -105,7 +110,7 @@ class LeaseClient:
         found = {lease: (ttl_ms, left_ms) for lease, ttl_ms, left_ms in answers.items}
         for question in sent.questions:
             if question.lease in found:
-                self._wake(question, outcome.Value((sent.at, *found[question.lease])))
+                self._wake(question, Returned((sent.at, *found[question.lease])))
         sent.questions[:] = [question for question in sent.questions if question.task is not None]
         if not sent.questions:
             del self._sent[answers.number]
@@ -135,7 +140,7 @@ class LeaseClient:
         for group in groups:
             for question in group:
                 if question.deadline <= now and question.task is not None:
-                    self._wake(question, outcome.Error(error()))
+                    self._wake(question, Raised(error()))
         while self._waiting and self._waiting[0].task is None:
             self._waiting.popleft()
 
@@ -144,7 +149,7 @@ class LeaseClient:
         self.expire(float("inf"), error)
 
     @staticmethod
-    def _wake(question: Question, result: outcome.Outcome[tuple[float, int, int]]) -> None:
+    def _wake(question: Question, result: Result[tuple[float, int, int]]) -> None:
         task, question.task = question.task, None
         if task is not None:
-            trio.lowlevel.reschedule(task, result)
+            resume(task, result)

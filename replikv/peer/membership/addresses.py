@@ -6,12 +6,17 @@ A voter dials all members, because it may become the leader at any time, and a l
 dials the voters only. A peer with an outdated membership could be left without connections. So every peer also dials
 the leader, voter or not, and dials all members after a long time without a leader.
 
+A learner that does not answer is dialed ever more rarely: it dials the voters when it returns. Voters are few, and the
+majority depends on them, so they are not.
+
 A peer that has a new address sends it when it dials. The members that it reaches forward the address to the others: two
 peers that have moved at the same time know only the old addresses of each other.
 """
 
 from __future__ import annotations
 
+import math
+from collections.abc import Mapping
 from typing import Final
 
 from replikv.errors import ConfigurationError
@@ -65,6 +70,8 @@ class AddressBook:
         self._newer: dict[str, Hello] = {}
         # Node id -> the tick at which its link is closed. A removed member learns of its removal before that.
         self._leaving: dict[str, int] = {}
+        # Node id -> its last known address, while this peer joins again.
+        self._last_known: dict[str, str] = {}
         self._log = get_logger("addresses", node=identity.node_id)
 
     def follow(self, membership: Membership) -> None:
@@ -75,7 +82,7 @@ class AddressBook:
                 if self._leaving.pop(node_id, None) is not None:
                     self._disconnect(node_id)  # the connection belongs to the removed member of that id
                 self._dial(node_id, record.address)
-        for node_id in self._recorded.keys() - membership.ids:
+        for node_id in sorted(self._recorded.keys() - membership.ids):
             del self._recorded[node_id]
             self._leaving[node_id] = self._ticks + 2 * self._settings.election_ticks
         self._dial_needed()
@@ -125,11 +132,20 @@ class AddressBook:
 
     def disconnect_all(self) -> None:
         """Close all connections: this peer rejoins under another incarnation, and admits the others again."""
-        for node_id in {*self._recorded, *self._newer, *self._leaving}:
+        self._last_known.update(self._addresses)
+        for node_id in sorted({*self._recorded, *self._newer, *self._leaving}):
             self._disconnect(node_id)
         self._recorded.clear()
         self._newer.clear()
         self._leaving.clear()
+
+    def called_by(self, hello: Hello) -> None:
+        """A peer has dialed this one while it joins again. All members may have moved since its last entry."""
+        has_room = (
+            hello.node_id in self._last_known or len(self._last_known) < len(self._admission.membership.ids) + NEWER_MAX
+        )
+        if has_room and self._admission.recognizes(hello):
+            self._last_known[hello.node_id] = hello.address
 
     def tick(self, ticks: int, leader: str, silent_ticks: int) -> None:
         """Act on the passing of a heartbeat interval. The last ``leader`` has been silent for ``silent_ticks``."""
@@ -145,6 +161,16 @@ class AddressBook:
         if ticks % self._settings.election_ticks == 0:
             self._forward_addresses()
             self._disconnect_unneeded()
+            self._pace()
+
+    def dial_senders(self, heard: Mapping[str, int]) -> None:
+        """Dial members at the address of their hello, if their frames arrive and the dialed address does not answer.
+
+        A peer that catches up applies addresses of the past. ``heard`` has the tick of each member's last frame.
+        """
+        for hello in self._admission.moved():
+            if heard.get(hello.node_id, -math.inf) >= self._ticks - 1 and not self.connected(hello.node_id):
+                self._dial(hello.node_id, hello.address)
 
     def _drop_known_newer(self) -> None:
         """Forget the newer nodes that our log has reached by now, and disconnect those that are not members."""
@@ -164,15 +190,20 @@ class AddressBook:
                     self._transport.send(node_id, frame)
 
     def addresses(self) -> list[str]:
-        """The addresses of other members: those of newer nodes first."""
-        newer = [hello.address for hello in self._newer.values()]
-        others = [*newer, *(record.address for record in self._admission.membership.members.values())]
+        """The addresses to ask after :meth:`disconnect_all`: those from hellos first, then those of the membership."""
+        recorded = (record.address for record in self._admission.membership.members.values())
+        others = [*self._last_known.values(), *recorded]
         return list(dict.fromkeys(address for address in others if address not in ("", self._identity.address)))
 
     def connected(self, node_id: str) -> bool:
         """Whether the connection on which this peer sends to the node is up."""
-        statistics = self._transport.statistics()
-        return node_id in statistics and bool(statistics[node_id]["connected"])
+        return self._transport.is_connected(node_id)
+
+    def _pace(self) -> None:
+        learners = self._admission.membership.learners
+        for node_id in sorted(self.dialed):
+            rarely = node_id in learners and node_id != self._leader and not self._leaderless
+            self._transport.dial_rarely(node_id, rarely)
 
     def _needed(self, node_id: str) -> bool:
         return self._leaderless or needs_connection(

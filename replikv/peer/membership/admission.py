@@ -1,4 +1,9 @@
-"""Decides which peers may connect, by cluster id and incarnation, and builds the hello of this peer.
+"""Decides which peers may connect, by cluster id, origin and incarnation, and builds the hello of this peer.
+
+The cluster id follows from the arguments, so two clusters from one manifest have the same. Their *origins* differ. A
+leader derives the origin from a random incarnation, and records it in the attributes of the members. Peers announce it
+only once it is committed, so a cluster has one. A leader of a version without origins would overwrite these attributes,
+so the origin is recorded when all voters know the attribute.
 
 A new data directory gets a random incarnation, and the membership binds it to the node id. A peer whose incarnation is
 not the bound one has lost its disk. It may have forgotten votes and acknowledged entries, so it must not vote again
@@ -13,6 +18,7 @@ import hashlib
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
+from replikv.peer.membership.founders import encode_founders
 from replikv.raft.entries import Entry
 from replikv.raft.membership import ChangeKind, MemberChange, Membership, MembershipChange
 from replikv.storage.base import Identity
@@ -21,13 +27,21 @@ from replikv.transport.base import Hello
 __all__ = [
     "COMMANDS",
     "EMPTY",
+    "FORGOTTEN",
+    "FORMER",
+    "FOR_SILENCE",
+    "FOUNDERS",
     "GRANTED",
     "LEARNER",
     "LEASE",
     "MACHINE",
     "NAME",
+    "ORIGIN",
+    "PARTNER",
     "REJOINS",
     "REPLACES",
+    "SAYS",
+    "SILENT",
     "STORAGE",
     "VERSION",
     "VOLATILE",
@@ -35,6 +49,7 @@ __all__ = [
     "Admission",
     "Refused",
     "cluster_id_of",
+    "other_name",
     "recorded_attributes",
 ]
 
@@ -49,6 +64,8 @@ ZONE: Final = "zone"
 LEASE: Final = "lease"
 """The attribute with the seconds for which a member grants no vote after it has answered a leader. Set with
 ``settings.lease_reads``."""
+SAYS: Final = "says:"
+"""What the names of the attributes begin with that a running member adds (``announcements.py``)."""
 VERSION: Final = "version"
 """The attribute with the replikv version of a member."""
 COMMANDS: Final = "commands"
@@ -61,12 +78,29 @@ REPLACES: Final = "replaces"
 """The attribute of a joining peer that may replace the member with its node id, whose disk is lost. Not recorded."""
 REJOINS: Final = "rejoins"
 """The attribute of a peer that is joining again, and still answers under its former incarnation. Not recorded."""
+FORMER: Final = "former"
+"""The attribute of a request to join only a cluster that binds this earlier incarnation of the peer. Not recorded."""
 NAME: Final = "cluster"
-"""The attribute with ``settings.cluster_name``, if that is set. Not recorded, as the cluster id depends on it."""
-UNRECORDED: Final = frozenset({EMPTY, NAME, REJOINS, REPLACES})
+"""The attribute with ``settings.cluster_name``, if that is set. A start without a name keeps the recorded one."""
+ORIGIN: Final = "origin"
+"""The attribute with the origin of the cluster: empty until the peer knows it, and missing in earlier versions."""
+PARTNER: Final = "partner"
+"""The attribute of one of exactly two voters: the incarnation of the other (``setbacks.py``). Not recorded."""
+FOUNDERS: Final = "founders"
+"""The attribute that tells processes with ``expect=`` that they are founders (``founders.py``). Not recorded."""
+SILENT: Final = "silent"
+"""The attribute of a removal that the leader has made because the member was silent."""
+FOR_SILENCE: Final = "it was silent for too long"
+"""In the refusal of such a member, which acts on these words."""
+FORGOTTEN: Final = "the cause is not known"
+"""In the refusal of a peer whose removal is not in the log any more."""
+UNRECORDED: Final = frozenset({EMPTY, FORMER, FOUNDERS, PARTNER, REJOINS, REPLACES})
 """The attributes that are not recorded."""
 GRANTED: Final = frozenset({LEARNER})
 """The attributes that the cluster sets, not the member."""
+
+REMOVED_MAX: Final = 1024
+"""The number of removals whose cause is remembered. An earlier member knows by its own clock that it was away."""
 
 OTHERS_MAX: Final = 64
 """The number of hellos kept of nodes that our log does not contain yet. It is larger than the number of members."""
@@ -92,6 +126,18 @@ def cluster_id_of(node_ids: Iterable[str], cluster_name: str) -> str:
     return digest.hexdigest()[:32]
 
 
+def other_name(node_id: str, name: str, theirs: str) -> str:
+    """Why a peer with this ``cluster_name`` must not join a cluster with another."""
+    return (
+        f"{Refused.CLUSTER}: {node_id!r} has cluster_name={name!r}, but the cluster that it asks has"
+        f" cluster_name={theirs!r}: check join= and Settings.cluster_name"
+    )
+
+
+def _origin_in(membership: Membership) -> str:
+    return max((record.attributes.get(ORIGIN, "") for record in membership.members.values()), default="")
+
+
 def recorded_attributes(attributes: Mapping[str, str]) -> dict[str, str]:
     """The attributes that the membership records."""
     return {name: value for name, value in attributes.items() if name not in UNRECORDED}
@@ -110,6 +156,10 @@ class Admission:
         self._identity = identity
         self._attributes = dict(attributes or {})
         self._membership = membership
+        self.origin = _origin_in(membership)
+        """The origin of the cluster; empty while this peer does not know it."""
+        self.changes = 0
+        """Grows whenever the members or their attributes may have changed."""
         self.promises_alike = True
         """Whether all admitted peers have the vote lease of this peer (``LEASE``). Every acknowledgement follows a
         hello, so a peer that counts for a lease is among them."""
@@ -130,6 +180,10 @@ class Admission:
         # elections take place before the log is applied, and a peer that has lost its disk must not vote in them.
         # Applied bindings count in the membership only, because the member may have been removed since.
         self._logged: dict[str, tuple[int, str]] = {}
+        # The index of the last entry in the log that may change the voters.
+        self._voters_change_at = 0
+        # Node id -> whether it was removed for silence, if its last change in the log is a removal; the oldest first.
+        self._removed: dict[str, bool] = {}
 
     @property
     def membership(self) -> Membership:
@@ -143,15 +197,43 @@ class Admission:
             self._told.pop(node_id, None)
             self._hellos.pop(node_id, None)
         self._membership = membership
+        self.changes += 1
+        self.origin = _origin_in(membership) or self.origin
         for node_id in self._logged.keys() - membership.ids:
             if self._logged[node_id][0] <= self.applied_index:
                 del self._logged[node_id]
 
     def note(self, entry: Entry) -> None:
-        """Take the bindings of a MEMBERSHIP entry in the log."""
+        """Take the bindings and removals of a MEMBERSHIP entry in the log."""
         for change in MembershipChange.decode(entry.data).changes:
             if change.incarnation is not None:
                 self._logged[change.node_id] = (entry.index, change.incarnation)
+            of_voter = change.kind is not ChangeKind.UPDATE and self.membership.is_voter(change.node_id)
+            if of_voter or change.kind is ChangeKind.ADD_VOTER:
+                self._voters_change_at = max(self._voters_change_at, entry.index)
+            self._removed.pop(change.node_id, None)
+            if change.kind is ChangeKind.REMOVE:
+                self._removed[change.node_id] = SILENT in (change.attributes or {})
+                if len(self._removed) > REMOVED_MAX:
+                    del self._removed[next(iter(self._removed))]
+
+    def removed_for_silence(self, node_id: str) -> bool:
+        """Whether this peer remembers that a leader has removed the node, and no operator."""
+        return self._removed.get(node_id, False)
+
+    def listens_to(self, node_id: str) -> bool:
+        """Whether to take data from a peer that was admitted: it would still be admitted.
+
+        A peer without an origin takes that of the first sender. So it never has data of two clusters, even if both
+        have admitted it.
+        """
+        hello = self._hellos.get(node_id)
+        if self.contradicted(node_id):
+            return False
+        if hello is None or not (theirs := hello.attributes.get(ORIGIN)):
+            return True
+        self.origin = self.origin or theirs
+        return theirs == self.origin or self.recognizes(hello)
 
     def contradicted(self, node_id: str) -> bool:
         """Whether a peer that was admitted would be rejected now, as the log binds another incarnation."""
@@ -172,14 +254,40 @@ class Admission:
         """The hello of this peer."""
         record = self.membership.members.get(self._identity.node_id)
         bound = record is not None and record.incarnation == self._identity.incarnation
+        attributes = dict(self._attributes)
+        if self.origin:
+            attributes[ORIGIN] = self.origin
+        if self.is_empty():
+            attributes[EMPTY] = "yes"
+        if partner := self._partner():
+            attributes[PARTNER] = partner
+        if founders := encode_founders(self.membership):
+            attributes[FOUNDERS] = founders
         return Hello(
             cluster_id=self._identity.cluster_id,
             node_id=self._identity.node_id,
             incarnation=self._identity.incarnation,
             bound_index=record.bound_index if bound and record is not None else self._member_as_of,
             address=self._identity.address,
-            attributes={**self._attributes, EMPTY: "yes"} if self.is_empty() else self._attributes,
+            attributes=attributes,
         )
+
+    def _partner(self) -> str:
+        membership = self.membership
+        others = membership.voters - {self._identity.node_id}
+        changing = membership.joint or self._voters_change_at > self.applied_index
+        if changing or len(others) != 1 or others == membership.voters:
+            return ""
+        return membership.members[min(others)].incarnation
+
+    def hello_of(self, node_id: str) -> Hello | None:
+        """The hello with which the node was admitted last."""
+        return self._hellos.get(node_id)
+
+    def names(self) -> set[str]:
+        """The ``cluster_name`` of the members: none, one, or several while it is being changed."""
+        recorded = [record.attributes for record in self.membership.members.values()]
+        return {attributes[NAME] for attributes in (self._attributes, *recorded) if NAME in attributes}
 
     def replaces(self, hello: Hello) -> bool:
         """Whether the incarnation differs from the one that was admitted last under this node id."""
@@ -192,6 +300,7 @@ class Admission:
         if reason is None:
             self._told[hello.node_id] = (hello.bound_index, hello.incarnation)
             self._hellos[hello.node_id] = hello
+            self.changes += 1
             self._forget_others()
             own = self._attributes.get(LEASE)
             self.promises_alike = all(known.attributes.get(LEASE) == own for known in self._hellos.values())
@@ -212,18 +321,71 @@ class Admission:
         record = self.membership.members.get(node_id)
         return record.attributes if record is not None else {}
 
+    def say(self, words: Iterable[str]) -> None:
+        """Have these words, and no others, in each hello from now on."""
+        fixed = {name: value for name, value in self._attributes.items() if not name.startswith(SAYS)}
+        self._attributes = fixed | {SAYS + word: "yes" for word in words}
+
     def known_incarnation(self, node_id: str) -> str:
         """The incarnation of the node: the bound one, or else that of its last hello; empty if neither is known."""
         bound = self._bound(node_id)
         return bound[1] if bound is not None else self._told.get(node_id, (0, ""))[1]
 
+    def recognizes(self, hello: Hello) -> bool:
+        """Whether the peer surely belongs to this cluster: it has our origin, or an incarnation that our log binds."""
+        bound = self._bound(hello.node_id)
+        return hello.cluster_id == self._identity.cluster_id and (
+            (bool(self.origin) and hello.attributes.get(ORIGIN) == self.origin)
+            or (bound is not None and bound[1] == hello.incarnation)
+        )
+
+    def other_cluster(self, hello: Hello) -> str | None:
+        """Why the peer counts as one of another cluster; None if it belongs to this one, or may."""
+        node_id, own = hello.node_id, self._identity
+        if not hello.cluster_id and EMPTY in hello.attributes:
+            return f"{Refused.REJOINING}: {node_id!r} has no cluster yet"
+        if hello.cluster_id != own.cluster_id:
+            theirs, ours = (f" ({of[NAME]!r})" if NAME in of else "" for of in (hello.attributes, self._attributes))
+            return (
+                f"{Refused.CLUSTER}: {node_id!r} belongs to cluster {hello.cluster_id}{theirs}, {own.node_id!r} to"
+                f" {own.cluster_id}{ours}: check members= and Settings.cluster_name, and whose addresses these are"
+            )
+        if self.recognizes(hello):
+            return None
+        if self.origin and (origin := hello.attributes.get(ORIGIN)):
+            return (
+                f"{Refused.CLUSTER}: {node_id!r} at {hello.address} and {own.node_id!r} at {own.address} belong to two"
+                f" clusters that were founded with the same arguments (origins {origin[:8]} and {self.origin[:8]}):"
+                " check whose addresses these are"
+            )
+        if self._doubts_binding(hello):
+            return (
+                f"{Refused.CLUSTER}: {node_id!r} at {hello.address} has data that {own.node_id!r} does not know as that"
+                " of a member: check whose address this is; if it is a member that runs an earlier replikv, upgrade it"
+            )
+        return None
+
+    def _doubts_binding(self, hello: Hello) -> bool:
+        """Whether a peer that is not recognized claims a binding that seems to be from the log of another cluster.
+
+        Even without origins, two bound peers of two clusters never admit each other: each would have to be bound after
+        all that the other has applied, which includes its own binding.
+        """
+        bound = self._bound(hello.node_id)
+        if bound is None and hello.node_id in self.membership.ids:
+            return False  # a member that comes for the first time
+        if hello.bound_index > self.applied_index:
+            return bool(self.origin)  # a later member would have received the origin with its first snapshot
+        if bound is None or not hello.bound_index:
+            return False
+        # An earlier version would end at any other refusal, also in another cluster.
+        would_end = hello.attributes.keys().isdisjoint((ORIGIN, REJOINS))
+        return hello.bound_index > bound[0] or (bool(self.origin) and would_end)
+
     def _refusal(self, hello: Hello) -> str | None:
         node_id, own = hello.node_id, self._identity
-        if hello.cluster_id != own.cluster_id:
-            return (
-                f"{Refused.CLUSTER}: {node_id!r} belongs to cluster {hello.cluster_id}, {own.node_id!r} to"
-                f" {own.cluster_id}: check members= and Settings.cluster_name, and whose addresses these are"
-            )
+        if (reason := self.other_cluster(hello)) is not None:
+            return reason
         if node_id == own.node_id:
             if hello.incarnation == own.incarnation:
                 return (
@@ -232,10 +394,7 @@ class Admission:
                 )
             return f"{Refused.NODE_ID}: another process runs as {node_id!r} in this cluster: give each its own node id"
         if node_id not in self.membership.ids and hello.bound_index <= self.applied_index:
-            return (
-                f"{Refused.REMOVED}: {node_id!r} is no member of this cluster as of entry {self.applied_index}:"
-                " it may join again, with an empty data_dir and join="
-            )
+            return self._no_member(hello)
         # The incarnation that is bound at the higher index is the newer one.
         index, known = self._bound(node_id) or self._told.get(node_id, (0, hello.incarnation))
         if hello.bound_index > index:
@@ -247,6 +406,20 @@ class Admission:
                 f" so it must not vote again; bring its disk back, or remove {node_id!r} and let it join again"
             )
         return None
+
+    def _no_member(self, hello: Hello) -> str:
+        fact = f"{hello.node_id!r} is no member of this cluster as of entry {self.applied_index}"
+        volatile = hello.attributes.get(STORAGE) == VOLATILE
+        # If the cause is forgotten, a new process in memory may join: it has no clock that tells how long it was away.
+        silent = self._removed.get(hello.node_id, volatile and not hello.bound_index)
+        if silent and volatile and ORIGIN not in hello.attributes:
+            # A peer in memory of an earlier version joins again only after this refusal.
+            return f"{Refused.INCARNATION}: {fact}: it may join with a new incarnation, not {hello.incarnation[:8]}"
+        if silent:
+            return f"{Refused.REMOVED}: {fact}: {FOR_SILENCE}, and may join again"
+        if hello.bound_index and hello.node_id not in self._removed:
+            fact += f" ({FORGOTTEN})"
+        return f"{Refused.REMOVED}: {fact}: it may join again, with an empty data_dir and join="
 
     def moved(self) -> list[Hello]:
         """The hellos of the members whose address differs from the one in the membership."""
@@ -262,6 +435,7 @@ class Admission:
         attributes. None when everything is recorded.
         """
         changes = []
+        origin = self.origin or self._first_origin()
         for node_id, record in self.membership.members.items():
             if node_id == self._identity.node_id:
                 hello = self.hello()
@@ -274,13 +448,32 @@ class Admission:
                 continue
             granted = {name: value for name, value in record.attributes.items() if name in GRANTED}
             attributes = {**recorded_attributes(hello.attributes), **granted}
+            if ORIGIN in attributes:
+                attributes[ORIGIN] = origin
+            if NAME in record.attributes:
+                attributes.setdefault(NAME, record.attributes[NAME])
+            # Until its first record, each peer has the address that its own arguments gave this member.
+            unrecorded = hello.address != record.address or bool(attributes and not record.attributes)
             change = MemberChange(
                 ChangeKind.UPDATE,
                 node_id,
-                address=hello.address if hello.address and hello.address != record.address else None,
+                address=hello.address if hello.address and unrecorded else None,
                 incarnation=None if record.incarnation else known,
                 attributes=attributes if attributes != dict(record.attributes) else None,
             )
             if (change.address, change.incarnation, change.attributes) != (None, None, None):
                 changes.append(change)
         return MembershipChange(tuple(changes)) if changes else None
+
+    def _first_origin(self) -> str:
+        """The origin for a cluster without one; empty while a voter runs an earlier version.
+
+        It follows from the oldest incarnation, so all leaders of an existing cluster propose the same.
+        """
+        for node_id in self.membership.voters - {self._identity.node_id}:
+            attributes = self.attributes_of(node_id)
+            if attributes.keys() - GRANTED and ORIGIN not in attributes:
+                return ""
+        bound = [(each.bound_index, each.incarnation) for each in self.membership.members.values() if each.incarnation]
+        _, oldest = min(bound, default=(0, self._identity.incarnation))
+        return hashlib.sha256(f"replikv origin {oldest}".encode()).hexdigest()[:32]

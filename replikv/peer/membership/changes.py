@@ -23,7 +23,18 @@ from replikv.errors import (
 )
 from replikv.logs import get_logger
 from replikv.peer.driver import Driver
-from replikv.peer.membership.admission import LEARNER, REPLACES, STORAGE, VOLATILE, Refused, recorded_attributes
+from replikv.peer.membership.admission import (
+    FORMER,
+    LEARNER,
+    NAME,
+    ORIGIN,
+    REPLACES,
+    STORAGE,
+    VOLATILE,
+    Refused,
+    other_name,
+    recorded_attributes,
+)
 from replikv.peer.membership.requests import (
     Accepted,
     Answer,
@@ -115,6 +126,8 @@ class MembershipChanges:
 
     async def ask(self, request: Request, deadline: float) -> Answer:
         """The answer of the leader, also after a change of leadership; ``deadline`` is on trio's clock."""
+        if isinstance(request, JoinRequest) and (stranger := self._never_member(request)):
+            return stranger
         unknown = False
         pause_s = self._settings.heartbeat_interval_s
         denied = Denied(Denial.ELSEWHERE, f"{self._identity.node_id} is no member as of now: ask another one")
@@ -142,6 +155,9 @@ class MembershipChanges:
         return Denied(Denial.LATER, f"{why}; nothing was changed, so it is safe to try again")
 
     async def _ask_once(self, request: Request, deadline: float) -> Answer:
+        # The member that is asked compares the names, too: the leader may run a version that does not.
+        if isinstance(request, JoinRequest) and self._driver.admission.names() and (denied := self._misnamed(request)):
+            return denied
         leader = self._driver.node.raft.leader
         if leader == self._identity.node_id or isinstance(request, CompareRequest):
             return await self._make(request, deadline)
@@ -218,7 +234,7 @@ class MembershipChanges:
 
     async def _join(self, request: JoinRequest, deadline: float) -> Answer:
         driver = self._driver
-        if (denied := self._not_leading()) is not None:
+        if (denied := self._not_leading() or self._misnamed(request)) is not None:
             return denied
         if request.cluster_id and (denied := self._compare(request.cluster_id, request.node_id)) is not None:
             return denied
@@ -229,11 +245,47 @@ class MembershipChanges:
             return self._accepted()
         if record is not None and not record.incarnation:
             return Denied(Denial.LATER, f"what {request.node_id!r} has told of itself is not recorded yet: try again")
+        attributes = recorded_attributes(request.attributes)
+        if ORIGIN in attributes:
+            attributes[ORIGIN] = driver.admission.origin
+        change = MemberChange(ChangeKind.ADD_LEARNER, request.node_id, request.address, request.incarnation, attributes)
+        return await self._make_change(ChangeRequest((change,)), deadline, request)
+
+    def _barred(self, request: JoinRequest) -> Denied | None:
+        """Why the peer cannot get its node id now. That may change while its request waits: the member may return."""
         if (reason := self._taken(request)) is not None:
             return Denied(Denial.IDENTITY, reason)
-        attributes = recorded_attributes(request.attributes)
-        change = MemberChange(ChangeKind.ADD_LEARNER, request.node_id, request.address, request.incarnation, attributes)
-        return await self._make_change(ChangeRequest((change,)), deadline)
+        voters = self._driver.node.raft.tracker.membership.voters
+        present = [each for each in voters if each == self._identity.node_id or self._transport.is_connected(each)]
+        if request.node_id in voters and 2 * len(present) <= len(voters):
+            # The change would stay in the log uncommitted, and bar the former disk, which may yet restore the majority.
+            return Denied(Denial.LATER, f"no majority of the voters is there to replace {request.node_id!r}")
+        return None
+
+    def _misnamed(self, request: JoinRequest) -> Denied | None:
+        """The refusal of a new peer with another ``cluster_name``. A peer without a name may join any cluster."""
+        admission = self._driver.admission
+        name, names = request.attributes.get(NAME), admission.names()
+        if not name or name in names or request.cluster_id:
+            return None
+        record = admission.membership.members.get(request.node_id)
+        if not names and record is not None and record.address == request.address:
+            return None  # it is expected, as after a recovery, whose survivor may run without settings
+        reason = other_name(request.node_id, name, min(names, default=""))
+        self._log.warning("peer refused", peer=request.node_id, reason=reason)
+        return Denied(Denial.IDENTITY, reason)
+
+    def _never_member(self, request: JoinRequest) -> Denied | None:
+        """The refusal of a peer that looks for its own cluster, unless this one binds its old or new incarnation."""
+        former = request.attributes.get(FORMER)
+        record = self._driver.admission.membership.members.get(request.node_id)
+        if not former or (record is not None and record.incarnation in (former, request.incarnation)):
+            return None
+        return Denied(
+            Denial.ELSEWHERE,
+            f"{Refused.CLUSTER}: {self._identity.node_id!r} does not know the data of {request.node_id!r} as that of a"
+            " member: check whose addresses these are; if they are right, start it with an empty data_dir and join=",
+        )
 
     def _compare(self, cluster_id: str, node_id: str) -> Denied | None:
         own = self._identity
@@ -257,9 +309,7 @@ class MembershipChanges:
         record = self._driver.admission.membership.members.get(node_id)
         if record is None:
             return None
-        statistics = self._transport.statistics()
-        connected = node_id in statistics and bool(statistics[node_id]["connected"])
-        if node_id == own.node_id or connected:
+        if node_id == own.node_id or self._transport.is_connected(node_id):
             return f"{Refused.NODE_ID}: another process runs as {node_id!r} in this cluster: give each its own node id"
         if record.attributes.get(STORAGE) == VOLATILE or REPLACES in request.attributes:
             # The state of the member is lost. The change removes the vote of the old incarnation, and the new one,
@@ -281,14 +331,14 @@ class MembershipChanges:
         # The first members have no entry in the log, and no snapshot can be taken before entry 1.
         return Accepted(max(1, self._driver.node.raft.membership_index), self._identity.cluster_id)
 
-    async def _make_change(self, request: ChangeRequest, deadline: float) -> Answer:
+    async def _make_change(self, request: ChangeRequest, deadline: float, join: JoinRequest | None = None) -> Answer:
         answer: Answer | tuple[int, int] = Denied(
             Denial.LATER,
             "the change could not be proposed in time: another one, or a hand-over of leadership, is under way;"
             " try again",
         )
         with trio.move_on_at(deadline):
-            answer = await self._propose(request, deadline)
+            answer = await self._propose(request, deadline, join)
         if not isinstance(answer, tuple):
             return answer
         index, term = answer
@@ -296,14 +346,16 @@ class MembershipChanges:
             return await self._wait_final(index, term)
         return Denied(Denial.UNKNOWN, f"the change was not seen committed in time: {self._driver.why()}")
 
-    async def _propose(self, request: ChangeRequest, deadline: float) -> Answer | tuple[int, int]:
+    async def _propose(
+        self, request: ChangeRequest, deadline: float, join: JoinRequest | None
+    ) -> Answer | tuple[int, int]:
         """Propose the change as soon as it is allowed, and return its index and term. Or return the rejection."""
         driver = self._driver
         patient_until = min(
             trio.current_time() + PATIENCE_TIMEOUTS * self._settings.election_timeout_s,
             deadline - 2 * self._settings.heartbeat_interval_s,  # early enough for the reason to be sent
         )
-        while (denied := self._not_leading()) is None:
+        while (denied := self._not_leading() or (self._barred(join) if join else None)) is None:
             raft = driver.node.raft
             membership = raft.tracker.membership
             if self._fulfilled(membership, request):

@@ -9,6 +9,7 @@ ends.
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Callable
 
 import trio
 
@@ -71,10 +72,19 @@ async def ask_original(transport: Transport, settings: Settings, identity: Ident
 
 @trio.lowlevel.enable_ki_protection
 async def watch_for_original(
-    transport: Transport, settings: Settings, identity: Identity, admission: Admission
+    transport: Transport,
+    settings: Settings,
+    identity: Identity,
+    admission: Admission,
+    changed: Callable[[], trio.Event],
 ) -> None:
-    """Repeat the call as long as another address is recorded: both processes may have started at the same time."""
+    """Repeat the call as long as another address is recorded: both processes may have started at the same time.
+
+    ``changed`` returns the event of the next change of the membership.
+    """
     while True:
+        if recorded_address(identity, admission) in ("", identity.address):
+            await changed().wait()
         await trio.sleep(settings.election_timeout_s)
         await ask_original(transport, settings, identity, admission)
 

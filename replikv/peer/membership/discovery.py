@@ -7,7 +7,7 @@ time, they find each other by their arguments. A peer without data finds a runni
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 
 import trio
 
@@ -20,7 +20,10 @@ __all__ = ["Discovery"]
 
 
 class Discovery:
-    """Calls the addresses while ``wanted()``, and passes each address and the hello of its peer to ``met``."""
+    """Calls the addresses when that is wanted, and passes each address and the hello of its peer to ``met``.
+
+    ``wait_wanted`` waits until it is wanted, and returns whether it was so at once.
+    """
 
     def __init__(
         self,
@@ -29,7 +32,7 @@ class Discovery:
         addresses: Iterable[str],
         *,
         hello: Callable[[], Hello],
-        wanted: Callable[[], bool],
+        wait_wanted: Callable[[], Awaitable[bool]],
         met: Callable[[str, Hello], None],
         randomness: random.Random,
     ) -> None:
@@ -37,7 +40,7 @@ class Discovery:
         self._settings = settings
         self._addresses = tuple(addresses)
         self._hello = hello
-        self._wanted = wanted
+        self._wait_wanted = wait_wanted
         self._met = met
         self._random = randomness
 
@@ -57,6 +60,7 @@ class Discovery:
         found: list[Hello] = []
         is_resolved = False
 
+        @trio.lowlevel.enable_ki_protection
         async def ask(address: str) -> None:
             nonlocal is_resolved
             with trio.move_on_after(self._settings.connect_timeout_s):
@@ -66,6 +70,7 @@ class Discovery:
                     for one in resolved:
                         nursery.start_soon(call, one)
 
+        @trio.lowlevel.enable_ki_protection
         async def call(address: str) -> None:
             if (hello := await self._call(address)) is not None:
                 found.append(hello)
@@ -79,14 +84,14 @@ class Discovery:
     async def _watch(self, address: str) -> None:
         backoff = Backoff(self._settings, self._random)
         while True:
-            if self._wanted():
-                for resolved in await self._transport.resolve(address):
-                    await self._call(resolved)
-                await trio.sleep(backoff.pause_s())
-            else:
+            if not await self._wait_wanted():
                 backoff.reset()
-                await trio.sleep(self._settings.heartbeat_interval_s)
+            async with trio.open_nursery() as nursery:
+                for resolved in await self._transport.resolve(address):
+                    nursery.start_soon(self._call, resolved)
+            await trio.sleep(backoff.pause_s())
 
+    @trio.lowlevel.enable_ki_protection
     async def _call(self, address: str) -> Hello | None:
         try:
             channel = await self._transport.call(address, self._hello(), self._settings)

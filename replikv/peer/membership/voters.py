@@ -1,4 +1,4 @@
-"""Appoints voters, and finds out which changes would cost the quorum.
+"""Appoints voters, removes members that are gone, and finds out which changes would cost the quorum.
 
 An application has many processes, and each contains a peer, but only a few peers vote. The leader chooses them: it
 gives the vote of a lost voter to a learner that has caught up, as the roles of dqlite do (canonical/go-dqlite,
@@ -14,7 +14,10 @@ gives the vote of a lost voter to a learner that has caught up, as the roles of 
 3.  Without a quorum nothing is proposed. Every new voter is alive. So if a majority was alive before the change, a
     majority is alive after it.
 
-``appoint`` and ``objection`` are pure functions. They expect a configuration that is not joint, because a joint one
+A member that stays silent is removed (``dismiss``). That never costs the quorum: the live voters are a majority before,
+and they all remain.
+
+These rules and ``objection`` are pure functions. They expect a configuration that is not joint, because a joint one
 cannot be changed (thesis 4.3).
 
 :class:`VoterManager` runs on the leader, once per tick. It also records the hellos of members. A proposal that is lost
@@ -27,22 +30,34 @@ import collections
 import dataclasses
 import math
 from collections import deque
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
 from replikv.logs import get_logger
-from replikv.peer.membership.admission import LEARNER, ZONE, Admission
+from replikv.peer.membership.admission import LEARNER, SILENT, STORAGE, VOLATILE, ZONE, Admission
 from replikv.raft.errors import ProposalDroppedError
 from replikv.raft.membership import ChangeKind, MemberChange, Membership, MembershipChange
 from replikv.raft.node import RawNode
 from replikv.raft.progress import ProgressState
 from replikv.settings import Settings
 
-__all__ = ["Standing", "VoterManager", "appoint", "objection"]
+__all__ = ["Standing", "VoterManager", "appoint", "dismiss", "objection", "removal_after_s"]
 
 SILENT_TIMEOUTS: Final = 3
 """Election timeouts after which a silent voter of an even number loses its vote. A busy process pauses for less."""
+
+REMOVAL_TIMEOUTS: Final = 5
+"""Election timeouts for which a member is silent at least before it is removed, whatever the settings say."""
+
+VOTERS_MIN: Final = 3
+"""A silent voter with a disk is removed only if so many remain: it may return with its data, and restore a majority."""
+
+REMOVALS_MAX: Final = 64
+"""Members that one change removes, so that its entry is small."""
+
+JOINING_BYTES_PER_S: Final = 256 * 1024
+"""A new member is silent while it receives and reads its first snapshot. It has time for that at this low rate."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,6 +74,28 @@ class Standing:
     """The time since its last frame: 0 for the leader itself, infinite without any frame."""
     caught_up: bool = True
     """Whether it has all entries that the leader had an election timeout ago."""
+    volatile: bool = False
+    """Whether it keeps its data in memory."""
+    gone: bool = False
+    """Whether it has been silent for so long that it is to be removed."""
+
+
+def removal_after_s(settings: Settings, *, volatile: bool) -> float:
+    """The silence after which a member is removed; infinite if it never is."""
+    after_s = settings.memory_member_remove_after_s if volatile else settings.member_remove_after_s
+    return max(after_s or math.inf, REMOVAL_TIMEOUTS * settings.election_timeout_s)
+
+
+def dismiss(standings: Sequence[Standing], *, alive_within_s: float) -> tuple[MemberChange, ...]:
+    """The removals of members that are gone: of one voter at most, and of learners."""
+    voters = [standing.node_id for standing in standings if standing.voter]
+    alive = {standing.node_id for standing in standings if standing.silent_s < alive_within_s}
+    if not _is_majority(alive, voters):
+        return ()
+    gone = [standing for standing in standings if standing.gone and standing.node_id not in alive]
+    spare = sorted(each.node_id for each in gone if each.voter and (each.volatile or len(voters) > VOTERS_MIN))
+    chosen = [*spare[:1], *sorted(each.node_id for each in gone if not each.voter)][:REMOVALS_MAX]
+    return tuple(MemberChange(ChangeKind.REMOVE, node_id, attributes={SILENT: "yes"}) for node_id in chosen)
 
 
 def appoint(
@@ -185,8 +222,17 @@ def _silence(who: str, seconds: float) -> str:
 class VoterManager:
     """Observes the members while this peer leads, and proposes the changes of the membership that need no request."""
 
-    def __init__(self, node: RawNode, admission: Admission, settings: Settings) -> None:
+    def __init__(
+        self, node: RawNode, admission: Admission, settings: Settings, state_bytes: Callable[[], int] = lambda: 0
+    ) -> None:
         self._node = node
+        self._state_bytes = state_bytes
+        # Node id -> its incarnation, and the tick at which this leader first saw it among the members.
+        self._seen: dict[str, tuple[str, int]] = {}
+        # The tick at which to look for members that are gone.
+        self._removals_at = 0
+        # ``Admission.changes`` when all hellos were last found recorded.
+        self._recorded_as_of = -1
         self._admission = admission
         self._settings = settings
         # Node id -> the tick of its last frame. A connection may be up although the process behind it is gone.
@@ -207,15 +253,24 @@ class VoterManager:
         if raft.term != self._term:
             self._term, self._since = raft.term, ticks
             self._last_indexes.clear()
+            self._seen.clear()
         self._last_indexes.append(raft.log.last_index())
         if raft.pending_membership_index > raft.log.applied or raft.tracker.membership.joint:
             return
-        change = self._admission.unrecorded() or self._appointments()
+        change = self._unrecorded() or self._appointments() or self._removals()
         if change is not None:
             try:
                 self._node.propose_membership(change)
             except ProposalDroppedError:
                 return
+
+    def _unrecorded(self) -> MembershipChange | None:
+        if self._recorded_as_of == self._admission.changes:
+            return None
+        change = self._admission.unrecorded()
+        if change is None:
+            self._recorded_as_of = self._admission.changes
+        return change
 
     @property
     def settled(self) -> bool:
@@ -228,8 +283,8 @@ class VoterManager:
             self.heard.get(node_id, 0) > self._since for node_id in others
         )
 
-    def standings(self) -> list[Standing]:
-        """The state of each member."""
+    def standings(self, *, silent_learners: bool = True) -> list[Standing]:
+        """The state of each member. Silent learners may be many, and cannot become voters."""
         raft = self._node.raft
         membership = raft.tracker.membership
         settings = self._settings
@@ -241,6 +296,8 @@ class VoterManager:
             record = membership.members[node_id]
             own = node_id == raft.id
             silent_ticks = self._ticks - max(self.heard.get(node_id, 0), self._since)
+            if not silent_learners and not own and progress.is_learner and silent_ticks > settings.election_ticks:
+                continue
             standings.append(
                 Standing(
                     node_id=node_id,
@@ -292,7 +349,7 @@ class VoterManager:
             return None
         settings = self._settings
         changes = appoint(
-            self.standings(),
+            self.standings(silent_learners=False),
             voters_max=settings.voters_max,
             replace_after_s=settings.voter_replace_after_s,
             alive_within_s=settings.election_timeout_s,
@@ -300,4 +357,30 @@ class VoterManager:
         if not changes:
             return None
         self._log.info("changing voters", changes={change.node_id: str(change.kind) for change in changes})
+        return MembershipChange(changes)
+
+    def _removals(self) -> MembershipChange | None:
+        settings, ticks, raft = self._settings, self._ticks, self._node.raft
+        if ticks < self._removals_at:
+            return None
+        self._removals_at = ticks + settings.election_ticks
+        joining_s = self._state_bytes() / min(JOINING_BYTES_PER_S, settings.snapshot_send_bytes_per_s)
+        seen, self._seen = self._seen, {}
+        standings = []
+        for standing in self.standings():
+            node_id, record = standing.node_id, raft.membership.members[standing.node_id]
+            incarnation, since = seen.get(node_id, ("", ticks))
+            since = since if incarnation == record.incarnation else ticks
+            self._seen[node_id] = record.incarnation, since
+            silent_s = min(standing.silent_s, (ticks - since) * settings.heartbeat_interval_s)
+            hello = self._admission.hello_of(node_id)
+            if hello is None or hello.incarnation != record.incarnation:
+                silent_s -= joining_s
+            volatile = record.attributes.get(STORAGE) == VOLATILE
+            gone = silent_s >= removal_after_s(settings, volatile=volatile)
+            standings.append(dataclasses.replace(standing, volatile=volatile, gone=True) if gone else standing)
+        changes = dismiss(standings, alive_within_s=settings.election_timeout_s)
+        if not changes:
+            return None
+        self._log.info("removing silent members", members=[change.node_id for change in changes])
         return MembershipChange(changes)

@@ -42,6 +42,9 @@ from replikv.transport.base import Channel
 
 __all__ = ["PartialSnapshot", "ReceivedSnapshot", "SnapshotReceiver", "receive_first"]
 
+DRAIN_S: Final = 1.0
+"""For how long chunks are dropped after the disk has become full."""
+
 _AS_NEW: Final = REFUSED + b"there is a snapshot at least as new here"
 _NEWER_LEADER: Final = REFUSED + b"a newer leader sends another snapshot"
 _PLACE_TAKEN: Final = REFUSED + b"another sender has taken the place"
@@ -114,6 +117,8 @@ class SnapshotReceiver:
         self._partial_snapshot: PartialSnapshot | None = None
         self.receiving: dict[str, Transfer] = {}
         """The node that is sending a snapshot, if any."""
+        # The index of the last snapshot that found no room, and the error.
+        self._failure = 0, ""
         self._log = get_logger("snapshots")
 
     async def receive(self, node_id: str, channel: Channel, header: SnapshotHeader) -> None:
@@ -139,6 +144,8 @@ class SnapshotReceiver:
                 self._waiting = None
         if offer.answer:
             await _send_answer(channel, offer.answer)
+        if offer.answer == _DISK_FULL:
+            await _drain(channel)
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
@@ -152,6 +159,11 @@ class SnapshotReceiver:
                     await self._receive_one()
                 finally:
                     self._drop()
+
+    def failure_at(self, committed: int) -> str:
+        """Why a snapshot could not be stored, if a peer with this commit index still needs it; else empty."""
+        index, reason = self._failure
+        return reason if committed < index else ""
 
     def _term(self) -> int:
         """The lowest term from which a new sender is accepted."""
@@ -176,7 +188,9 @@ class SnapshotReceiver:
             try:
                 await self._take(offer, transfer)
             except StorageFullError as exc:
-                self._log.bind(index=offer.header.snapshot.index).warning("disk full", reason=str(exc))
+                if not self.failure_at(self._storage.image.last_index()):
+                    self._log.bind(index=offer.header.snapshot.index).warning("disk full", reason=str(exc))
+                self._failure = offer.header.snapshot.index, str(exc)
                 self._drop()
                 offer.answer = _DISK_FULL
             finally:
@@ -252,6 +266,13 @@ async def _send_answer(channel: Channel, answer: bytes) -> None:
     """Send the last answer. A sender that does not read it in time does not need it."""
     with contextlib.suppress(SilenceError):
         await send_frame(channel, answer)
+
+
+async def _drain(channel: Channel) -> None:
+    """Drop chunks for a moment: a sender reads the answer after its last one, and a closed channel tells no reason."""
+    with trio.move_on_after(DRAIN_S), contextlib.suppress(*BROKEN):
+        while (await receive_frame(channel, SILENCE_MAX_S))[:1] in (CHUNK, PIECE):
+            pass
 
 
 async def receive_first(channel: Channel, storage: Storage) -> SnapshotMetadata:

@@ -10,7 +10,7 @@ import collections
 import contextlib
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 import trio
 
@@ -19,6 +19,7 @@ from replikv.logs import get_logger
 from replikv.peer.protocol import SnapshotHeader, encode_snapshot_header
 from replikv.peer.snapshots.channel import (
     ANSWER_MAX_S,
+    BROKEN,
     CHUNK,
     PIECE,
     STILL,
@@ -41,6 +42,23 @@ __all__ = ["Pacer", "SnapshotSender", "Turns"]
 
 READ_CHUNKS: Final = 16
 """Chunks of the default size that one call in the thread reads and hashes: 1 MiB."""
+
+PAUSE_MIN_S: Final = 0.25
+PAUSE_MAX_S: Final = 16.0
+"""The pause after a transfer that has failed doubles between these. The receiver keeps a part for longer."""
+
+
+class Failure(NamedTuple):
+    """The last of the failed transfers to a follower."""
+
+    reason: str
+    at: float
+    pause_s: float
+
+    @property
+    def repeated(self) -> bool:
+        """Whether it is not the first."""
+        return self.pause_s > PAUSE_MIN_S
 
 
 class SnapshotSender:
@@ -66,6 +84,8 @@ class SnapshotSender:
         self._frame_bytes_of = frame_bytes_of
         self.sending: dict[str, Transfer] = {}
         """Transfers to followers, under way or waiting for their turn."""
+        self.failures: dict[str, Failure] = {}
+        """Followers whose last transfer has failed. The health tracker drops those that need none any more."""
         self.joining: dict[str, Transfer] = {}
         """Transfers to joining peers, which are not followers yet (:meth:`send_over`)."""
         self._log = get_logger("snapshots")
@@ -82,21 +102,35 @@ class SnapshotSender:
         transfer = self.sending[node_id] = Transfer(trio.current_time(), waiting=True)
         failed = True
         try:
+            if (failure := self.failures.get(node_id)) is not None and failure.repeated:
+                await trio.sleep_until(failure.at + failure.pause_s)
             async with self._turns.turn():
                 transfer.waiting = False
                 channel = await self._transport.open_channel(node_id)
                 try:
                     await self._send(channel, node_id, term, index, transfer)
                     failed = False
+                    self.failures.pop(node_id, None)
                 finally:
                     await channel.aclose()
         except (OSError, trio.BrokenResourceError, trio.ClosedResourceError, trio.EndOfChannel, TransferError) as exc:
             if isinstance(exc, ReplikvError) and not isinstance(exc, StorageFullError):  # no free file descriptor
                 raise
-            self._log.info("snapshot sending failed", to=node_id, reason=str(exc) or type(exc).__name__)
+            self._note_failure(node_id, exc)
         finally:
             del self.sending[node_id]
             self._report(node_id, failed)
+
+    def _note_failure(self, node_id: str, error: Exception) -> None:
+        reason, before = str(error) or type(error).__name__, self.failures.get(node_id)
+        if before is None:
+            self._log.info("snapshot sending failed", to=node_id, reason=reason)
+        elif not before.repeated:
+            self._log.warning("snapshot sending fails again", to=node_id, reason=reason)
+        if isinstance(error, BROKEN):
+            reason += f" (check whether the disk of {node_id} is full, and whether the network passes large frames)"
+        pause_s = PAUSE_MIN_S if before is None else min(2 * before.pause_s, PAUSE_MAX_S)
+        self.failures[node_id] = Failure(reason, trio.current_time(), pause_s)
 
     async def send_over(self, channel: Channel, term: int, index: int, known: str) -> SnapshotMetadata:
         """Send the newest snapshot, of at least ``index``, to the node ``known``, which has opened the channel.

@@ -8,6 +8,7 @@ from typing import TypeVar
 
 import trio
 
+from replikv.errors import ClusterClosedError, StorageError
 from replikv.logs import get_logger
 from replikv.raft.entries import SnapshotMetadata
 from replikv.raft.stable import MemoryStorage
@@ -65,7 +66,7 @@ class SnapshotTaker:
         # Called when a snapshot is durable; and when an attempt has ended, with or without success.
         self._taken = taken
         self._ended = ended
-        self.failure: StorageFullError | None = None
+        self.failure: StorageFullError | ClusterClosedError | None = None
         """The error of the last attempt, if it failed."""
         self._retry_at = math.inf
         self._begin: trio.MemorySendChannel[tuple[SnapshotMetadata, Iterator[bytes]]]
@@ -106,7 +107,10 @@ class SnapshotTaker:
             except StorageFullError as exc:
                 self.failure = exc
                 self._retry_at = trio.current_time() + FULL_RETRY_S
-                self._log.bind(index=metadata.index).warning("disk full", reason=str(exc))
+                self._log.bind(index=metadata.index, reason=str(exc)).warning("disk full")
+            except StorageError as exc:
+                self.failure = ClusterClosedError(f"the snapshot has failed, which ends this peer: {exc}")
+                raise
             else:
                 seconds = round(trio.current_time() - started, 3)
                 self._log.debug("snapshot taken", index=metadata.index, size=self.last_bytes, seconds=seconds)

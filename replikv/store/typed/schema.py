@@ -42,7 +42,7 @@ from replikv.store.typed.shapes import (
     describe,
 )
 
-__all__ = ["VERSION_ENTRY", "Schema", "Upgrade"]
+__all__ = ["VERSION_ENTRY", "Schema", "Upgrade", "resolved"]
 
 T = TypeVar("T")
 
@@ -186,7 +186,7 @@ class _Shapes:
 
     def shape_of(self, annotation: Any, where: str) -> Shape:
         """The shape of an annotation, which is at ``where``. Raises ConfigurationError."""
-        annotation, notes = _resolved(annotation)
+        annotation, notes = resolved(annotation)
         if zones := [note for note in notes if isinstance(note, datetime.tzinfo)]:
             if annotation is not datetime.datetime or len(zones) > 1:
                 raise ConfigurationError(f"{where}: one time zone belongs to one datetime: Annotated[datetime, zone]")
@@ -262,7 +262,7 @@ class _Shapes:
         return shape
 
 
-def _resolved(annotation: Any) -> tuple[Any, list[object]]:
+def resolved(annotation: Any) -> tuple[Any, list[object]]:
     """The type without Annotated, Final, NewType and aliases by ``type``; and the notes of Annotated."""
     notes: list[object] = []
     while True:

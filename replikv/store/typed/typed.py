@@ -16,7 +16,7 @@ from replikv.store.equality import same_values
 from replikv.store.leases import HeldLease, Keep
 from replikv.store.reads import LocalReads
 from replikv.store.typed.schema import Schema
-from replikv.store.watches.subscriptions import Subscription
+from replikv.store.watches.subscriptions import Relay, Subscription
 from replikv.store.watches.watch import Watch
 
 if TYPE_CHECKING:
@@ -155,9 +155,11 @@ class TypedStore(LocalReads, Generic[T]):
 
     # -- changes -------------------------------------------------------------------------------------------------------
 
-    async def put(self, key: str, value: T, *, lease: HeldLease | int | Keep | None = None) -> int:
+    async def put(
+        self, key: str, value: T, *, lease: HeldLease | int | Keep | None = None, ttl_s: float | None = None
+    ) -> int:
         """As :meth:`Store.put`."""
-        return await self._store.put(key, self._schema.encode(key, value), lease=lease)
+        return await self._store.put(key, self._schema.encode(key, value), lease=lease, ttl_s=ttl_s)
 
     async def delete(self, key: str) -> bool:
         """As :meth:`Store.delete`. The stored value need not fit."""
@@ -314,7 +316,9 @@ class TypedStore(LocalReads, Generic[T]):
             return callback(self._narrow(change))
 
         return self._store.subscribe(
-            narrowed,
+            Relay(lambda changes: callback.each(map(self._narrow, changes)))
+            if isinstance(callback, Relay)
+            else narrowed,
             prefix=prefix,
             key=key,
             start=start,

@@ -2,22 +2,42 @@
 
 from __future__ import annotations
 
+import contextlib
+import dataclasses
 import inspect
-from collections.abc import Awaitable, Callable
-from typing import Any
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterator
+from typing import Any, Final
 
 import trio
 
 from replikv.errors import ClusterClosedError, CompactedError, FutureRevisionError, LaggedError
-from replikv.logs import get_logger
+from replikv.forks import ProcessLocal
+from replikv.logs import describe, get_logger
+from replikv.peer.failures import is_cancellation
 from replikv.store.change import Change
 from replikv.store.replicator import Replicator
 from replikv.store.watches.watch import Watch
 
-__all__ = ["Subscription"]
+__all__ = ["Relay", "Subscription", "as_failure", "log_exit"]
+
+BATCH_MAX: Final = 128
+"""The most changes that a Relay gets at once: it takes about a millisecond to decode them."""
 
 
-class Subscription:
+@dataclasses.dataclass(frozen=True, slots=True)
+class Relay:
+    """A callback that runs in another thread or event loop. The way there costs more than most calls do."""
+
+    each: Callable[[Iterator[Any]], Awaitable[None]]
+    """Calls it with one argument after the other. May end early, and does so with the first exception."""
+
+    def __call__(self, argument: object) -> Awaitable[None]:
+        """Call it once."""
+        return self.each(iter((argument,)))
+
+
+class Subscription(ProcessLocal):
     """A callback that is called for changes, until :meth:`cancel` or until the cluster closes. Made by ``subscribe``.
 
     The callback is called for one change at a time, in order. If the watch of the subscription ends, another one is
@@ -87,7 +107,12 @@ class Subscription:
                             raise cancelled from None
         except (ClusterClosedError, trio.ClosedResourceError):
             pass  # the cluster or the subscription has ended
+        except BaseException as exc:
+            if not is_cancellation(exc):
+                log_exit(exc)
+            raise
         finally:
+            self._cancelled = True  # a thread may still work on a batch
             self._watch.close()
 
     async def _deliver(self) -> None:
@@ -95,12 +120,13 @@ class Subscription:
             async for change in self._watch:
                 if self._cancelled:
                     await trio.sleep_forever()  # until the cancellation from another thread arrives
+                if isinstance(self._callback, Relay):
+                    await self._relay(self._callback, change)
+                    continue
                 try:
                     await _call(self._callback, change)
                 except Exception as exc:
-                    log = self._log.bind(key=change.key, revision=change.revision)
-                    log.exception("a subscription's callback failed", exc_info=exc)
-                    await self._call_on_error(exc)
+                    await self._report(exc, change)
         except (LaggedError, CompactedError) as exc:
             self._log.bind(reason=str(exc), goes_on_from=exc.revision).warning("a subscription fell behind")
             self._watch.close()  # before the next one is opened: watches_max may be reached
@@ -108,13 +134,55 @@ class Subscription:
             self._watch = self._open_watch(None if from_snapshot else exc.revision, from_snapshot)
             await self._call_on_error(exc)
 
+    async def _relay(self, relay: Relay, change: Change) -> None:
+        """Hand over a change together with those that wait behind it."""
+        batch = deque([change])
+        with contextlib.suppress(trio.WouldBlock):
+            while len(batch) < BATCH_MAX:
+                batch.append(self._watch.take_nowait())
+
+        def changes() -> Iterator[Change]:
+            nonlocal change
+            while batch and not self._cancelled:
+                change = batch.popleft()
+                yield change
+
+        while batch and not self._cancelled:
+            try:
+                await relay.each(changes())
+            except Exception as exc:
+                await self._report(exc, change)
+
+    async def _report(self, error: Exception, change: Change) -> None:
+        log = self._log.bind(key=change.key, revision=change.revision)
+        log.exception("a subscription's callback failed", exc_info=error)
+        await self._call_on_error(error)
+
     async def _call_on_error(self, error: Exception) -> None:
         if self._on_error is None:
             return
         try:
             await _call(self._on_error, error)
         except Exception as exc:
-            self._log.exception("a subscription's on_error failed", exc_info=exc, error=repr(error))
+            self._log.exception("a subscription's on_error failed", exc_info=exc, error=describe(error))
+
+
+def log_exit(error: BaseException) -> None:
+    """Log that an exception of a callback, such as SystemExit, is passed on to the program's event loop."""
+    log = get_logger("subscriptions")
+    log.warning("a subscription's callback ends the program", error=describe(error))
+
+
+def as_failure(error: BaseException) -> Exception:
+    """The error to report for a callback that runs where it cannot end the program, as in a thread."""
+    if isinstance(error, Exception):
+        return error
+    failure = RuntimeError(
+        f"a callback has raised {type(error).__name__}, which ends only this call of it: to end the program, set an"
+        " event that its main function waits for"
+    )
+    failure.__cause__ = error
+    return failure
 
 
 @trio.lowlevel.disable_ki_protection  # it runs the application's code

@@ -19,13 +19,14 @@ from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 
-import outcome
 import trio
 
 from replikv.errors import ClusterClosedError, CompactedError, InternalError, LaggedError
+from replikv.forks import ProcessLocal
 from replikv.machine import keyspace as mvcc
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.record import Record, is_live, mod_revision_of
+from replikv.results import Returned, resume
 from replikv.store.change import Change
 from replikv.store.entry import entry_of
 from replikv.store.watches.selection import Selection, kind_of
@@ -57,7 +58,7 @@ class WatchOptions:
     coalesce: bool = False
 
 
-class Watch:
+class Watch(ProcessLocal):
     """An async iterator of changes, made by ``async with store.watch(...) as changes``.
 
     Iteration ends only with an error: LaggedError, CompactedError or ClusterClosedError, and trio.ClosedResourceError
@@ -336,7 +337,7 @@ class Watch:
             batch = [change for change in batch if kind_of(change[1]) in self._kinds]
         sleepers = self._sleepers
         if len(batch) == 1 and sleepers and not self._ready:
-            trio.lowlevel.reschedule(sleepers.pop(0), outcome.Value(batch[0]))
+            resume(sleepers.pop(0), Returned(batch[0]))
             return
         ready = self._queue()
         if len(ready) + len(batch) <= self._options.buffer:

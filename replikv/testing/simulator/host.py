@@ -1,367 +1,295 @@
-"""A node: a disk and a clock, and one process at a time that uses them."""
+"""The machines of one cluster. Each starts its processes again when they have ended, and judges why they did."""
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
-import errno
-from collections.abc import Sequence
-from pathlib import Path
+from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, Final
+from typing import Any, Final
 
-from replikv.errors import CorruptionError, StorageError, UpgradeRequiredError
-from replikv.raft.entries import NO_NODE, SnapshotMetadata
-from replikv.raft.membership import Membership
-from replikv.raft.stable import MemoryStorage, Write
+from replikv.cluster import Cluster
+from replikv.errors import (
+    ClusterClosedError,
+    CorruptionError,
+    InternalError,
+    RemovedError,
+    ReplikvError,
+    StorageError,
+    UpgradeRequiredError,
+    WrongClusterError,
+)
+from replikv.raft.roles import Role
 from replikv.settings import Settings
-from replikv.storage.base import Identity, StorageFullError
-from replikv.storage.disk import DiskStorage
-from replikv.testing.simulated_disk import PowerCut, SimulatedDisk
-from replikv.testing.simulator.oracle import broken
+from replikv.testing.simulated_disk import SimulatedDisk
+from replikv.testing.simulator.disks import DIRECTORY, Volume
+from replikv.testing.simulator.machines import Machines
+from replikv.testing.simulator.network import Network
+from replikv.testing.simulator.oracle import Node, Oracle
 from replikv.testing.simulator.process import Process
+from replikv.testing.simulator.transport import SimulatedTransport
+from replikv.testing.simulator.world import Computer, broken
 
-if TYPE_CHECKING:
-    from replikv.testing.simulator.simulation import Simulation
+__all__ = ["Host", "Site"]
 
-__all__ = ["CLUSTER_ID", "Host"]
-
-CLUSTER_ID: Final = "simulated"
-_DIRECTORY: Final = Path("state")
-_CALLS_AHEAD: Final = 60
-"""The power cut is at a random one of this many next calls to the disk."""
 _OLD: Final = 0.4
 """The probability that a peer first runs an old program, if the run has any."""
-_CHANGED: Final = 0.5
-"""The probability that a peer restarts with other limits, if peers have different limits."""
-_ENTRY_BYTES_MAX: Final = (150, 600, None)
-
-
+_CALLS_AHEAD: Final = 60
 _WRITES_AHEAD: Final = 6
 
 
-class Host:
-    """One node id. After the loss of its disk, it returns with an empty disk and a new incarnation."""
+class Site:
+    """The machines that run one manifest. Two sites have the same node ids; ``prefix`` tells their machines apart."""
 
-    def __init__(self, simulation: Simulation, node_id: str) -> None:
-        self.simulation = simulation
-        self.node_id = node_id
-        self.random = Random(f"{node_id} of {simulation.options.seed}")  # noqa: S311  # a function of the seed
-        drift = simulation.options.drift
-        self.rate = self.random.uniform(1 - drift, 1 + drift)
-        """Seconds of its clock per simulated second."""
-        self.stalled_until = 0.0
-        self.process: Process | None = None
-        self.lost = False
-        """Whether the disk is damaged. Then the node is removed from the cluster, and returns with an empty disk."""
-        self.flipped = False
-        """Whether bits of the present disk were flipped."""
+    def __init__(self, network: Network, prefix: str = "") -> None:
+        self.network = network
+        self.world = world = network.world
+        self.prefix = prefix
+        options = world.options
+        self.settings = options.settings()
+        self.machines = Machines(options.machine, options.commands) if options.machine else None
+        self.oracle = Oracle(world, self.machines)
+        self.service = f"{prefix}service:7001"
+        """The name that leads to all machines that should run."""
+        self.hosts = [Host(self, number) for number in range(1, options.peers + options.spares + 1)]
+        self.first = self.hosts[: options.peers]
+        self.removals: set[str] = set()
+        """The node ids whose removal the operator has asked for."""
+        # (time, the addresses behind the name from then on).
+        self._listings: list[tuple[float, list[str]]] = [(-1e9, [])]
+        self._random = world.random(self.service)
+        network.names[self.service] = self._resolve
+
+    def publish(self) -> None:
+        """Update the name service."""
+        self._listings.append((self.world.now, [host.address for host in self.hosts if host.wanted]))
+
+    def _resolve(self) -> list[str]:
+        """Each answer may come from a cache of another age."""
+        as_of = self.world.now - self._random.random() * self.world.options.name_age_s
+        return next(listed for since, listed in reversed(self._listings) if since <= as_of)
+
+    def processes(self) -> list[Process]:
+        """Return the processes whose cluster is open."""
+        return [process for host in self.hosts for process in host.processes.values() if process.is_open]
+
+    def leader(self) -> Node | None:
+        """Return the leader of the newest term, or None."""
+        leaders = [node for node in self.oracle.running() if node.raft.role is Role.LEADER]
+        return max(leaders, key=lambda node: node.raft.term, default=None)
+
+
+class Host(Computer):
+    """A machine with a disk and one process, or several workers."""
+
+    def __init__(self, site: Site, number: int) -> None:
+        super().__init__(site.world, f"{site.prefix}n{number}")
+        options = self.world.options
+        self.site = site
+        self.node_id = f"n{number}"
+        self.processes: dict[int, Process] = {}
+        self.workers = options.workers if number == 1 and not options.in_memory and options.start != "expect" else 0
         self.wanted = False
-        self.retired = False
-        """Whether it was a member once that is removed."""
-        """Whether it is to join the cluster."""
-        self.joining = ""
-        """The incarnation that was proposed as a new member; empty if there is none."""
-        self.doubtful: Sequence[Write] = ()
-        """The writes in progress when the process ended. They may be on the disk or not."""
-        self.disk_hangs_until = 0.0
-        self._clock_since = 0.0
-        self._clock = self._shown = self.random.random() * 100
-        self._own = own = Random(f"settings of {node_id} of {simulation.options.seed}")  # noqa: S311  # likewise
-        self.settings = _own_limits(simulation.settings, own) if simulation.options.own_limits else simulation.settings
-        self.old = simulation.options.old_peers and own.random() < _OLD
-        """Whether the installed program knows only the first version of commands."""
-        self.entry_bytes_max = own.choice(_ENTRY_BYTES_MAX) if simulation.options.own_limits else None
-        """The peer sends larger entries only with a snapshot, after they are applied."""
-        self._starts = 0
-        self.new_disk()
+        """Whether it should run."""
+        self.joins = number > options.peers
+        """Whether it has only ``join=``, where the first members have only ``members=``."""
+        self.emptied = False
+        """Whether it has lost a disk."""
+        self.misled = False
+        """Whether the name service may lead it to another cluster."""
+        self.old = options.old_peers and not (self.joins or options.in_memory) and self.random.random() < _OLD
+        self.starts = 0
+        self.listed: set[str] = set()
+        """The addresses in the arguments of its last start."""
+        self.address = ""
+        self._moves = 0
+        self.move()
+        self.insert(self._empty_volume())
+        if options.start == "expect":
+            self.rename()
 
-    def new_disk(self) -> None:
-        """Replace the disk by an empty one."""
-        self.disk = SimulatedDisk(Random(self.random.getrandbits(64)))  # noqa: S311  # a function of the seed
-        self.incarnation = f"{self.random.getrandbits(64):016x}"
-        self.durable = MemoryStorage()
-        self.snapshot_index = 0
-        self.initialized = False
-        self.lost = self.flipped = False
-        self.joining = ""
-        self.doubtful = ()
-        self.old = self.old and self.simulation.now == 0.0  # newcomers have the newest program
+    @property
+    def node(self) -> Node | None:
+        """Its last peer, which may have ended."""
+        return self.site.oracle.nodes.get(self.node_id)
 
-    def time(self) -> float:
-        """Return the time of its clock. If reading takes time, the result grows with each reading until the clock has
-        caught up.
-        """
-        now = self.simulation.now
-        self._clock += (now - self._clock_since) * self.rate
-        self._clock_since = now
-        if look := self.simulation.options.apply_look_s:
-            self._shown = max(self._shown + look, self._clock)
-            return self._shown
-        return self._clock
+    def complaints(self) -> list[str]:
+        """Return what ``doctor()`` says in its processes."""
+        said: list[str] = []
+        for process in self.processes.values():
+            with contextlib.suppress(ClusterClosedError):
+                if not process.stalled:
+                    process.do(lambda cluster: said.extend(cluster.doctor()), process.cluster)
+        return said
 
-    def leap(self, seconds: float) -> None:
-        """Let the clock jump ahead."""
-        self.time()
-        self._clock += seconds
-        self.simulation.log(f"the clock of {self.node_id} jumps ahead by {seconds:.3f} s")
+    # -- starts --------------------------------------------------------------------------------------------------------
 
-    def set_rate(self, rate: float) -> None:
-        """Change the rate of the clock."""
-        self.time()
-        self.rate = rate
-
-    # -- the contents of the disk --------------------------------------------------------------------------------------
-
-    def has_written(self, writes: Sequence[Write]) -> None:
-        """Record writes that the storage has made durable."""
-        self.doubtful = ()
-        for write in writes:
-            self.durable.apply(write)
-        self.disk.calls.clear()
-
-    def has_snapshot(self, metadata: SnapshotMetadata) -> None:
-        """Record a snapshot that the storage has made durable."""
-        self.snapshot_index = max(self.snapshot_index, metadata.index)
-
-    def initialize(self, storage: DiskStorage, membership: Membership, snapshot: SnapshotMetadata | None) -> None:
-        """Give the empty disk its identity."""
-        identity = Identity(CLUSTER_ID, self.node_id, self.incarnation, f"at {self.node_id}", f"at {self.node_id}")
-        metadata = snapshot or SnapshotMetadata(0, 0, membership)
-        storage.initialize(identity, metadata)
-        self.adopt(storage)
-
-    def adopt(self, storage: DiskStorage) -> None:
-        """Record the state of an initialized disk. Its initialization may have been interrupted by a power cut."""
-        metadata = storage.image.snapshot()
-        self.durable = MemoryStorage()
-        self.durable.install(metadata)
-        self.durable.hard_state = storage.image.hard_state
-        self.snapshot_index = metadata.index
-        self.initialized = True
-
-    def open(self) -> DiskStorage:
-        """Open the disk with the real storage code. Raises the errors of that code."""
-        return DiskStorage(
-            _DIRECTORY,
-            segment_bytes=self.simulation.options.segment_bytes,
-            filesystem=self.disk,
-            prepare_ahead=False,
-        )
-
-    def _check_recovered(self, image: MemoryStorage) -> None:
-        """Check that the opened storage has all durable writes, and all or none of the writes in progress."""
-        reasons = []
-        for lately in ((), self.doubtful):
-            expected = self.durable.copy()
-            for write in lately:
-                expected.apply(write)
-            reason = _difference(image, expected, self.snapshot_index)
-            if reason is None:
-                self.durable = expected
-                self.doubtful = ()
-                snapshot = image.snapshot()
-                if snapshot.index > expected.snapshot().index and (
-                    snapshot.index > expected.last_index() or expected.term(snapshot.index) != snapshot.term
-                ):
-                    expected.install(snapshot)
-                expected.hard_state = image.hard_state
-                return
-            reasons.append(reason)
-            if not self.doubtful:
-                break
-        broken("durable is durable", f"{self.node_id} has lost synced data: {'; or '.join(reasons)}")
-
-    # -- processes -----------------------------------------------------------------------------------------------------
+    def want(self) -> None:
+        """Let it run from now on."""
+        self.wanted = True
+        self.site.publish()
+        self.start()
 
     def start(self) -> None:
-        """Start a process, unless there is one, or the disk is lost or empty."""
-        if self.process is not None or self.lost or not self.initialized:
+        """Start the processes that should run and do not."""
+        world, random, options = self.world, self.random, self.world.options
+        if not self.wanted:
             return
-        simulation = self.simulation
-        clock, simulation.loop.clock = simulation.loop.clock, self.time
-        if simulation.options.cuts_in_writes and not simulation.chaos.over and self.random.random() < 0.2:
-            self.cut_power_soon()
-        try:
-            storage = self.open()
-            if storage.identity is None:
-                broken("durable is durable", f"{self.node_id} was initialized, but its disk is empty")
-            self._check_recovered(storage.image)
-            simulation.oracle.core.restarted(self.node_id)
-            if self._starts:
-                self._reconfigure(storage)
-            process = Process(self, storage)
-            process.restore()
-        except PowerCut:
-            simulation.counts["power cuts while starting"] += 1
-            simulation.log(f"{self.node_id} loses power while it starts")
-            self.disk.crash()
-            simulation.after(self.random.uniform(0.1, 1), self.start)
-            return
-        except CorruptionError as exc:
-            self.lose_disk(exc)
-            return
-        except UpgradeRequiredError:
-            self.disk.kill()
-            self.upgrade()
-            simulation.after(0.1, self.start)
-            return
-        except StorageFullError:
-            self.disk.kill()
-            simulation.after(1.0, self.start)
-            return
-        except StorageError as exc:
-            simulation.log(f"{self.node_id} cannot start: {exc}")
-            self.disk.kill()
-            simulation.after(self.random.uniform(0.1, 1), self.start)
-            return
-        finally:
-            simulation.loop.clock = clock
-        self._starts += 1
-        self.process = process
-        simulation.processes[self.node_id] = process
-        image = storage.image
-        simulation.log(
-            f"{self.node_id} starts in term {image.hard_state.term} with entries to {image.last_index()}"
-            f" and a snapshot at {image.snapshot().index}"
+        if not self.processes and not world.calm:
+            if self.starts and random.random() < options.moves:
+                world.counts["starts at another address"] += 1
+                self.move()
+                self.site.publish()
+            if options.cuts_in_writes and random.random() < 0.2:
+                self.cut_power_soon()
+        self.on = True
+        for place in range(self.workers or 1):
+            if place not in self.processes:
+                self._start_process(place)
+
+    def _start_process(self, place: int) -> None:
+        site, random, options = self.site, self.random, self.world.options
+        core: dict[str, Any] = {"pre_vote": not options.plain}
+        if options.own_limits and (most := random.choice((150, 600, None))):
+            core["entry_bytes_max"] = most  # it sends larger entries only with a snapshot
+        name = f"{self.name}/{place}" if self.workers else self.name
+        process = self.processes[place] = Process(self, name, self.volume, site.oracle, core=core, old=self.old)
+        arguments = self._arguments()
+        self.listed = {*arguments.get("members", {}).values(), *arguments.get("join", ())}
+        process.cluster = Cluster(
+            self.node_id,
+            **arguments,
+            data_dir=None if options.in_memory else DIRECTORY,
+            workers=bool(self.workers),
+            transport=SimulatedTransport(site.network, process),
+            machine=None if site.machines is None or self.old else site.machines.make(),
+            settings=_own_limits(site.settings, random) if options.own_limits else site.settings,
         )
-        process.begin()
+        self.starts += 1
+        self.world.log(f"{name} starts as {self.node_id} with {arguments}")
+        process.start(process.main, partial(self._ended, process))
 
-    def _reconfigure(self, storage: DiskStorage) -> None:
-        """Change the limits or the address of the node at random. Raises the errors of the storage."""
-        own, options = self._own, self.simulation.options
-        if options.own_limits and own.random() < _CHANGED:
-            self.settings = _own_limits(self.simulation.settings, own)
-            self.entry_bytes_max = own.choice(_ENTRY_BYTES_MAX)
-            self.simulation.counts["starts with other limits"] += 1
-        if options.moves and own.random() < options.moves:
-            self.simulation.counts["starts at another address"] += 1
-            place = f"at {self.node_id}, {self._starts}"
-            storage.move(place, place)
+    def _arguments(self) -> dict[str, Any]:
+        site, options = self.site, self.world.options
+        members = {"members": {host.node_id: host.address for host in site.first}}
+        join = {"address": self.address, "join": [site.service]}
+        if options.start == "expect":
+            return {**join, "expect": options.peers}
+        if options.start == "both":
+            return {**members, **join}
+        return join if self.joins else members
 
-    def _end_process(self) -> bool:
-        process, self.process = self.process, None
-        if process is None:
-            return False
-        if self.simulation.processes.get(self.node_id) is process:
-            del self.simulation.processes[self.node_id]
-        process.end()
-        self.stalled_until = 0.0
-        return True
+    def move(self, address: str = "") -> None:
+        """Take another address, while no process runs."""
+        computers, before = self.site.network.computers, self.address.partition(":")[0]
+        if computers.get(before) is self:
+            del computers[before]
+        self.address = address or f"{self.name}-{self._moves}:7001"
+        self._moves += 1
+        computers[self.address.partition(":")[0]] = self
 
-    def cut_power(self, when: str) -> None:
-        """Cut the power: some or all unsynced data is lost."""
-        self.simulation.counts["power cuts"] += 1
-        if when:
-            self.simulation.counts[f"power cuts {when}"] += 1
-        self.simulation.log(f"{self.node_id} loses power {when}".rstrip())
-        if self._end_process():
-            self._restart_later()
-        self.disk.crash()
+    def rename(self) -> None:
+        """Take a random node id, as a new pod does."""
+        self.node_id = f"{self.random.getrandbits(16):04x}-{self.name}"
 
-    def kill(self) -> None:
-        """Kill the process. The system and its page cache stay."""
-        self.simulation.counts["kills"] += 1
-        self.simulation.log(f"{self.node_id} is killed")
-        if self._end_process():
-            self._restart_later()
-        self.disk.kill()
+    # -- ends ----------------------------------------------------------------------------------------------------------
 
-    def fail(self, error: StorageError) -> None:
-        """End the process after an error of the storage, as a real peer does."""
-        self.simulation.counts["peers ended by their disk"] += 1
-        self.simulation.log(f"{self.node_id} ends: {str(error).partition(';')[0]}")
-        if self.disk.syncs_after_failure:
-            broken("failed syncs are final", f"{self.node_id} syncs again: {self.disk.syncs_after_failure}")
-        if self._end_process():
-            self._restart_later()
-        if self.random.random() < 0.5:
-            self.disk.kill()
-        else:
-            self.disk.crash()
+    def kill(self, *processes: Process) -> None:
+        """Kill some processes, or all. The system closes their files and connections, and keeps its page cache."""
+        for place, process in list(self.processes.items()):
+            if processes and process not in processes:
+                continue
+            self.world.log(f"{process.name} is gone")
+            del self.processes[place]
+            process.mount.close()
+            process.finish()
+            self.site.network.close_all(process)
+            self.site.oracle.lost.update(node.incarnation for node in process.nodes.values() if node.volume is None)
+            self.world.after(self.random.choice((0.1, 0.3, 1.0, 4.0)) * self.random.uniform(0.5, 1.5), self.start)
+        if not self.processes:
+            self.volume.disk.kill()
+        if self.volume.disk.syncs_after_failure and not self.workers:
+            broken("failed syncs are final", f"{self.name} syncs again: {self.volume.disk.syncs_after_failure}")
 
-    def upgrade(self) -> None:
-        """Install the newest program, and restart the process."""
-        if self.old:
-            self.old = False
-            self.simulation.counts["programs upgraded"] += 1
-            self.simulation.log(f"{self.node_id} gets the newest program")
-            if self.process is not None:
-                self.kill()
-
-    def lose_disk(self, error: CorruptionError) -> None:
-        """Handle damage that the storage has found on the disk."""
-        if not self.flipped:
-            broken("torn is not damaged", f"{self.node_id} reports a damaged disk, but it is not damaged: {error}")
-        self.simulation.counts["damaged disks found"] += 1
-        self.simulation.log(f"{self.node_id} has lost its disk: {str(error).partition(';')[0]}")
-        self._end_process()
-        self.lost = True
-
-    def retire(self, process: Process, why: str) -> None:
-        """End a process that was removed from the cluster, and replace its disk."""
-        if self.process is not process:
-            return
-        if not self.dispensable():
-            self.simulation.after(1.0, self.retire, process, why)
-            return
-        self.simulation.counts["peers removed"] += 1
-        self.simulation.log(f"{self.node_id} leaves the cluster: {why}")
-        self._end_process()
-        self.retired = True
-        self.simulation.oracle.left(self.node_id)
-        self.new_disk()
-
-    def dispensable(self) -> bool:
-        """Return whether the removal of this node is on the disks of a majority of the voters.
-
-        Until then, the others may need its vote or its commit index. An operator therefore keeps a removed peer, or its
-        disk, until the others work without it.
-        """
-        membership = self.simulation.membership
-        if membership.joint or self.node_id in membership.ids:
-            return False
-        hosts, index = self.simulation.hosts, self.simulation.membership_index
-        knowing = [node_id for node_id in membership.voters if hosts[node_id].knows(index)]
-        return 2 * len(knowing) > len(membership.voters)
-
-    def knows(self, index: int) -> bool:
-        """Return whether, by its disk, the entry at the index is committed."""
-        durable = self.durable
-        return max(durable.hard_state.commit, durable.snapshot().index, self.snapshot_index) >= index
-
-    def _restart_later(self) -> None:
-        self.simulation.after(self.random.choice((0.1, 0.3, 1.0, 4.0)) * self.random.uniform(0.5, 1.5), self.start)
-
-    # -- faults --------------------------------------------------------------------------------------------------------
+    def cut_power(self) -> None:
+        """Cut the power: the machine is silent, and some or all unsynced data is lost."""
+        self.world.counts["power cuts"] += 1
+        self.world.log(f"{self.name} loses power")
+        self.on = False
+        self.kill()
+        self.volume.disk.crash()
+        self.volume.leases.clear()
 
     def cut_power_soon(self) -> None:
-        """Cut the power during one of the next calls to the disk. Every second time, the call can tear a frame."""
-        if self.random.random() < 0.5:
-            self.disk.stop(self.random.choice(("pwrite", "fdatasync")), after=self.random.randrange(_WRITES_AHEAD))
+        """Cut the power during one of the next calls to the disk. Often it can tear a frame, or ends a snapshot."""
+        chance = self.random.random()
+        if chance > 0.8:
+            self.volume.disk.stop("rename", "*.snap")
+        elif chance < 0.5:
+            self.volume.disk.stop(
+                self.random.choice(("pwrite", "fdatasync")), after=self.random.randrange(_WRITES_AHEAD)
+            )
         else:
-            self.disk.stop(after=self.random.randrange(_CALLS_AHEAD))
+            self.volume.disk.stop(after=self.random.randrange(_CALLS_AHEAD))
 
-    def fill_disk(self, seconds: float) -> None:
-        """Fill the disk for some seconds."""
-        self.disk.capacity_bytes = self.disk._used_bytes() + self.random.choice((0, 1000, 5000))
-        self.simulation.after(seconds, self._make_room)
+    def _stopped_in_call(self) -> None:
+        self.on = False
+        starting = not any(process.is_open for process in self.processes.values())
+        self.world.counts["power cuts while starting" if starting else "power cuts in the middle of a call"] += 1
+        for process in self.processes.values():
+            process.over = True
+        self.world.after(0.0, self.cut_power)
 
-    def _make_room(self) -> None:
-        self.disk.capacity_bytes = None
+    def _ended(self, process: Process, error: BaseException | None) -> None:
+        """Check that a process has ended for a reason, and do what its error advises."""
+        world, options = self.world, self.world.options
+        self.kill(process)
+        while isinstance(error, BaseExceptionGroup):
+            error = (error.split(StorageError)[1] or error).exceptions[0]
+        if error is None:
+            return
+        world.log(f"{process.name} has ended with {type(error).__name__}: {error}")
+        world.counts[f"peers ended by {type(error).__name__}"] += 1
+        if isinstance(error, InternalError) or not isinstance(error, ReplikvError):
+            raise error
+        if isinstance(error, CorruptionError):
+            if not self.volume.flipped:
+                broken("torn is not damaged", f"{self.name} reports a damaged disk, but it is not damaged: {error}")
+            self.lose_disk()
+        elif isinstance(error, StorageError) and (
+            options.full_disks or options.failing_syncs or options.failing_writes
+        ):
+            if self.random.random() < 0.5:
+                self.cut_power()
+        elif isinstance(error, UpgradeRequiredError) and process.old:
+            self.old = False
+        elif isinstance(error, RemovedError) and (self.node_id in self.site.removals or self.emptied):
+            self.joins, self.wanted = True, not options.plain
+        elif isinstance(error, WrongClusterError) and self.emptied and options.start == "members":
+            self.joins = True  # the operator removes the former member
+        elif not (isinstance(error, WrongClusterError) and self.misled and "join= leads to another" in str(error)):
+            broken("ends for a reason", f"{process.name} has ended with {type(error).__name__}: {error}")
 
-    def fail_disk(self, operation: str) -> None:
-        """Let one of the next calls fail."""
-        self.disk.fail(errno.EIO, operation, after=self.random.randrange(5), times=1)
+    # -- disks ---------------------------------------------------------------------------------------------------------
 
-    def flip_bit(self) -> None:
-        """Flip one bit in the log or in a snapshot."""
-        files = sorted(
-            path for path, data in self.disk.files().items() if path.parent.name in ("wal", "snapshots") and data
-        )
-        path = self.random.choice(files)
-        position = self.disk.rot(path)
-        self.flipped = True
-        self.simulation.log(f"{self.node_id} has a bit flipped in byte {position} of {path}")
+    def insert(self, volume: Volume) -> None:
+        """Use another disk, while no process runs."""
+        self.volume = volume
+        volume.disk.on_stop = self._stopped_in_call
+
+    def lose_disk(self) -> None:
+        """Replace the disk by an empty one."""
+        self.kill()
+        self.world.log(f"{self.name} gets an empty disk")
+        self.world.counts["disks lost"] += 1
+        self.site.oracle.lost |= self.volume.drawn
+        # With members= alone, empty members found a cluster if they are a majority.
+        self.joins |= len(self.site.first) < 3 or any(host.emptied for host in self.site.first)
+        self.emptied = True
+        self.insert(self._empty_volume())
+
+    def _empty_volume(self) -> Volume:
+        return Volume(SimulatedDisk(Random(self.random.getrandbits(64))))  # noqa: S311  # a function of the seed
 
 
 def _own_limits(settings: Settings, random: Random) -> Settings:
@@ -374,26 +302,3 @@ def _own_limits(settings: Settings, random: Random) -> Settings:
         sessions_max=random.choice([3, settings.sessions_max]),
         operations_per_command_max=random.choice([8, 12, settings.operations_per_command_max]),
     )
-
-
-def _difference(image: MemoryStorage, expected: MemoryStorage, snapshot_index: int) -> str | None:
-    """Return the first difference, or None."""
-    snapshot = image.snapshot()
-    if snapshot.index < snapshot_index:
-        return f"expected a snapshot at {snapshot_index}, found one at {snapshot.index}"
-    term, vote, _ = expected.hard_state
-    last_index = expected.last_index()
-    if snapshot.index > expected.snapshot().index:
-        if snapshot.index > last_index or expected.term(snapshot.index) != snapshot.term:
-            last_index = snapshot.index
-        if snapshot.term > term:
-            term, vote = snapshot.term, NO_NODE
-    if image.hard_state[:2] != (term, vote):
-        return f"expected term {term} and vote {vote!r}, found {image.hard_state[:2]}"
-    if image.last_index() != last_index:
-        return f"expected entries up to {last_index}, found them up to {image.last_index()}"
-    first = max(image.first_index(), expected.first_index())
-    for index in range(first, min(last_index, expected.last_index()) + 1):
-        if image.entries(index, index + 1) != expected.entries(index, index + 1):
-            return f"found another entry {index} than expected"
-    return None

@@ -15,7 +15,7 @@ from types import FrameType
 from typing import Any, Final
 
 from replikv.machine.base import StateMachine
-from replikv.testing.simulator.oracle import broken
+from replikv.testing.simulator.world import broken
 
 __all__ = ["CheckedMachine", "Machines"]
 
@@ -79,6 +79,9 @@ class CheckedMachine(StateMachine):
         vars(self)["version"] = machine.version
         # The state at the last snapshot, its chunks, and how many commands may still change them.
         self._pinned: tuple[bytes, Iterator[bytes], int] | None = None
+
+    def __deepcopy__(self, memo: object) -> CheckedMachine:
+        return self._machines.make()
 
     def activate(self, version: int) -> None:
         """As the machine does."""

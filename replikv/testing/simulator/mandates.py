@@ -43,12 +43,15 @@ class Mandates(Invariants):
             self._elected[raft.id] = raft.term
             self._expect_majority("elected by a majority", raft, raft.term, pre_vote=False)
 
+    def note_vote(self, message: Message) -> None:
+        """Record a message, if it grants a vote."""
+        if isinstance(message, RequestVoteResponse) and not message.reject:
+            self._told_yes.setdefault((message.term, message.to, message.pre_vote), set()).add(message.sender)
+
     def observe_sent(self, message: Message, storage: StableStorage) -> None:
         """Check a message. A candidate must have won a pre-vote before it requests votes (thesis 9.6)."""
         super().observe_sent(message, storage)
-        if isinstance(message, RequestVoteResponse) and not message.reject:
-            self._told_yes.setdefault((message.term, message.to, message.pre_vote), set()).add(message.sender)
-        elif isinstance(message, RequestVote) and not message.pre_vote and not message.transfer:
+        if isinstance(message, RequestVote) and not message.pre_vote and not message.transfer:
             candidate = self._seen[message.sender].core
             if candidate.config.pre_vote:
                 self._expect_majority("pre-vote before campaigns", candidate, message.term, pre_vote=True)

@@ -1,217 +1,239 @@
-"""A network that delays, loses, repeats and reorders frames, drops one or both directions, and resets connections.
+"""Connections between simulated machines, and their faults.
 
-Two processes are connected when each has admitted the hello of the other, as with any transport. A process sends only
-to peers that it would dial. A connection ends when either process ends. The network is worse than TCP on purpose:
-frames can be lost, repeated or overtaken while a connection lasts.
+A connection is ordered and reliable, as in TCP: during a cut its frames wait, and after some silence it breaks. The
+system of a killed process closes its connections at once, and refuses new ones. A machine without power is silent.
+
+The frames of links fare worse than in TCP on purpose: they can be lost, repeated or overtaken while a connection lasts.
 """
 
 from __future__ import annotations
 
+import collections
 import functools
 from collections.abc import Callable, Collection
-from random import Random
-from typing import TYPE_CHECKING, Any, Final
+from typing import Final
 
-from replikv.peer.membership.admission import Refused
-from replikv.peer.protocol import FrameKind
+import trio
 
-if TYPE_CHECKING:
-    from replikv.testing.simulator.process import Process
-    from replikv.testing.simulator.simulation import Simulation
+from replikv.testing.simulator.runs import Run
+from replikv.testing.simulator.world import Computer, World
+from replikv.transport.base import Channel
+from replikv.transport.wire import PeerConnectionError
 
-__all__ = ["Network", "Wire"]
+__all__ = ["End", "Network"]
 
-DIAL_S: Final = 0.2
-"""Mean interval between attempts to connect."""
+_RESEND_S: Final = 0.25
+_WINDOW_FRAMES: Final = 16
 
 
 class Network:
-    """All links of one cluster. ``cut`` has the pairs (sender, receiver) whose frames are dropped."""
+    """Connects machines. An address is ``host:port``."""
 
-    def __init__(self, simulation: Simulation, random: Random) -> None:
-        self.simulation = simulation
-        self.random = random
-        options = simulation.options
-        self.delay_s = options.delay_s
-        self.jitter_s = options.jitter_s
-        self.reorder = options.reorder
-        self.late = options.late
-        self.loss = options.loss
-        self.duplication = options.duplication
-        self.cut: set[tuple[str, str]] = set()
-        # (sender, receiver) -> arrival time of the last frame sent in order.
-        self._last: dict[tuple[str, str], float] = {}
-        # (sender, receiver) -> the probability that a frame is late.
-        self._late: dict[tuple[str, str], float] = {}
-        self._unsettled: dict[tuple[str, str], int] = {}
-
-    # -- faults --------------------------------------------------------------------------------------------------------
+    def __init__(self, world: World) -> None:
+        self.world = world
+        self.computers: dict[str, Computer] = {}
+        """Host -> the machine that has it now."""
+        self.names: dict[str, Callable[[], list[str]]] = {}
+        """The name service: address -> the addresses behind it."""
+        self.listeners: dict[str, tuple[Run, Callable[[End], None]]] = {}
+        self.cut: collections.Counter[tuple[str, str]] = collections.Counter()
+        """(sending machine, receiving machine) -> the number of cuts between them."""
+        self._rejected_until: dict[tuple[str, str], float] = {}
+        self.ends: dict[End, None] = {}
+        """The open ends of connections, the oldest first."""
+        self.random_of = functools.cache(world.random)
+        world.after(_RESEND_S, self._resend)
 
     def part(self, links: Collection[tuple[str, str]], seconds: float, what: str) -> None:
-        """Cut links for some time. The peers may notice the dead connections after a while, or never."""
-        for link in links:
-            self.cut.add(link)
-            self._unsettled[link] = self._unsettled.get(link, 0) + 1
-        simulation = self.simulation
-        if simulation.with_transcript:
-            simulation.log(f"network {what}: cut {' '.join('>'.join(link) for link in sorted(links))}")
-        simulation.after(seconds, self._join, links)
-        notice = self.random.choice((0.0, 1.0, None))
-        if notice is not None:
-            for link in sorted(links):
-                simulation.after(notice * self.random.uniform(0.5, 4), self._notice, link)
+        """Cut links for some time."""
+        self.cut.update(links)
+        self.world.log(f"network {what}: cut {' '.join('>'.join(link) for link in sorted(links))} for {seconds:.3f} s")
+        self.world.after(seconds, self._join, links)
 
-    def _join(self, links: Collection[tuple[str, str]]) -> None:
-        for link in sorted(links):
-            if link not in self._unsettled:
-                continue
-            self._unsettled[link] -= 1
-            if not self._unsettled[link]:
-                del self._unsettled[link]
-                self.cut.discard(link)
-        self.simulation.log("network joined again")
-
-    def _notice(self, link: tuple[str, str]) -> None:
-        if link in self.cut:
-            self.disconnect(*link)
+    def reject(self, links: Collection[tuple[str, str]], seconds: float) -> None:
+        """Reset the connections of these links, and refuse new ones, as a firewall does: each side seems dead."""
+        self.world.log(f"network rejects {' '.join('>'.join(link) for link in sorted(links))} for {seconds:.3f} s")
+        self._rejected_until |= dict.fromkeys(links, self.world.now + seconds)
+        for end in [end for end in self.ends if end._route in links]:
+            end.reset()
 
     def heal(self) -> None:
-        """Remove all faults."""
+        """End all cuts and rejections."""
         self.cut.clear()
-        self._unsettled.clear()
-        self.loss = self.duplication = self.late = 0.0
-        self.reorder = False
+        self._rejected_until.clear()
 
-    def disconnect(self, one: str, other: str) -> None:
-        """Reset the connection between two nodes, if there is one."""
-        processes = self.simulation.processes
-        left, right = processes.get(one), processes.get(other)
-        for process, node_id in ((left, other), (right, one)):
-            if process is not None and process.connections.pop(node_id, None) is not None:
-                process.run(process.driver.disconnected, node_id)
-                if self.simulation.with_transcript:
-                    self.simulation.log(f"{process.node_id} lost its connection to {node_id}")
+    def _join(self, links: Collection[tuple[str, str]]) -> None:
+        self.cut -= collections.Counter(links)
 
-    # -- connections ---------------------------------------------------------------------------------------------------
+    def passes(self, one: Computer, other: Computer) -> bool:
+        """Return whether packets pass in both directions."""
+        return one.on and other.on and (one.name, other.name) not in self.cut and (other.name, one.name) not in self.cut
 
-    def dial(self) -> None:
-        """Connect all pairs of processes that can be connected."""
-        simulation = self.simulation
-        processes = list(simulation.processes.values())
-        for place, one in enumerate(processes):
-            for other in processes[place + 1 :]:
-                if one.over or other.over:
-                    continue
-                if one.connections.get(other.node_id) is other:
-                    self._judge(one, other)
-                    self._judge(other, one)
-                elif (
-                    (other.node_id in one.admission.membership.ids or one.node_id in other.admission.membership.ids)
-                    and (one.node_id, other.node_id) not in self.cut
-                    and (other.node_id, one.node_id) not in self.cut
-                    and not one.stalled
-                    and not other.stalled
-                ):
-                    self._connect(one, other)
-        simulation.after(DIAL_S * self.random.uniform(0.5, 1.5), self.dial)
+    def close_all(self, run: Run) -> None:
+        """Close the connections of a process that has ended."""
+        for end in [end for end in self.ends if end.run is run]:
+            end.close()
 
-    def _connect(self, one: Process, other: Process) -> None:
-        for asker, asked in ((one, other), (other, one)):
-            reason = asked.admission.admit(asker.admission.hello())
-            if reason is not None:
-                if self.simulation.with_transcript:
-                    self.simulation.log(f"{asked.node_id} refuses {asker.node_id}: {reason.partition(':')[0]}")
-                if reason.startswith((Refused.REMOVED, Refused.INCARNATION)):
-                    asker.refused(reason)
-                return
-        if self.simulation.with_transcript:
-            self.simulation.log(f"{one.node_id} and {other.node_id} are connected")
-        one.connections[other.node_id] = other
-        other.connections[one.node_id] = one
-        one.run(one.driver.connected, other.node_id)
-        other.run(other.driver.connected, one.node_id)
+    async def connect(self, run: Run, address: str) -> End:
+        """Connect to a listener. Waits as long as its machine is silent. Raises PeerConnectionError."""
+        while True:
+            await trio.sleep(2 * self.world.options.delay_s)
+            computer = self.computers.get(address.partition(":")[0])
+            if computer is not None and self.passes(run.computer, computer) and not run.over:
+                break
+            await trio.sleep(2 * _RESEND_S)
+        rejected = self.world.now < self._rejected_until.get((run.computer.name, computer.name), 0.0)
+        if rejected or address not in self.listeners or self.listeners[address][0].over:
+            raise PeerConnectionError(f"{address} refuses the connection")
+        target, accept = self.listeners[address]
+        near, far = End(self, run, target), End(self, target, run)
+        near.other, far.other = far, near
+        near.post(accept, far)
+        return near
 
-    def _judge(self, one: Process, other: Process) -> None:
-        """Disconnect a process some time after its removal from the membership is known."""
-        if other.node_id in one.admission.membership.ids or other.admission.hello().bound_index > (
-            one.admission.applied_index
-        ):
-            one.strangers.pop(other.node_id, None)
-            return
-        since = one.strangers.setdefault(other.node_id, self.simulation.now)
-        if self.simulation.now - since > 2 * one.settings.election_timeout_s:
-            del one.strangers[other.node_id]
-            self.disconnect(one.node_id, other.node_id)
+    def _resend(self) -> None:
+        for end in list(self.ends):
+            end.probe()
+        self.world.after(_RESEND_S, self._resend)
 
-    # -- frames --------------------------------------------------------------------------------------------------------
 
-    def send(self, sender: Process, to: str, frame: bytes) -> bool:
-        """Return whether the transport accepts the frame. The frame may still be lost."""
-        receiver = sender.connections.get(to)
-        if receiver is None:
-            return False
-        simulation, random, loss = self.simulation, self.random, self.loss
-        counts = simulation.counts
-        if not sender.dials(to):
-            counts["frames without a connection"] += 1
-            return False
+class End(Channel):
+    """One end of a connection."""
+
+    other: End
+
+    def __init__(self, network: Network, run: Run, far: Run) -> None:
+        self.run = run
+        self.open = True
+        self._network = network
+        self._world = run.world
+        self._route = run.computer.name, far.computer.name
+        self._random = random = network.random_of(f"from {run.name} to {far.name}")
+        self._late = min(run.world.options.late * random.choice((0.0, 0.0, 1.0, 3.0)), 0.9)
+        self._patience_s = random.choice((1.0, 5.0, 5.0))
+        self._heard_at = self._last_arrival = run.world.now
+        # Steps of the other process: those under way, with their time of arrival.
+        self._sent: collections.deque[tuple[float, Callable[..., object], tuple[object, ...]]] = collections.deque()
+        self._inbox: collections.deque[bytes] = collections.deque()
+        self._unread = 0
+        self._ending: type[Exception] | None = None
+        self._waiting = trio.lowlevel.ParkingLot()
+        self.take: Callable[[bytes], None] = lambda _: None
+        """Receives the frames of ``scatter``."""
+        network.ends[self] = None
+
+    async def send(self, frame: bytes) -> None:
+        """As :meth:`Channel.send`."""
+        await trio.lowlevel.checkpoint()
+        while self._unread >= _WINDOW_FRAMES and self._ending is None:
+            await self._waiting.park()
+        if self._ending is not None:
+            raise trio.BrokenResourceError if self._ending is trio.EndOfChannel else self._ending
+        if not self._world.calm and self._random.random() < self._world.options.loss / 2:
+            self._world.after(self._random.random() * 2 * self._world.options.delay_s, self.reset)
+        self._unread += 1
+        self.post(self.other._arrive, frame)
+
+    async def receive(self) -> bytes:
+        """As :meth:`Channel.receive`."""
+        if self._inbox or self._ending:
+            await trio.lowlevel.checkpoint()
+        while not self._inbox:
+            if self._ending is not None:
+                raise self._ending
+            await self._waiting.park()
+        if self.other._unread >= _WINDOW_FRAMES:
+            self.post(self.other._waiting.unpark_all)
+        self.other._unread -= 1
+        return self._inbox.popleft()
+
+    async def aclose(self) -> None:
+        """As :meth:`Channel.aclose`."""
+        self.close()
+
+    def close(self, ending: type[Exception] = trio.ClosedResourceError) -> None:
+        """Close this end, in its process. The other side notices that after the frames that were sent."""
+        if self.open and self.run.computer.on:
+            self._post(self.other._end, (trio.EndOfChannel,))
+        self._inbox.clear()
+        self._ending = None
+        self._end(ending)
+
+    def reset(self) -> None:
+        """Break the connection, from outside the processes."""
+        for end in (self, self.other):
+            end._break()
+
+    def post(self, step: Callable[..., object], *arguments: object) -> None:
+        """Send a step to the other process, reliably and in order."""
+        if self.open and not self.run.over:
+            self._post(step, arguments)
+
+    def scatter(self, frame: bytes) -> bool:
+        """Send the frame of a link; return whether it was accepted. It may still be lost."""
+        world, random = self._world, self._random.random
+        options, counts, faulty = world.options, world.counts, not world.calm
+        if self.run.over or not self.open:
+            return True
         counts["frames"] += 1
-        link = (sender.node_id, to)
-        if link in self.cut:
+        if self._route in self._network.cut:
             counts["frames cut off"] += 1
             return True
-        if loss:
-            if random.random() < loss:
-                counts["frames lost"] += 1
-                return True
-            if random.random() < loss / 4:
-                counts["frames not taken"] += 1
-                return False  # its outbox is full
-        at = simulation.now + self.delay_s + self.jitter_s * random.random()
-        if self.late and random.random() < self._lateness(link):
-            at += 2 * random.random()
+        if faulty and random() < options.loss:
+            taken = random() < 0.8  # else its outbox is full
+            counts["frames lost" if taken else "frames not taken"] += 1
+            return taken
+        at = world.now + options.delay_s + options.jitter_s * random()
+        if faulty and random() < self._late:
+            at += 2 * random()
             counts["frames late"] += 1
-        elif not self.reorder:
-            at = self._last[link] = max(at, self._last.get(link, 0.0))
-        simulation.at(at, self._deliver, (receiver, sender, frame))
-        if self.duplication and random.random() < self.duplication:
+        elif not (faulty and options.reorder):
+            at = self._last_arrival = max(at, self._last_arrival)
+        world.at(at, self.other.run.do, self.other.take, frame)
+        if faulty and random() < options.duplication:
             counts["frames repeated"] += 1
-            simulation.at(at + random.random() * random.choice((0.01, 1.0)), self._deliver, (receiver, sender, frame))
+            world.at(at + random() * self._random.choice((0.01, 1.0)), self.other.run.do, self.other.take, frame)
         return True
 
-    def _lateness(self, link: tuple[str, str]) -> float:
-        """Return the probability that a frame is late. It can differ between the two directions."""
-        known = self._late.get(link)
-        if known is None:
-            known = self._late[link] = min(self.late * self.random.choice((0.0, 0.0, 1.0, 3.0)), 0.9)
-        return known
+    def probe(self) -> None:
+        """Receive what a cut has held back, and notice a connection that is dead."""
+        if self._network.passes(self.run.computer, self.other.run.computer):
+            self._heard_at = self._world.now
+            self.other._deliver()
+            if not self.other.open and not self.other._sent:
+                self._break()
+        elif self._world.now > self._heard_at + self._patience_s:
+            self._break()
 
-    def _deliver(self, receiver: Process, sender: Process, frame: bytes) -> None:
-        # Frames from before the last restart of the sender are dropped.
-        if not receiver.over and receiver.connections.get(sender.node_id) is sender:
-            if self.simulation.with_transcript:
-                kind = FrameKind(frame[0]).name
-                self.simulation.log(f"{receiver.node_id} gets {kind} of {len(frame)} bytes from {sender.node_id}")
-            receiver.receive(sender.node_id, frame)
+    def _post(self, step: Callable[..., object], arguments: tuple[object, ...]) -> None:
+        world = self._world
+        at = world.now + world.options.delay_s + world.options.jitter_s * self._random.random()
+        self._last_arrival = max(at, self._last_arrival)
+        self._sent.append((self._last_arrival, step, arguments))
+        world.at(self._last_arrival, self._deliver)
 
-    def passes(self, one: str, other: str) -> bool:
-        """Return whether a stream of bytes passes now, in both directions."""
-        return (
-            (one, other) not in self.cut
-            and (other, one) not in self.cut
-            and (not self.loss or self.random.random() >= self.loss / 4)
-        )
+    def _deliver(self) -> None:
+        if self._route in self._network.cut:
+            if not self.run.computer.on:
+                self._sent.clear()
+            return
+        while self._sent and self._sent[0][0] <= self._world.now:
+            _, step, arguments = self._sent.popleft()
+            self.other.run.do(step, *arguments)
 
+    def _arrive(self, frame: bytes) -> None:
+        if self._ending is None:
+            self._inbox.append(frame)
+            self._waiting.unpark_all()
 
-class Wire:
-    """The transport of one process, with the methods that the driver uses."""
+    def _break(self) -> None:
+        self._sent.clear()
+        self.open = False
+        self._network.ends.pop(self, None)
+        self.run.do(self._end, trio.BrokenResourceError)
 
-    def __init__(self, network: Network, process: Process) -> None:
-        self._process = process
-        self.send: Final[Callable[[str, bytes], bool]] = functools.partial(network.send, process)
-        """As :meth:`replikv.Transport.send`."""
-
-    def statistics(self) -> dict[str, dict[str, Any]]:
-        """As :meth:`replikv.Transport.statistics`, but only ``connected``."""
-        process = self._process
-        return {node_id: {"connected": True} for node_id in process.connections if process.dials(node_id)}
+    def _end(self, ending: type[Exception]) -> None:
+        self.open = False
+        self._network.ends.pop(self, None)
+        self._ending = self._ending or ending
+        self._waiting.unpark_all()

@@ -12,7 +12,9 @@ from collections.abc import Iterator
 from random import Random
 from typing import Any, Final
 
-__all__ = ["DRIFT_ASSUMED", "Options"]
+from replikv.settings import Settings
+
+__all__ = ["DRIFT_ASSUMED", "RATES", "Options"]
 
 DRIFT_ASSUMED: Final = 0.05
 """The largest drift for which leases are safe. Clocks with rates between 1 - this and 1 + this differ by less than a
@@ -35,6 +37,17 @@ class Options:
     """Voters at the start, 1 to 7."""
     spares: int = 1
     """Nodes that can join later."""
+    start: str = "members"
+    """The arguments of the first peers: ``members``; ``both``, which adds ``join=``; ``expect``, with random names."""
+    late_starts: float = 0.0
+    """The probability that the first start of a machine is late."""
+    name_age_s: float = 0.0
+    """The greatest age of an answer of the name service."""
+    in_memory: bool = False
+    workers: int = 0
+    """Worker processes on the first machine."""
+    disaster: str = "none"
+    """What happens at the end: see ``disasters.py``."""
     clients: int = 4
     watchers: int = 2
     keys: int = 4
@@ -61,6 +74,9 @@ class Options:
     segment_bytes: int = 16384
     request_timeout_s: float = 5.0
     replace_after_s: float = 30.0
+    remove_after_s: float = 0.0
+    """The silence after which members are removed; 0 for the defaults."""
+    voters_max: int = 5
     apply_look_s: float = 0.0
     """The time that reading the clock takes. It limits how much is applied at once."""
     turn_s: float = 0.002
@@ -81,6 +97,9 @@ class Options:
     flaps: float = 0.0
     depositions: float = 0.0
     resets: float = 0.0
+    rejections: float = 0.0
+    """Cuts that close connections and refuse new ones, so that a running process seems dead."""
+    absences: float = 0.0
     # -- processes and clocks ------------------------------------------------------------------------------------------
     crashes: float = 0.0
     """Power cuts between two calls to the disk, and kills of the process."""
@@ -88,6 +107,9 @@ class Options:
     """Power cuts during one of the next calls to the disk."""
     moves: float = 0.0
     """The probability that a process restarts at another address."""
+    stops: float = 0.0
+    busy: float = 0.0
+    """The probability that the application of a process computes all the time."""
     stalls: float = 0.0
     drift: float = 0.0
     """Clock rates are between 1 - drift and 1 + drift."""
@@ -98,6 +120,9 @@ class Options:
     failing_syncs: float = 0.0
     failing_writes: float = 0.0
     bit_flips: float = 0.0
+    lost_disks: float = 0.0
+    old_disks: float = 0.0
+    """Disks that go back to an earlier copy."""
     # -- changes of the cluster ----------------------------------------------------------------------------------------
     changes: float = 0.0
     transfers: float = 0.0
@@ -105,6 +130,8 @@ class Options:
     # -- leases, sessions, limits, versions, history -------------------------------------------------------------------
     holders: int = 2
     """Clients that hold leases and locks."""
+    users: int = 0
+    """Clients that use the recipes."""
     locks: int = 1
     lease_ttl_s: float = 2.0
     clock_jumps: float = 0.0
@@ -126,8 +153,7 @@ class Options:
     commands: str = ""
     """The function that makes its commands, as ``module:function``. By default, the class has a method for that."""
     plain: bool = False
-    """Use only what etcd's specification covers: no pre-votes; members change one at a time, in one step, and never
-    return; newcomers begin with the first membership and an empty log."""
+    """Use only what etcd's specification covers: no pre-votes; members leave one at a time, and never return."""
 
     @classmethod
     def draw(cls, seed: int) -> Options:
@@ -205,7 +231,24 @@ class Options:
             history_bytes_max=random.choice([64 << 20, 64 << 20, 3000, 20_000]),
             history_age_s=random.choice([86_400.0, 86_400.0, 1.0, 5.0]),
             watch_buffer=random.choice([1024, 8, 1]),
+            start=random.choice(["members", "members", "both", "both", "expect"]),
+            late_starts=maybe(0.1, 0.5, 0.2),
+            name_age_s=maybe(0.1, 2.0),
+            in_memory=random.random() < 0.2,
+            workers=random.choice([0, 0, 0, 0, 0, 0, 1, 2]),
+            disaster=random.choice(_CHOICES["disaster"]),
+            remove_after_s=maybe(1.0, 6.0, 0.4),
+            voters_max=random.choice([3, 5, 5]),
+            absences=maybe(0.03, 0.1, 0.25),
+            stops=maybe(0.03, 0.2),
+            lost_disks=maybe(0.05, 0.3, 0.4),
+            old_disks=maybe(0.1, 0.5, 0.4),
+            busy=maybe(0.2, 0.6, 0.2),
+            users=random.choice([0, 0, 2, 3]),
+            rejections=maybe(0.05, 0.3, 0.4),
         )
+        if random.random() < 0.1:  # so quiet that peers rest
+            drawn = dataclasses.replace(drawn, clients=1, think_s=5.0, holders=0, users=0)
         return drawn._with_clocks_as_assumed(random.random())
 
     def _with_clocks_as_assumed(self, chance: float) -> Options:
@@ -217,6 +260,39 @@ class Options:
         if self.holders and drift > DRIFT_ASSUMED and chance < _ALIKE:
             drift = round(drift * DRIFT_ASSUMED / 0.3, 4)
         return dataclasses.replace(self, drift=drift, clock_jumps=0.0 if self.lease_reads else self.clock_jumps)
+
+    def settings(self) -> Settings:
+        """Return the settings of the peers."""
+        entry = self.entry_bytes_max
+        message = self.message_bytes_max
+        return Settings(
+            heartbeat_interval_s=self.heartbeat_s,
+            election_timeout_s=self.heartbeat_s * self.election_heartbeats,
+            request_timeout_s=self.request_timeout_s,
+            lease_reads=self.lease_reads,
+            voter_replace_after_s=self.replace_after_s,
+            value_bytes_max=512,
+            key_bytes_max=128,
+            control_socket="",
+            founding_timeout_s=4.0,
+            voters_max=self.voters_max,
+            memory_member_remove_after_s=self.remove_after_s or 45.0,
+            member_remove_after_s=self.remove_after_s or None,
+            command_bytes_max=2048,
+            entry_bytes_max=entry,
+            message_bytes_max=message,
+            frame_bytes_max=max(entry + message + (65 << 10), 128 << 10),
+            inflight_messages_max=self.inflight_messages_max,
+            uncommitted_bytes_max=self.uncommitted_bytes_max,
+            snapshot_log_entries=self.snapshot_log_entries,
+            trailing_entries=self.trailing_entries,
+            history_revisions=self.history_revisions,
+            history_bytes_max=self.history_bytes_max,
+            history_age_s=self.history_age_s,
+            sessions_max=self.sessions_max,
+            watch_progress_interval_s=1.5,
+            wal_segment_bytes=self.segment_bytes,
+        )
 
     def with_values(self, values: dict[str, str]) -> Options:
         """Return these options with some values changed. Raises ValueError for an unknown name or an invalid value."""
@@ -232,12 +308,19 @@ class Options:
 
         The run is short with many events, because a model checker needs minutes for it.
         """
-        without = ("duplication", "snapshots", *FAULT_GROUPS[1], *FAULT_GROUPS[2])
+        without = (
+            *["duplication", "snapshots", "absences", "remove_after_s", "late_starts", "in_memory", "workers"],
+            *FAULT_GROUPS[1],
+            *FAULT_GROUPS[2],
+        )
         return dataclasses.replace(
             self.with_values(dict.fromkeys(without, "0")),
             plain=True,
-            peers=min(self.peers, 5),
-            spares=max(self.spares, 1),
+            start="members",
+            disaster="none",
+            peers=max(3, min(self.peers, 5)),
+            spares=0,
+            users=0,
             chaos_s=5.0,
             think_s=max(self.think_s, 0.3),
             clients=min(self.clients, 3),
@@ -266,7 +349,15 @@ class Options:
         if self.chaos_s > 2:
             yield replace(self, chaos_s=round(self.chaos_s / 2, 2))
             yield replace(self, chaos_s=round(self.chaos_s * 0.8, 2))
-        for name, least in (("clients", 1), ("watchers", 0), ("holders", 0), ("spares", 0), ("keys", 1)):
+        for name, least in (
+            ("clients", 1),
+            ("watchers", 0),
+            ("holders", 0),
+            ("spares", 0),
+            ("users", 0),
+            ("workers", 0),
+            ("keys", 1),
+        ):
             value = getattr(self, name)
             if value > least:
                 yield replace(self, **{name: least})
@@ -278,15 +369,33 @@ class Options:
 
 _PEERS_MAX: Final = 7
 _SHARES: Final = frozenset(
-    {"reads", "give_up", "late", "loss", "duplication", "drift", "settle", "compactions", "moves"}
+    {
+        "reads",
+        "give_up",
+        "late",
+        "loss",
+        "duplication",
+        "drift",
+        "settle",
+        "compactions",
+        "moves",
+        "late_starts",
+        "busy",
+    }
 )
 """Options between 0 and 1. All other floats are rates or times."""
-_MAY_BE_NONE: Final = frozenset({"spares", "clients", "watchers", "holders"})
+_MAY_BE_NONE: Final = frozenset({"spares", "clients", "watchers", "holders", "users", "workers"})
+_CHOICES: Final = {
+    "start": ("members", "both", "expect"),
+    "disaster": ("none", "moved", "copied", "majority", "together", "rolled", "neighbour", "failover", "isolated"),
+}
 _TRUTHS: Final = {"1": True, "true": True, "yes": True, "0": False, "false": False, "no": False}
 
 
 def _read(name: str, text: str, kind: type) -> str | bool | int | float:
     if kind is str:
+        if text not in _CHOICES.get(name, (text,)):
+            raise ValueError(f"{name} is one of {', '.join(_CHOICES[name])}, not {text!r}")
         return text
     if kind is bool:
         if (truth := _TRUTHS.get(text.lower())) is None:
@@ -304,40 +413,18 @@ def _read(name: str, text: str, kind: type) -> str | bool | int | float:
     return value
 
 
-FAULT_GROUPS: Final = (
-    ("partitions", "one_way", "bridges", "flaps", "depositions", "resets"),
-    ("crashes", "cuts_in_writes", "moves"),
-    ("full_disks", "hanging_disks", "failing_syncs", "failing_writes", "bit_flips"),
+_KINDS: Final = (
+    ("partitions", "one_way", "bridges", "flaps", "depositions", "resets", "rejections", "absences"),
+    ("crashes", "cuts_in_writes", "stops"),
+    ("full_disks", "hanging_disks", "failing_syncs", "failing_writes", "bit_flips", "lost_disks", "old_disks"),
     ("changes", "transfers", "snapshots"),
-    ("loss",),
-    ("duplication",),
-    ("reorder",),
-    ("late",),
     ("stalls", "clock_jumps"),
-    ("stalls",),
-    ("clock_jumps",),
-    ("drift",),
-    ("give_up",),
-    ("settle",),
-    ("compactions",),
-    ("own_limits", "old_peers"),
-    ("lease_reads",),
-    ("apply_look_s",),
-    ("partitions",),
-    ("one_way",),
-    ("bridges",),
-    ("flaps",),
-    ("depositions",),
-    ("resets",),
-    ("crashes",),
-    ("cuts_in_writes",),
-    ("full_disks",),
-    ("hanging_disks",),
-    ("failing_syncs",),
-    ("failing_writes",),
-    ("bit_flips",),
-    ("changes",),
-    ("transfers",),
-    ("snapshots",),
 )
+RATES: Final = tuple(name for kind in _KINDS for name in kind)
+"""The faults that happen at a rate."""
+_OTHERS: Final = (
+    *("loss", "duplication", "reorder", "late", "drift", "give_up", "settle", "compactions", "own_limits"),
+    *("busy", "old_peers", "lease_reads", "apply_look_s", "moves", "late_starts", "name_age_s", "remove_after_s"),
+)
+FAULT_GROUPS: Final = (*_KINDS, *((name,) for name in (*_OTHERS, *RATES)))
 FIELDS: Final = tuple(field.name for field in dataclasses.fields(Options) if field.name != "seed")

@@ -1,48 +1,39 @@
 """The invariants of a whole cluster, checked at every event: those of cores, disks, machines and clients.
 
-Those of the cores are in ``replikv/raft/invariants.py``, those of elections in ``mandates.py``. The others are:
-
-===========================  ========================================================================================
-applied in order             a machine gets every committed entry once and in order
-durable before applied       applied entries are committed, and on the node's own disk
-commits in the own term      a leader counts acknowledgements only for entries of its own term (paper 5.4.2)
-majority before committed    committed entries are on the disks of a majority (of both majorities in a joint change)
-equal replicas               every replica has the same command and the same result at the same position
-equal changes                every replica has the same changes at the same revision, byte for byte
-equal snapshots              every snapshot at an index has the same state, byte for byte
-chained changes              revisions grow by one, and each change has the right previous value
-exactly once                 a sequence number of a session is applied once: retries get the same result
-durable is durable           a restart finds all synced writes, and all or none of the writes in progress
-torn is not damaged          a disk without flipped bits is never reported as damaged
-failed syncs are final       after a failed sync of a file, the same process never syncs that file again
-state machine                the machine of an application keeps its contract: see machines.py
-leases, locks                see tenures.py
-watches                      nine properties: see replikv/testing/watch_validation
-linearizable                 one map could have given all answers, and revisions match its order
-liveness                     after the faults, everything works again within a time limit
-===========================  ========================================================================================
+docs/reliability.md lists them all. Those of the cores are in ``replikv/raft/invariants.py``, those of elections in
+``mandates.py``, those of leases in ``tenures.py``.
 """
 
 from __future__ import annotations
 
+import itertools
+import math
 import sys
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import Final
 
 from replikv.errors import CompactedError
 from replikv.machine.commands import REVOKE, Operation
 from replikv.machine.envelope import HEADER, HEADER_BYTES, CommandKind, Status
 from replikv.machine.keyspace import Changes
 from replikv.machine.record import HEAD
-from replikv.raft.entries import Entry, SnapshotMetadata
+from replikv.peer.driver import Driver
+from replikv.peer.membership.admission import SILENT, STORAGE
+from replikv.raft.entries import Entry, EntryKind, SnapshotMetadata
+from replikv.raft.membership import Membership, MembershipChange
+from replikv.raft.messages import AppendEntriesResponse, Message, RequestVote, RequestVoteResponse
 from replikv.raft.roles import Role
+from replikv.raft.stable import MemoryStorage
+from replikv.storage.base import Storage
+from replikv.testing import linearizability
+from replikv.testing.simulator.disks import Mount
+from replikv.testing.simulator.machines import Machines
 from replikv.testing.simulator.mandates import Mandates
+from replikv.testing.simulator.tenures import Tenures
+from replikv.testing.simulator.world import World, broken
+from replikv.testing.watch_validation import WatchStream
 
-if TYPE_CHECKING:
-    from replikv.testing.simulator.process import Process
-    from replikv.testing.simulator.simulation import Simulation
-
-__all__ = ["BrokenInvariantError", "Oracle", "broken"]
+__all__ = ["Node", "Oracle", "describe"]
 
 _MAP: Final = 1
 _CUSTOM: Final = int(CommandKind.CUSTOM)
@@ -51,20 +42,52 @@ DIGEST_S: Final = 2.0
 """Interval between digests of a replica, which others are compared with."""
 
 
-class BrokenInvariantError(Exception):
-    """An invariant is violated. The message begins with its name."""
+class Node:
+    """One runtime of a peer, as the oracle sees it."""
 
-
-def broken(invariant: str, what: str) -> NoReturn:
-    """Raise BrokenInvariantError."""
-    raise BrokenInvariantError(f"{invariant}: {what}")
+    def __init__(self, mount: Mount, driver: Driver, storage: Storage) -> None:
+        assert storage.identity is not None
+        self.run = mount.run
+        self.driver = driver
+        self.raft = driver.node.raft
+        self.replica = driver.replica
+        self.image = storage.image
+        self.volume = mount.volume if storage.blocking else None
+        self.durable = mount.volume.durable if storage.blocking else storage.image
+        self.node_id = driver.node_id
+        self.cluster_id = storage.identity.cluster_id
+        self.incarnation = storage.identity.incarnation
+        self.digested_index = -1
+        self.changed_index = 0
+        self.led = (0, 0)
+        """The last term in which it was the leader, and its commit index then."""
 
 
 class Oracle:
     """Checks one simulated cluster. It keeps the facts that nodes may forget."""
 
-    def __init__(self, simulation: Simulation) -> None:
-        self.simulation = simulation
+    def __init__(self, world: World, machines: Machines | None) -> None:
+        self.world = world
+        self.machines = machines
+        self.closed = False
+        """Whether the checks have ended."""
+        self.tenures = Tenures(world)
+        self.moments = itertools.count(1)
+        """The clock of the history: it counts the calls and returns of clients."""
+        self.history: list[linearizability.Operation] = []
+        self.streams: list[WatchStream] = []
+        self.nodes: dict[str, Node] = {}
+        """Node id -> its newest runtime."""
+        self.lost: set[str] = set()
+        """The incarnations whose data a fault has destroyed or damaged."""
+        self.memberships: dict[int, Membership] = {}
+        self.membership = Membership()
+        """The newest membership that any node has applied."""
+        self._cluster_id = self._origin = ""
+        # Node id -> incarnation -> its log. An acknowledgement may arrive after its disk was lost.
+        self._logs: dict[str, dict[str, MemoryStorage]] = {}
+        # Incarnation whose disk went back in time -> the term up to which it has forgotten promises.
+        self._forgetful: dict[str, int] = {}
         self.core = Mandates()
         self.revision = 0
         """The newest revision of any replica."""
@@ -87,79 +110,201 @@ class Oracle:
         self._digests: dict[int, bytes] = {}
         self._digest_at = 0.0
 
+    # -- members -------------------------------------------------------------------------------------------------------
+
+    def running(self) -> list[Node]:
+        """Return the runtimes that have not ended."""
+        return [node for node in self.nodes.values() if not node.run.over and not node.driver.ended]
+
+    def began(self, node: Node) -> None:
+        """Record a new runtime."""
+        before, self.nodes[node.node_id] = self.nodes.get(node.node_id), node
+        self._logs.setdefault(node.node_id, {})[node.incarnation] = node.durable
+        if before is not None and before.incarnation != node.incarnation:
+            self.core.replaced(node.node_id)
+        self.core.restarted(node.node_id)
+        self.observe(node)
+
+    def reverted(self, node: Node, term: int) -> None:
+        """Record that a disk went back in time."""
+        self.lost.add(node.incarnation)
+        self._forgetful[node.incarnation] = term
+        self.core.replaced(node.node_id)
+
+    def holds(self, node_id: str, index: int, term: int) -> bool:
+        """Return whether a node has made an entry durable."""
+        return any(
+            index < log.first_index() - 1 or (index <= log.last_index() and log.term(index) == term)
+            for log in self._logs.get(node_id, {}).values()
+        )
+
+    def can_decide(self, membership: Membership, without: str | None = None) -> bool:
+        """Return whether a majority of the voters has not lost its data, if this incarnation loses its own."""
+        gone = self.lost | {without}
+        for voters in filter(None, (membership.voters, membership.outgoing)):
+            bound = [membership.members[one].incarnation or next(iter(self._logs.get(one, ())), "") for one in voters]
+            if 2 * sum(incarnation not in gone for incarnation in bound) <= len(voters):
+                return False
+        return True
+
+    def has_majority(self, without: str | None = None) -> bool:
+        """Return :meth:`can_decide` for each membership that a voter with data may go by."""
+        intact = [node for node in self.nodes.values() if node.incarnation not in self.lost]
+        voters = [node for node in intact if self.membership.is_voter(node.node_id) or not self.memberships]
+        return all(
+            self.can_decide(one, without) for one in (self.membership, *(node.raft.membership for node in voters))
+        )
+
+    def can_spare(self, node: Node | None) -> bool:
+        """Return whether a node may lose its data: it has none, or the others know its incarnation and are enough."""
+        if node is None or not node.raft.term:
+            return True
+        record = self.membership.members.get(node.node_id)
+        if record is None or record.incarnation != node.incarnation:
+            return False
+        members = [self.nodes.get(node_id) for node_id in self.membership.ids]
+        known = all(
+            one and (one.durable.hard_state.commit >= record.bound_index or one.incarnation in self.lost)
+            for one in members
+        )
+        return known and self.has_majority(node.incarnation)
+
+    def _check_cluster(self, node: Node) -> None:
+        """Check that all nodes that commit entries belong to one cluster."""
+        origin = node.driver.admission.origin
+        self._cluster_id, self._origin = self._cluster_id or node.cluster_id, self._origin or origin
+        if node.cluster_id != self._cluster_id or origin not in ("", self._origin):
+            broken("one cluster", f"{node.node_id} has committed entries of a second cluster")
+        index = node.raft.membership_index
+        if index > max(self.memberships, default=-1) and self.membership != node.raft.membership:
+            self.memberships[index] = self.membership = node.raft.membership
+            self.world.log(f"from entry {index} on: {describe(self.membership)}")
+
+    def _check_incarnation(self, node: Node) -> None:
+        """Check that a node does not answer in the place of an earlier incarnation that has made promises."""
+        record, logs = self.membership.members.get(node.node_id), self._logs[node.node_id]
+        if (
+            record
+            and record.incarnation != node.incarnation
+            and record.incarnation in logs
+            and logs[record.incarnation].hard_state.term
+        ):
+            broken("lost disks do not vote", f"{node.node_id} votes or acknowledges with another disk than its own")
+
+    def _check_removals(self, node: Node) -> None:
+        """Check the removals for silence in the change that a leader has just proposed."""
+        raft, driver, settings = node.raft, node.driver, node.driver.settings
+        index = node.changed_index = raft.pending_membership_index
+        if index <= raft.log.applied:
+            return
+        (entry,) = raft.log.slice(index, index + 1)
+        if entry.kind != EntryKind.MEMBERSHIP or entry.term != raft.term:
+            return
+        for change in MembershipChange.decode(entry.data).changes:
+            if SILENT in (change.attributes or {}):
+                has_disk = STORAGE not in raft.membership.members[change.node_id].attributes
+                limit_s = settings.member_remove_after_s if has_disk else settings.memory_member_remove_after_s
+                ticks = driver.ticks - driver.voter_manager.heard.get(change.node_id, 0)
+                needed = has_disk and change.node_id in raft.membership.voters and len(raft.membership.voters) <= 3
+                if needed or ticks * settings.heartbeat_interval_s < (limit_s or math.inf):
+                    broken(
+                        "removed for a reason",
+                        f"{change.node_id} is removed after {ticks} ticks, of {describe(raft.membership)}",
+                    )
+
     # -- consensus -----------------------------------------------------------------------------------------------------
 
-    def observe(self, process: Process) -> None:
+    def _is_bound(self, node: Node) -> bool:
+        """Return whether the promises of Raft bind the node: it has data, and no fault has made it forget any."""
+        return node.raft.term > self._forgetful.get(node.incarnation, 0) and not node.driver.outdated
+
+    def sending(self, node: Node, message: Message) -> None:
+        """Check a message."""
+        self.core.note_vote(message)
+        if self._is_bound(node):
+            if isinstance(message, RequestVote):
+                self.observe(node)
+            elif isinstance(message, AppendEntriesResponse | RequestVoteResponse) and not message.reject:
+                self._check_incarnation(node)
+            self.core.observe_sent(message, node.image)
+
+    def observe(self, node: Node) -> None:
         """Check a core and its commit index."""
-        raft = process.node.raft
+        raft = node.raft
+        if node.driver.outdated and node.incarnation not in self.lost:
+            broken("no false alarm", f"{node.node_id} takes its disk for an old one, but it has lost nothing")
+        if raft.log.committed:
+            self._check_cluster(node)
+        if not self._is_bound(node):
+            return
         self.core.observe(raft)
         if raft.role is Role.LEADER:
-            self._note_leader(process)
+            self._note_leader(node)
         if raft.log.committed > self.committed_index:
-            self._note_committed(process)
+            self._note_committed(node)
 
-    def after_turn(self, process: Process) -> None:
-        """Check a process after a turn."""
-        self.observe(process)
-        self.core.observe_heard(process.node.raft, process.driver.ticks, process.driver.voter_manager.heard)
-        log = process.node.raft.log
-        applied, durable = process.driver.applier.index, process.host.durable.last_index()
+    def after_turn(self, node: Node) -> None:
+        """Check a node after a turn."""
+        self.observe(node)
+        if node.raft.role is Role.LEADER and node.changed_index != node.raft.pending_membership_index:
+            self._check_removals(node)
+        self.core.observe_heard(node.raft, node.driver.ticks, node.driver.voter_manager.heard)
+        log = node.raft.log
+        applied, durable = node.driver.applier.index, node.durable.last_index()
         if not applied <= min(log.committed, durable):
             broken(
                 "durable before applied",
-                f"{process.node_id} has applied {applied}, but its commit index is {log.committed}, and {durable} is on"
+                f"{node.node_id} has applied {applied}, but its commit index is {log.committed}, and {durable} is on"
                 " its disk",
             )
-        self._compare_digest(process)
+        if node.volume is not None:
+            node.volume.snapshot_index = node.image.snapshot().index
+        self._compare_digest(node)
 
-    def _note_leader(self, process: Process) -> None:
+    def _note_leader(self, node: Node) -> None:
         """Check that a leader commits by counting only entries of its own term; older ones follow with them (5.4.2)."""
-        raft = process.node.raft
-        term, committed = process.led
+        raft = node.raft
+        term, committed = node.led
         if term == raft.term and committed < raft.log.committed and raft.log.term(raft.log.committed) != raft.term:
             broken(
                 "commits in the own term",
-                f"{process.node_id} leads term {raft.term}, but commits entry {raft.log.committed} of term"
+                f"{node.node_id} leads term {raft.term}, but commits entry {raft.log.committed} of term"
                 f" {raft.log.term(raft.log.committed)} by counting",
             )
-        process.led = (raft.term, raft.log.committed)
+        node.led = (raft.term, raft.log.committed)
 
-    def _note_committed(self, process: Process) -> None:
+    def _note_committed(self, node: Node) -> None:
         """Check that newly committed entries are on the disks of a majority."""
-        raft = process.node.raft
+        raft = node.raft
         index = raft.log.committed
-        if raft.role is Role.LEADER and not process.node.raft.log.unstable.snapshot:
+        if raft.role is Role.LEADER and not node.raft.log.unstable.snapshot:
             term = raft.log.term(index)
             membership = raft.tracker.membership
-            hosts = self.simulation.hosts
             for voters in (membership.voters, membership.outgoing):
-                holding = [node_id for node_id in voters if _holds(hosts[node_id], index, term)]
+                holding = [node_id for node_id in voters if self.holds(node_id, index, term)]
                 if voters and 2 * len(holding) <= len(voters):
                     broken(
                         "majority before committed",
-                        f"{process.node_id} commits entry {index} of term {term}, which is only on the disks of"
+                        f"{node.node_id} commits entry {index} of term {term}, which is only on the disks of"
                         f" {sorted(holding)}, of the voters {sorted(voters)}",
                     )
         self.committed_index = index
 
-    def committed(self, process: Process, entries: Sequence[Entry]) -> None:
+    def committed(self, node: Node, entries: Sequence[Entry], previous: int) -> None:
         """Check the order of the committed entries for a machine."""
-        applier = process.driver.applier
-        expected = applier._pending[-1].index + 1 if applier._pending else applier.index + 1
+        self.observe(node)
+        self.core.observe_applied(node.node_id, entries)
+        expected = previous + 1
         for entry in entries:
             if entry.index != expected:
-                broken("applied in order", f"{process.node_id} applies {entry.index}, but {expected} is next")
+                broken("applied in order", f"{node.node_id} applies {entry.index}, but {expected} is next")
             expected += 1
-
-    def left(self, node_id: str) -> None:
-        """Forget a removed node: its id returns with another disk."""
-        self.core.replaced(node_id)
 
     # -- machines ------------------------------------------------------------------------------------------------------
 
-    def applied(self, process: Process, commands: Sequence[bytes], results: Sequence[bytes]) -> None:
+    def applied(self, node: Node, commands: Sequence[bytes], results: Sequence[bytes]) -> None:
         """Check the last commands that a replica has applied."""
-        replica = process.replica
+        replica = node.replica
         position = replica.position - len(commands)
         applied = self._applied
         for command, result in zip(commands, results, strict=True):
@@ -167,22 +312,22 @@ class Oracle:
             known = applied.get(position)
             if known is None:
                 applied[position] = (command, result)
-                self.simulation.counts["commands"] += 1
+                self.world.counts["commands"] += 1
             elif known[0] != command or known[1] != result:
                 if known[0] == command and command[1] == _CUSTOM:
                     broken(
                         "state machine",
-                        f"that of {process.node_id} has another result for {command[HEADER_BYTES:]!r:.100} at position"
+                        f"that of {node.node_id} has another result for {command[HEADER_BYTES:]!r:.100} at position"
                         f" {position} than others: apply depends on more than the commands",
                     )
                 what = "result" if known[0] == command else "command"
-                broken("equal replicas", f"{process.node_id} has another {what} at position {position} than others")
-        machines = self.simulation.machines
+                broken("equal replicas", f"{node.node_id} has another {what} at position {position} than others")
+        machines = self.machines
         if machines is not None and machines.violation:
             broken("state machine", machines.violation)
         keyspace = replica.keyspace
         if keyspace.revision > self.revision:
-            self._note_changes(process)
+            self._note_changes(node)
         self._note_executions(commands, results, position - len(commands))
 
     def _note_executions(self, commands: Sequence[bytes], results: Sequence[bytes], position: int) -> None:
@@ -193,12 +338,12 @@ class Oracle:
             self._position = position
             _, kind, _, session, sequence, _ = HEADER.unpack_from(command)
             if result[0] == Status.UNKNOWN_SESSION:
-                self.simulation.counts["commands of evicted sessions"] += 1
+                self.world.counts["commands of evicted sessions"] += 1
             if kind != _MAP or result[0] != 0:
                 continue
             if command[HEADER_BYTES] == _REVOKE:
                 lease = REVOKE.unpack_from(command, HEADER_BYTES)[1]
-                self.simulation.tenures.ended(lease, by_leader=not session)
+                self.tenures.ended(lease, by_leader=not session)
             if not session:
                 continue
             # A repeated sequence number gets the stored result: the same bytes, with the same revision.
@@ -206,26 +351,26 @@ class Oracle:
             if first != result:
                 broken("exactly once", f"command {sequence} of session {session} is applied again at {position}")
 
-    def _note_changes(self, process: Process) -> None:
-        keyspace = process.replica.keyspace
+    def _note_changes(self, node: Node) -> None:
+        keyspace = node.replica.keyspace
         try:
             for revision, changes in keyspace._changes(self.revision, sys.maxsize):
-                self._note_change(process, revision, changes)
+                self._note_change(node, revision, changes)
         except CompactedError:
             for revision in range(self.revision + 1, keyspace.revision + 1):
                 self.changes[revision] = None
             self.map = {key: record for key, record in keyspace.scan()}  # noqa: C416  # records by key
             self.revision = keyspace.revision
-            self.simulation.counts["changes compacted unseen"] += 1
+            self.world.counts["changes compacted unseen"] += 1
 
-    def _note_change(self, process: Process, revision: int, changes: Changes) -> None:
+    def _note_change(self, node: Node, revision: int, changes: Changes) -> None:
         if revision != self.revision + 1:
-            broken("chained changes", f"{process.node_id} has revision {revision} after {self.revision}")
+            broken("chained changes", f"{node.node_id} has revision {revision} after {self.revision}")
         if not changes:
-            broken("chained changes", f"revision {revision} of {process.node_id} changes nothing")
+            broken("chained changes", f"revision {revision} of {node.node_id} changes nothing")
         for key, record, previous in changes:
             if self.map.get(key) != previous:
-                broken("chained changes", f"{process.node_id} has a wrong previous value of {key!r} at {revision}")
+                broken("chained changes", f"{node.node_id} has a wrong previous value of {key!r} at {revision}")
             created, modified, version, _, live = HEAD.unpack_from(record)
             if live:
                 before = HEAD.unpack_from(previous) if previous is not None else (revision, 0, 0, 0, 1)
@@ -239,7 +384,7 @@ class Oracle:
                 self.map.pop(key, None)
         self.changes[revision] = changes
         self.revision = revision
-        self.simulation.counts["revisions"] += 1
+        self.world.counts["revisions"] += 1
 
     def compare_changes(self, who: str, revision: int, changes: Changes) -> None:
         """Check the changes that a replica has at a revision."""
@@ -247,49 +392,47 @@ class Oracle:
         if known is not None and known != changes:
             broken("equal changes", f"{who} has other changes at revision {revision} than others")
 
-    def snapshot_seen(self, node_id: str, metadata: SnapshotMetadata, digest: bytes) -> None:
-        """Check the digest of a snapshot that a node has taken or received."""
+    def snapshot_seen(self, node: Node, metadata: SnapshotMetadata, digest: bytes) -> None:
+        """Check the digest of a snapshot that a node has taken."""
+        self.world.counts["snapshots taken"] += 1
         if self._snapshots.setdefault(metadata.index, digest) != digest:
-            broken("equal snapshots", f"{node_id} has another state at {metadata.index} than others")
+            broken("equal snapshots", f"{node.node_id} has another state at {metadata.index} than others")
 
-    def _compare_digest(self, process: Process) -> None:
-        applier = process.driver.applier
+    def _compare_digest(self, node: Node) -> None:
+        applier = node.driver.applier
         if not applier.at_boundary:
             return
         index = applier.index
         known = self._digests.get(index)
         if known is None:
-            if self.simulation.now < self._digest_at:
+            if self.world.now < self._digest_at:
                 return
-            self._digest_at = self.simulation.now + DIGEST_S
-            self._digests[index] = process.replica.digest()
-            process.digested_index = index
-            self.compare_machines(process)
-        elif process.digested_index != index:
-            process.digested_index = index
-            self.simulation.counts["replicas compared"] += 1
-            self.compare_machines(process)
-            if process.replica.digest() != known:
-                broken("equal replicas", f"{process.node_id} has another state at entry {index} than others")
+            self._digest_at = self.world.now + DIGEST_S
+            self._digests[index] = node.replica.digest()
+            node.digested_index = index
+            self.compare_machines(node)
+        elif node.digested_index != index:
+            node.digested_index = index
+            self.world.counts["replicas compared"] += 1
+            self.compare_machines(node)
+            if node.replica.digest() != known:
+                broken("equal replicas", f"{node.node_id} has another state at entry {index} than others")
 
-    def compare_machines(self, process: Process) -> None:
+    def compare_machines(self, node: Node) -> None:
         """Compare the application's machine with those of other replicas, before a digest of all state is compared."""
-        replica = process.replica
+        replica = node.replica
         if replica.custom is None or not replica.has_custom_state:
             return
         state = b"".join(replica.custom.snapshot())
-        if self._machines.setdefault(process.driver.applier.index, state) != state:
+        if self._machines.setdefault(node.driver.applier.index, state) != state:
             broken(
                 "state machine",
-                f"after the same {replica.position} commands, that of {process.node_id} has another state than others:"
+                f"after the same {replica.position} commands, that of {node.node_id} has another state than others:"
                 f" apply, snapshot or restore depends on more than the commands",
             )
 
 
-def _holds(host: Any, index: int, term: int) -> bool:
-    durable = host.durable
-    if not host.initialized:
-        return False
-    if index <= durable.first_index() - 1:
-        return True
-    return bool(durable.first_index() <= index <= durable.last_index() and durable.term(index) == term)
+def describe(membership: Membership) -> str:
+    """Return a membership as short text."""
+    groups = {name: getattr(membership, name) for name in ("voters", "outgoing", "learners", "learners_next")}
+    return " ".join(f"{name} {','.join(sorted(ids))}" for name, ids in groups.items() if ids)

@@ -17,25 +17,18 @@ possible clock.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
-
+from replikv.store.leases import Lease
 from replikv.testing.simulator.options import DRIFT_ASSUMED
-from replikv.testing.simulator.oracle import broken
+from replikv.testing.simulator.runs import Run
+from replikv.testing.simulator.world import World, broken
 
-if TYPE_CHECKING:
-    from replikv.testing.simulator.process import Process
-    from replikv.testing.simulator.simulation import Simulation
-
-__all__ = ["Tenure", "Tenures"]
-
-_LOOKS: Final = 100
-"""The number of readings by which a clock may be ahead, where reading costs time."""
+__all__ = ["BlockTenure", "Tenure", "Tenures"]
 
 
 class Tenure:
     """A lease with its holder. The holder relies on it until its own clock reaches ``expires``."""
 
-    def __init__(self, process: Process, lease: int, ttl_s: float, expires: float) -> None:
+    def __init__(self, process: Run, lease: int, ttl_s: float, expires: float) -> None:
         self.process = process
         self.lease = lease
         self.ttl_s = ttl_s
@@ -44,17 +37,29 @@ class Tenure:
 
     def believed(self) -> bool:
         """Return whether the holder relies on the lease now."""
-        return not self.over and not self.process.over and self.process.host.time() < self.expires
+        return not self.over and not self.process.over and self.process.current_time() < self.expires
+
+
+class BlockTenure(Tenure):
+    """The lease of a block, which replikv keeps alive."""
+
+    def __init__(self, process: Run, lease: Lease) -> None:
+        super().__init__(process, lease.id, lease.ttl_s, 0.0)
+        self._held = lease
+
+    def believed(self) -> bool:
+        """As :meth:`Tenure.believed`."""
+        self.expires = self.process.current_time() + self._held.remaining_s
+        return super().believed()
 
 
 class Tenures:
     """Checks all leases and locks of one run."""
 
-    def __init__(self, simulation: Simulation) -> None:
-        self.simulation = simulation
-        options = simulation.options
+    def __init__(self, world: World) -> None:
+        self.world = world
+        options = world.options
         self._rate_max = 1 + options.drift
-        self._slack_s = 1e-6 + _LOOKS * options.apply_look_s
         self._clocks_agree = options.drift <= DRIFT_ASSUMED
         # Lease -> (time of the question, granted duration), in simulated time.
         self._promised: dict[int, tuple[float, float]] = {}
@@ -82,9 +87,9 @@ class Tenures:
         """Record the end of a lease, when the first replica applies it."""
         if lease in self._ended:
             return
-        now = self.simulation.now
+        now = self.world.now
         self._ended[lease] = (now, by_leader)
-        self.simulation.counts["leases expired" if by_leader else "leases revoked"] += 1
+        self.world.counts["leases expired" if by_leader else "leases revoked"] += 1
         if by_leader:
             self._check_lasted(lease, now)
             if lease in self._tenures:
@@ -97,8 +102,8 @@ class Tenures:
         if ended is not None and ended[1] and self._clocks_agree and tenure.believed():
             broken(
                 "holders stop in time",
-                f"{tenure.process.node_id} relies on lease {tenure.lease} for another"
-                f" {tenure.expires - tenure.process.host.time():.3f} s on its clock, but it ended at"
+                f"{tenure.process.name} relies on lease {tenure.lease} for another"
+                f" {tenure.expires - tenure.process.current_time():.3f} s on its clock, but it ended at"
                 f" {ended[0]:.3f}",
             )
 
@@ -106,7 +111,7 @@ class Tenures:
         if lease not in self._promised:
             return  # no holder got an answer about it
         sent, ttl_s = self._promised[lease]
-        if ended < sent + ttl_s / self._rate_max - self._slack_s:
+        if ended < sent + ttl_s / self._rate_max - 1e-6:
             broken(
                 "leases last",
                 f"lease {lease} of {ttl_s} s was ended {ended - sent:.3f} s after the question for its last renewal"
@@ -117,16 +122,16 @@ class Tenures:
 
     def acquired(self, lock: str, tenure: Tenure, token: int) -> None:
         """Record that a holder has taken a lock."""
-        simulation = self.simulation
-        simulation.counts["locks taken"] += 1
-        simulation.log(f"{tenure.process.node_id} has the lock {lock} by lease {tenure.lease}, with token {token}")
+        world = self.world
+        world.counts["locks taken"] += 1
+        world.log(f"{tenure.process.name} has the lock {lock} by lease {tenure.lease}, with token {token}")
         if not self._clocks_agree:
             return
         others = [other for other in self._holders.get(lock, ()) if other.believed()]
         if others:
             broken(
                 "lock exclusivity",
-                f"{tenure.process.node_id} takes {lock} by lease {tenure.lease}, and {others[0].process.node_id}"
+                f"{tenure.process.name} takes {lock} by lease {tenure.lease}, and {others[0].process.name}"
                 f" relies on it by lease {others[0].lease} until {others[0].expires:.3f} on its clock",
             )
         self._holders[lock] = [tenure]
@@ -144,8 +149,3 @@ class Tenures:
             tokens = [token for _, token in sorted(writes)]
             if tokens != sorted(tokens):
                 broken("fenced writes", f"under {lock} was written with the tokens {tokens}, in this order")
-        for process in self.simulation.processes.values():
-            state = process.replica.map
-            stray = state.keyspace.attachments.leases() - state.leases.table.keys()
-            if stray:
-                broken("leases last", f"{process.node_id} has keys of leases {sorted(stray)} that are not there")

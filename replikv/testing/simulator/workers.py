@@ -22,6 +22,7 @@ def begin_work() -> None:
     """Prepare a worker: only the parent handles Ctrl-C, and garbage collection skips the imported modules."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     gc.freeze()
+    gc.set_threshold(20_000)
 
 
 def run_seed(seed: int, values: dict[str, str], bug: str | None) -> Report:

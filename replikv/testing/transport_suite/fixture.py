@@ -16,10 +16,10 @@ from replikv.transport.base import Channel, Hello, Transport
 
 __all__ = ["RecordingReceiver", "RunningTransport", "TransportFixture", "echo", "in_trio", "raises"]
 
-DEADLINE_S: Final = 10.0
+DEADLINE_S: Final = 60.0
 """Limit for one test. Tests take milliseconds: this only ends one that hangs."""
 
-S = TypeVar("S")
+S = TypeVar("S", bound="TransportFixture")
 
 
 class RecordingReceiver:
@@ -68,6 +68,9 @@ class RecordingReceiver:
     def connected(self, node_id: str) -> None:
         """Record the event."""
         self._event("connected", node_id)
+
+    def unreachable(self, node_id: str) -> None:
+        """See :class:`Receiver`. A transport need not call it."""
 
     def disconnected(self, node_id: str) -> None:
         """Record the event."""
@@ -154,7 +157,7 @@ def in_trio(test: Callable[[S], Awaitable[None]]) -> Callable[[S], None]:
             with trio.fail_after(DEADLINE_S):
                 await test(suite)
 
-        trio.run(within_deadline)
+        suite.run_loop(within_deadline)
 
     return run
 
@@ -180,6 +183,10 @@ class TransportFixture:
     def make_transport(self, node_id: str) -> Transport:
         """Return a new transport that can reach the others of the same test."""
         raise NotImplementedError("a suite for a transport overrides make_transport")
+
+    def run_loop(self, test: Callable[[], Awaitable[None]]) -> None:
+        """Run one test in an event loop of its own."""
+        trio.run(test)
 
     def listen_address(self, node_id: str) -> str:
         """Return the address to listen on. Other transports dial the address that ``run`` reports."""

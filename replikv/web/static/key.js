@@ -120,7 +120,7 @@ function buttons(key, entry) {
   return element(
     "p",
     { class: "buttons" },
-    element("button", { type: "button", click: () => edit(key, entry?.value ?? "", entry?.mod_revision ?? 0) }, "Edit"),
+    element("button", { type: "button", click: () => edit(key, entry && !entry.secret ? entry.value : "", entry?.mod_revision ?? 0) }, "Edit"),
     entry && remove,
   );
 }

@@ -1,6 +1,7 @@
 // Asks for news every second while the page can be seen, also after the peer or the server of this page was away.
 
 import { byId, duration, element, update, visible } from "./dom.js";
+import * as jobs from "./jobs.js";
 import * as key from "./key.js";
 import * as keys from "./keys.js";
 import { show } from "./overview.js";
@@ -31,6 +32,7 @@ function present(found) {
   byId("shown").hidden = false;
   byId("live").textContent = "live";
   show(found);
+  jobs.show(found);
   const now = found.status.revision;
   const all = now - revision <= found.changes.length && now >= revision; // else some changes were missed
   const changed = found.changes.filter((each) => each.revision > revision).map((each) => each.key);

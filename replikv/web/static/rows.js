@@ -20,11 +20,12 @@ export function keyRow(found) {
 }
 
 /** The value, or what happened to the key instead. */
-export function valueOf({ kind, value, bytes }) {
+export function valueOf({ kind, value, bytes, released }) {
   if (kind === "put") {
     return value === undefined
       ? element("span", { class: "gone" }, size(bytes))
       : element("span", { class: "value" }, readable(value));
   }
-  return element("span", { class: "gone" }, kind === "expire" ? "expired" : "deleted");
+  // The map does not record whether a lease was given back or has run out.
+  return element("span", { class: "gone" }, released ? "released" : kind === "expire" ? "lease ended" : "deleted");
 }

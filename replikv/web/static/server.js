@@ -11,21 +11,28 @@ export class Refused extends Error {
 }
 
 // The token comes with the address, behind the #, which browsers do not send. Then it leaves the address.
-const given = /^#token=(.+)$/.exec(location.hash);
-if (given) {
+function takeToken() {
+  const given = /^#token=(.+)$/.exec(location.hash);
+  if (!given) return;
   sessionStorage.setItem("replikv-token", decodeURIComponent(given[1]));
   history.replaceState(null, "", location.pathname);
 }
 
+takeToken();
+addEventListener("hashchange", takeToken); // the link was opened where the page is shown already
+
 export const hasToken = () => sessionStorage.getItem("replikv-token") !== null;
 
+// Not as Authorization, which may carry the login of the application that has mounted the page.
+const credentials = () => (hasToken() ? { "Replikv-Token": sessionStorage.getItem("replikv-token") } : {});
+
 export function read(name, parameters = {}) {
-  return answered(fetch(`api/${name}?${new URLSearchParams(parameters)}`, { signal: AbortSignal.timeout(ANSWER_MS) }));
+  const options = { headers: credentials(), signal: AbortSignal.timeout(ANSWER_MS) };
+  return answered(fetch(`api/${name}?${new URLSearchParams(parameters)}`, options));
 }
 
 export function change(name, values) {
-  const headers = { Authorization: `Bearer ${sessionStorage.getItem("replikv-token")}` };
-  return answered(fetch(`api/${name}`, { method: "POST", headers, body: JSON.stringify(values) }));
+  return answered(fetch(`api/${name}`, { method: "POST", headers: credentials(), body: JSON.stringify(values) }));
 }
 
 async function answered(request) {

@@ -62,7 +62,7 @@ def take(lease_client: LeaseClient, *, ticks: int = 0, now: float = 0.0) -> Leas
     return questions
 
 
-async def test_who_asks_in_a_turn_shares_a_frame(lease_client: LeaseClient, askers: Askers) -> None:
+async def test_questions_of_one_turn_share_a_frame(lease_client: LeaseClient, askers: Askers) -> None:
     """Each task gets its own answer, with the time at which the frame was sent."""
     await askers.ask(1, 2)
     questions = take(lease_client, now=7.0)
@@ -101,7 +101,7 @@ async def test_an_overdue_question_is_asked_again_once_each_time(lease_client: L
     assert 4 == asked
 
 
-async def test_what_is_left_out_waits_on(lease_client: LeaseClient, askers: Askers) -> None:
+async def test_an_unanswered_lease_is_asked_for_again_when_overdue(lease_client: LeaseClient, askers: Askers) -> None:
     """A lease without an answer waits until it is overdue, and is then sent again. The others have their answers."""
     await askers.ask(1, 2)
     questions = take(lease_client)
@@ -128,7 +128,7 @@ async def test_a_cancelled_question_leaves_nothing_behind(lease_client: LeaseCli
     assert lease_client.take(0, 0.0) is None
 
 
-async def test_time_is_up_wherever_a_question_is(lease_client: LeaseClient, askers: Askers) -> None:
+async def test_sent_and_unsent_questions_time_out(lease_client: LeaseClient, askers: Askers) -> None:
     """Questions end at their deadlines, sent or not. The end of the peer ends all."""
     await askers.ask(1, 2, deadline=5.0)
     take(lease_client)

@@ -10,6 +10,7 @@ import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
+from support.tiers import examples
 
 from replikv.machine import commands
 from replikv.machine.cluster_settings import KNOWN_VERSION, Limits, Versions, encode_set_limits, encode_upgrade
@@ -123,7 +124,7 @@ class Leader:
 # -- granted times -----------------------------------------------------------------------------------------------------
 
 
-def test_a_lease_that_nobody_keeps_alive_ends_after_its_time() -> None:
+def test_an_unrenewed_lease_expires() -> None:
     """It ends at most some ticks later, never earlier, and its keys are deleted."""
     leader = Leader()
     lease = leader.grant(keys=3)
@@ -145,7 +146,7 @@ def test_a_lease_that_is_kept_alive_stays() -> None:
     assert set() == leader.leases
 
 
-def test_to_look_is_not_to_keep_alive() -> None:
+def test_reading_the_remaining_time_does_not_renew_a_lease() -> None:
     """A question that only reads the remaining time does not renew the lease."""
     leader = Leader()
     lease = leader.grant()
@@ -212,7 +213,7 @@ def test_a_leader_without_a_quorum_ends_nothing() -> None:
     assert set() == leader.leases
 
 
-def test_whoever_asks_before_the_confirmation_comes_is_heard() -> None:
+def test_a_due_lease_can_be_renewed_until_the_leader_is_confirmed() -> None:
     """A due lease ends only after a majority has confirmed the leader since, and a question before that renews it."""
     leader = Leader()
     lease = leader.grant()
@@ -263,7 +264,7 @@ def test_nothing_ends_before_an_entry_of_the_own_term_is_applied() -> None:
 # -- answers -----------------------------------------------------------------------------------------------------------
 
 
-def test_no_question_is_answered_before_a_majority_has_confirmed_the_leader_since() -> None:
+def test_an_answer_needs_a_confirmation_newer_than_its_question() -> None:
     """A round that began before the question does not count."""
     leader = Leader()
     lease = leader.grant()
@@ -284,7 +285,7 @@ def test_no_question_is_answered_before_a_majority_has_confirmed_the_leader_sinc
     assert {first, second, third} == leader.answers.keys()
 
 
-def test_a_turn_shares_a_round() -> None:
+def test_questions_of_one_turn_share_a_confirmation() -> None:
     """All questions of a turn need one confirmation."""
     leader = Leader()
     leases = [leader.grant() for _ in range(50)]
@@ -298,7 +299,7 @@ def test_a_turn_shares_a_round() -> None:
     assert set(range(50)) == leader.answers.keys()
 
 
-def test_no_question_is_answered_before_what_was_committed_is_applied() -> None:
+def test_answers_wait_until_committed_entries_are_applied() -> None:
     """The end of the lease may be among these entries. Then the answer is that the lease does not exist."""
     leader = Leader()
     lease = leader.grant()
@@ -326,7 +327,7 @@ def test_once_its_end_is_proposed_a_lease_cannot_be_kept_alive() -> None:
     assert {lease: (0, 0)} == leader.answers[leader.ask(lease)]
 
 
-def test_an_end_that_was_not_appended_is_taken_back() -> None:
+def test_a_lease_is_renewable_if_its_expiry_was_not_appended() -> None:
     """If the command was not appended, the lease can be renewed again. Otherwise, its end is proposed again."""
     leader = Leader()
     renewed, dead = leader.grant(), leader.grant()
@@ -362,7 +363,7 @@ def test_a_lease_that_was_just_granted_can_be_kept_alive() -> None:
     assert {lease: (5000, 5000)} == leader.answers[leader.ask(lease)]
 
 
-def test_questions_without_end_are_dropped() -> None:
+def test_waiting_questions_are_bounded() -> None:
     """The number of waiting questions is limited. Dropped ones are sent again by their peers."""
     leader = Leader()
     lease = leader.grant()
@@ -390,7 +391,7 @@ def test_questions_that_were_given_up_take_no_room() -> None:
 # -- chosen ids --------------------------------------------------------------------------------------------------------
 
 
-def test_a_lease_with_a_chosen_id_is_one_like_any_other() -> None:
+def test_a_lease_with_a_chosen_id_is_renewed_and_expires() -> None:
     """It is renewed by its id, and expires. Leases that were granted before and after it do, too."""
     leader = Leader()
     before = leader.grant()
@@ -442,7 +443,7 @@ def test_a_large_lease_ends_in_several_commands_by_itself() -> None:
     assert 0 == len(leader.replica.keyspace)
 
 
-def test_whoever_leads_next_goes_on_with_what_is_ending() -> None:
+def test_a_new_leader_finishes_pending_revocations() -> None:
     """This includes a revocation that a user began, and takes no more commands than necessary."""
     leader = Leader(operations=2)
     lease = leader.grant(ttl_s=3600.0, keys=9)
@@ -456,7 +457,7 @@ def test_whoever_leads_next_goes_on_with_what_is_ending() -> None:
     assert (set(), 0) == (leader.leases, len(leader.replica.keyspace))
 
 
-def test_what_is_ending_is_gone_for_who_asks() -> None:
+def test_a_lease_being_revoked_is_reported_as_missing() -> None:
     """The answer is that the lease does not exist, because no key can be attached to it any more."""
     leader = Leader(operations=2)
     lease = leader.grant(keys=9)
@@ -464,7 +465,7 @@ def test_what_is_ending_is_gone_for_who_asks() -> None:
     assert {lease: (0, 0)} == leader.answers[leader.ask(lease)]
 
 
-def test_many_ends_come_bit_by_bit() -> None:
+def test_mass_expiry_is_proposed_in_steps() -> None:
     """Leases whose end is not proposed yet can still be renewed, and other commands get into the log in between."""
     leader = Leader()
     for _ in range(2 * LOOKED_AT_PER_TICK):
@@ -476,7 +477,7 @@ def test_many_ends_come_bit_by_bit() -> None:
     assert set() == leader.leases
 
 
-def test_ends_that_do_not_fit_an_entry_follow_in_the_next() -> None:
+def test_expiries_that_do_not_fit_an_entry_follow_in_the_next() -> None:
     """The commands for one lease stay together. A lease that waits for the next entry is not renewed any more."""
     leader = Leader(operations=1)
     leader.revocations_max = 4
@@ -493,7 +494,7 @@ def test_ends_that_do_not_fit_an_entry_follow_in_the_next() -> None:
     assert set(leases[:2]) == leader.leases
 
 
-def test_ends_that_wait_for_the_log_cost_nothing_per_tick() -> None:
+def test_uncommitted_expiries_cost_nothing_per_tick() -> None:
     """If nothing is committed, ticks do not become longer."""
     leader = Leader()
     for _ in range(5 * LOOKED_AT_PER_TICK):
@@ -532,6 +533,7 @@ def test_leases_that_come_and_go_leave_nothing_behind() -> None:
     assert len(leader.lease_server._deadlines) < 100
 
 
+@pytest.mark.slow
 def test_ten_thousand_leases_cost_little() -> None:
     """If all are renewed one by one, a tick takes much less time than to go through all of them."""
     leader = Leader()
@@ -642,11 +644,11 @@ def lease_keys(leader: Leader) -> int:
     return 3 * len(leader.leases)
 
 
-Promise.TestCase.settings = settings(max_examples=100, stateful_step_count=50)
+Promise.TestCase.settings = settings(max_examples=examples(100), stateful_step_count=50)
 TestPromise = Promise.TestCase
 
 
-def test_status_of_a_gone_lease_is_what_the_machine_says() -> None:
+def test_server_and_machine_agree_on_a_missing_lease() -> None:
     """The machine rejects commands for a lease that does not exist for the lease server."""
     leader = Leader()
     lease = leader.grant()

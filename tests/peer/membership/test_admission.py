@@ -75,7 +75,7 @@ def test_strangers_and_doubles_are_refused(told: Hello, refused: Refused | None)
     assert refused == word(Admission(US, membership()).admit(told))
 
 
-def test_the_sentences_say_what_to_do() -> None:
+def test_refusals_name_both_sides_and_give_advice() -> None:
     """Both sides are named, and what to look at."""
     admission = Admission(US, membership())
     assert "check members= and Settings.cluster_name" in str(admission.admit(hello(cluster_id="other")))
@@ -85,7 +85,7 @@ def test_the_sentences_say_what_to_do() -> None:
 
 
 @pytest.mark.parametrize(("bound", "refused"), [(0, Refused.REMOVED), (9, Refused.REMOVED), (10, None)])
-def test_who_is_no_member_any_more_is_refused(bound: int, refused: Refused | None) -> None:
+def test_a_former_member_is_refused(bound: int, refused: Refused | None) -> None:
     """Unless it became one later than we know of: then it is we who lag behind."""
     admission = Admission(US, membership(), 9)
     assert refused == word(admission.admit(hello("d", "d1", bound=bound)))
@@ -97,14 +97,14 @@ def test_who_is_no_member_any_more_is_refused(bound: int, refused: Refused | Non
     ("applied_index", "bindings", "bound"),
     [(7, {}, 7), (0, {}, 0), (7, {"a": ("a1", 3)}, 3), (7, {"a": ("other", 3)}, 7)],
 )
-def test_who_was_named_before_it_came_says_as_of_when(
+def test_an_unbound_member_claims_the_index_of_its_first_snapshot(
     applied_index: int, bindings: dict[str, tuple[str, int]], bound: int
 ) -> None:
     """Unbound, it was a member as of the snapshot that it begins with; others may not know that yet."""
     assert bound == Admission(US, membership(**bindings), applied_index).hello().bound_index
 
 
-def test_who_is_not_in_its_own_first_membership_claims_nothing() -> None:
+def test_a_peer_outside_its_first_membership_claims_no_index() -> None:
     """There is no index as of which it would be a member."""
     others = Membership.of_voters({"b": "host-b:1"})
     assert Admission(US, others, 7).hello().bound_index == 0
@@ -146,7 +146,7 @@ def binding(index: int, incarnation: str) -> Entry:
         (("b2", 9), ("b1", 5), hello(incarnation="b2"), None),
     ],
 )
-def test_a_binding_counts_from_the_log_on(
+def test_a_binding_counts_once_it_is_appended(
     applied: tuple[str, int], logged: tuple[str, int], told: Hello, refused: Refused | None
 ) -> None:
     """Votes are cast before what is in the log is known to be committed: the newest binding counts, applied or not."""
@@ -175,9 +175,7 @@ async def test_a_peer_that_starts_knows_the_bindings_in_its_log(incarnation: str
         (hello(incarnation="b2", bound=6), ("b3", 7), True),
     ],
 )
-def test_who_was_admitted_may_be_contradicted_by_the_log(
-    told: Hello, logged: tuple[str, int], contradicted: bool
-) -> None:
+def test_a_later_binding_overrides_an_admission(told: Hello, logged: tuple[str, int], contradicted: bool) -> None:
     """By a binding that comes later: of another incarnation, and newer than the one that it claimed to have."""
     admission = Admission(US, membership())
     assert not admission.contradicted("b")
@@ -187,7 +185,7 @@ def test_who_was_admitted_may_be_contradicted_by_the_log(
     assert contradicted == admission.contradicted("b")
 
 
-def test_before_it_is_bound_the_first_one_told_counts() -> None:
+def test_the_first_incarnation_seen_counts_until_one_is_bound() -> None:
     """A peer that loses its disk that early must not come back as another, either."""
     admission = Admission(US, membership())
     assert admission.admit(hello(incarnation="b1")) is None
@@ -195,7 +193,7 @@ def test_before_it_is_bound_the_first_one_told_counts() -> None:
     assert admission.admit(hello(incarnation="b1")) is None
 
 
-def test_another_process_in_place_of_the_one_admitted() -> None:
+def test_a_new_process_of_an_admitted_peer_is_detected() -> None:
     """Told before it is admitted, so that what the other has open can be closed."""
     admission = Admission(US, membership())
     assert not admission.replaces(hello())
@@ -204,14 +202,14 @@ def test_another_process_in_place_of_the_one_admitted() -> None:
     assert admission.replaces(hello(incarnation="b2", bound=6))
 
 
-def test_who_was_refused_is_not_remembered() -> None:
+def test_a_refused_peer_is_not_remembered() -> None:
     """A stranger's claim must not keep the right one out."""
     admission = Admission(US, membership())
     assert admission.admit(hello(incarnation="stranger", cluster_id="other")) is not None
     assert admission.admit(hello(incarnation="b1")) is None
 
 
-def test_promises_are_alike_only_if_all_are() -> None:
+def test_read_leases_need_matching_promises_from_all_members() -> None:
     """One member that votes earlier than this peer counts on ends leases on reads, until it says otherwise."""
     admission = Admission(US, membership(), attributes={LEASE: "1.0"})
     for told, alike in (("1.0", True), ("0.5", False)):
@@ -225,7 +223,7 @@ def test_promises_are_alike_only_if_all_are() -> None:
     assert not admission.promises_alike
 
 
-def test_what_is_to_be_bound() -> None:
+def test_only_unbound_members_with_a_known_incarnation_are_bound() -> None:
     """Members that have told theirs and have none bound, ourselves included; nobody who is no member."""
     admission = Admission(US, membership())
     admission.admit(hello("b", "b1"))
@@ -273,9 +271,7 @@ BOUND = MemberRecord("host-b:1", "b1", 5, {"version": "1", "zone": "z"})
         ),
     ],
 )
-def test_what_members_tell_of_themselves_is_recorded(
-    record: MemberRecord, told: Hello, expected: dict[str, Any]
-) -> None:
+def test_changed_member_attributes_are_recorded(record: MemberRecord, told: Hello, expected: dict[str, Any]) -> None:
     """Only what differs, in one change; nothing when nothing does."""
     admission = Admission(US, membership(a=("a1", 5)).with_records({"b": record}))
     assert admission.admit(told) is None
@@ -283,10 +279,13 @@ def test_what_members_tell_of_themselves_is_recorded(
     assert change == admission.unrecorded()
 
 
-def test_a_peer_records_itself_as_any() -> None:
+def test_the_leader_records_its_own_attributes() -> None:
     """The leader is a member, too."""
     admission = Admission(US, membership(a=("a1", 5)), attributes={"zone": "z"})
-    assert MembershipChange((MemberChange(ChangeKind.UPDATE, "a", attributes={"zone": "z"}),)) == admission.unrecorded()
+    assert (
+        MembershipChange((MemberChange(ChangeKind.UPDATE, "a", "host-a:1", attributes={"zone": "z"}),))
+        == admission.unrecorded()
+    )
 
 
 def without_b() -> Membership:
@@ -303,7 +302,7 @@ def named(node_id: str) -> Membership:
 
 
 @pytest.mark.parametrize("bound_before", [True, False])
-def test_who_was_removed_is_forgotten(bound_before: bool) -> None:
+def test_a_removed_member_is_forgotten(bound_before: bool) -> None:
     """The node id is free: named again, it is whoever comes first, with whatever data directory."""
     admission = Admission(US, membership())
     admission.admit(hello(incarnation="b1", address="host-b:9"))
@@ -321,7 +320,7 @@ def test_who_was_removed_is_forgotten(bound_before: bool) -> None:
     assert Refused.INCARNATION == word(admission.admit(hello(incarnation="b1", bound=5)))
 
 
-def test_what_is_logged_after_the_removal_counts() -> None:
+def test_a_binding_logged_after_a_removal_counts() -> None:
     """A follower may have both in its log, and apply the removal before it knows the other to be committed."""
     admission = Admission(US, membership(b=("b1", 5)))
     admission.note(binding(8, "b2"))
@@ -333,7 +332,7 @@ def test_what_is_logged_after_the_removal_counts() -> None:
 @pytest.mark.parametrize(
     ("bindings", "bound"), [({}, 0), ({"a": ("a1", 7)}, 7), ({"a": ("other", 7)}, 0), ({"b": ("b1", 7)}, 0)]
 )
-def test_our_own_hello_tells_since_when_we_are_bound(bindings: dict[str, tuple[str, int]], bound: int) -> None:
+def test_the_hello_has_the_index_of_its_binding(bindings: dict[str, tuple[str, int]], bound: int) -> None:
     """Only if it is this incarnation that is bound."""
     told = Admission(US, membership(**bindings)).hello()
     assert ("cluster", "a", "a1", bound, "host-a:1") == (
@@ -345,7 +344,7 @@ def test_our_own_hello_tells_since_when_we_are_bound(bindings: dict[str, tuple[s
     )
 
 
-def test_names_that_cost_nobody_anything_are_kept_in_bounds() -> None:
+def test_admitted_unknown_node_ids_are_bounded() -> None:
     """Whoever claims to be newer than our log is admitted, and forgotten when more of them come."""
     admission = Admission(US, membership())
     for number in range(1000):

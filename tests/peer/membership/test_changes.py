@@ -51,7 +51,7 @@ JOINT = Membership(
         ([MemberChange(ADD_VOTER, "a"), MemberChange(REMOVE, "b")], False),
     ],
 )
-def test_a_request_names_what_is_to_be(changes: list[MemberChange], expected: bool) -> None:
+def test_a_request_is_fulfilled_when_its_target_state_holds(changes: list[MemberChange], expected: bool) -> None:
     """So it is fulfilled where all of that is so already, and it may be asked again; never half-way through."""
     assert expected == fulfilled(MEMBERSHIP, changes)
     assert not fulfilled(JOINT, changes)
@@ -69,7 +69,7 @@ def test_a_request_names_what_is_to_be(changes: list[MemberChange], expected: bo
         ([MemberChange(ADD_VOTER, "d"), MemberChange(REMOVE, "x")], "'x' is no member"),
     ],
 )
-def test_what_makes_no_sense(changes: list[MemberChange], match: str) -> None:
+def test_invalid_changes_are_refused_with_advice(changes: list[MemberChange], match: str) -> None:
     """Is said in words, with what to do instead."""
     assert match in str(mistake_in(MEMBERSHIP, changes))
 
@@ -87,7 +87,7 @@ def test_what_makes_no_sense(changes: list[MemberChange], match: str) -> None:
         [MemberChange(ADD_LEARNER, "a", "elsewhere", "a2")],
     ],
 )
-def test_what_may_be_proposed(changes: list[MemberChange]) -> None:
+def test_valid_changes_may_be_proposed(changes: list[MemberChange]) -> None:
     """Everything else."""
     assert mistake_in(MEMBERSHIP, changes) is None
 
@@ -113,6 +113,8 @@ def test_what_may_be_proposed(changes: list[MemberChange]) -> None:
         (MemberChange(REMOVE, "e"), MemberChange(REMOVE, "e")),
     ],
 )
-def test_what_is_granted(asked: MemberChange, proposed: MemberChange) -> None:
+def test_a_promotion_clears_permanent_learner_and_keeps_other_attributes(
+    asked: MemberChange, proposed: MemberChange
+) -> None:
     """Who is made a voter by name is no learner for good any more, and what members told of themselves stays."""
     assert (proposed,) == granted(MEMBERSHIP, [asked])

@@ -56,7 +56,7 @@ plain = st.recursive(
 
 
 @given(requests)
-def test_a_request_comes_back(request: Request) -> None:
+def test_a_request_round_trips(request: Request) -> None:
     """Each kind of it, with everything that it has."""
     frame = encode_request(request)
     assert is_request(frame)
@@ -64,14 +64,14 @@ def test_a_request_comes_back(request: Request) -> None:
 
 
 @given(answers)
-def test_an_answer_comes_back(answer: Answer) -> None:
+def test_an_answer_round_trips(answer: Answer) -> None:
     """And is no request."""
     frame = encode_answer(answer)
     assert not is_request(frame)
     assert answer == decode_answer(frame)
 
 
-def test_the_bytes_are_these() -> None:
+def test_the_wire_format_is_fixed() -> None:
     """Peers of two versions talk to each other: what is on the wire stays."""
     change = MemberChange(ChangeKind.ADD_VOTER, "d", address="x:1")
     assert encode_request(ChangeRequest((change,), forced=True)) == (
@@ -183,7 +183,7 @@ def change(**fields: Any) -> bytes:
         b'A{"kind":"join","node_id":"\\ud800","incarnation":"d1","address":"x:1"}',
     ],
 )
-def test_mistakes_in_a_request(frame: bytes) -> None:
+def test_a_malformed_request_is_refused(frame: bytes) -> None:
     """A field that is missing, too many, or of another type; text that cannot be written; more than the limit."""
     with pytest.raises(MalformedFrameError):
         decode_request(frame)
@@ -206,7 +206,7 @@ def test_mistakes_in_a_request(frame: bytes) -> None:
         b'B{"kind":"join","reason":"x"}',
     ],
 )
-def test_mistakes_in_an_answer(frame: bytes) -> None:
+def test_a_malformed_answer_is_refused(frame: bytes) -> None:
     """As in a request."""
     with pytest.raises(MalformedFrameError):
         decode_answer(frame)

@@ -91,7 +91,7 @@ class Leader:
         return dataclasses.asdict(found)
 
 
-def test_who_is_caught_up_and_alive_gets_a_vote() -> None:
+def test_a_live_caught_up_learner_is_promoted() -> None:
     """Once this leader has heard of everybody, and in one change."""
     leader = Leader()
     leader.tick(hear="bcd")
@@ -102,7 +102,7 @@ def test_who_is_caught_up_and_alive_gets_a_vote() -> None:
     ]
 
 
-def test_a_leader_that_does_not_hear_of_everybody_waits() -> None:
+def test_a_new_leader_waits_for_silent_members() -> None:
     """For an election timeout: until then, who is silent may be there."""
     leader = Leader()
     leader.tick(ELECTION, hear="bc")
@@ -132,7 +132,9 @@ def test_nothing_is_proposed_while_a_change_is_under_way() -> None:
         ({"a": {ZONE: "x"}, "b": {ZONE: "x"}, "c": {ZONE: "x"}, "d": {ZONE: "y"}}, "", "bd"),
     ],
 )
-def test_whom_it_appoints(attributes: dict[str, dict[str, str]], silent: str, expected: str) -> None:
+def test_eligible_learners_in_zones_with_the_fewest_voters_are_promoted(
+    attributes: dict[str, dict[str, str]], silent: str, expected: str
+) -> None:
     """Those that are willing and there, where fewest vote."""
     leader = Leader(attributes=attributes)
     leader.tick(ELECTION + 1, hear="".join(sorted({*"bcd"} - {*silent})))
@@ -140,7 +142,7 @@ def test_whom_it_appoints(attributes: dict[str, dict[str, str]], silent: str, ex
     assert expected == "".join(sorted(each.node_id for each in change.changes))
 
 
-def test_what_members_tell_goes_before_roles() -> None:
+def test_member_records_are_updated_before_roles() -> None:
     """An address that nobody can dial would keep its member from catching up; and a zone decides who votes."""
     leader = Leader()
     leader.admission.admit(
@@ -173,7 +175,7 @@ def test_silence_counts_from_the_last_frame(heard_ago: int | None, silent_s: flo
     assert 0.0 == leader.standing("a")["silent_s"]
 
 
-def test_a_new_leadership_knows_nothing_of_the_one_before() -> None:
+def test_a_new_leadership_resets_liveness() -> None:
     """Until an election timeout has passed again it cannot tell who is there."""
     leader = Leader()
     leader.tick(3 * ELECTION)
@@ -189,7 +191,7 @@ def test_a_new_leadership_knows_nothing_of_the_one_before() -> None:
     assert leader.voter_manager.settled
 
 
-def test_who_keeps_up_is_caught_up() -> None:
+def test_a_member_at_most_an_election_timeout_behind_is_caught_up() -> None:
     """It has what the log held an election timeout ago; the very end of the log nobody ever has under load."""
     leader = Leader("b")
     leader.tick(hear="b")
@@ -208,7 +210,7 @@ def test_who_keeps_up_is_caught_up() -> None:
     assert not leader.standing("b")["caught_up"]
 
 
-def test_what_the_log_held_in_an_earlier_leadership_is_not_enough() -> None:
+def test_a_new_leadership_resets_the_catch_up_index() -> None:
     """It may be far behind what holds by now: a new leader asks for all that it has, until it has led long enough."""
     leader = Leader("b", {"b": {LEARNER: ""}})
     leader.tick(2 * ELECTION, hear="b")
@@ -226,7 +228,7 @@ def test_what_the_log_held_in_an_earlier_leadership_is_not_enough() -> None:
     assert not leader.standing("b")["caught_up"]
 
 
-def test_who_is_probed_is_not_caught_up() -> None:
+def test_a_probed_member_is_not_caught_up() -> None:
     """It had everything, and its connection broke: whether anybody is there is to be found out first."""
     leader = Leader("b", {"b": {LEARNER: ""}})
     leader.tick(2 * ELECTION, hear="b")
@@ -237,14 +239,14 @@ def test_who_is_probed_is_not_caught_up() -> None:
     assert not leader.standing("b")["caught_up"]
 
 
-def test_who_was_never_heard_is_not_caught_up() -> None:
+def test_a_member_that_never_answered_is_not_caught_up() -> None:
     """What it has is not known."""
     leader = Leader()
     leader.tick(2 * ELECTION, hear="b")
     assert [False, True] == [leader.standing(node_id)["caught_up"] for node_id in "cb"]
 
 
-def test_a_change_that_would_cost_the_quorum() -> None:
+def test_a_change_that_would_cost_the_quorum_is_refused() -> None:
     """The words are those of :func:`objection`, about the standings of now."""
     leader = Leader()
     leader.tick(3 * ELECTION, hear="b")

@@ -136,7 +136,7 @@ def test_without_a_quorum_nothing_is_proposed(standings: Sequence[Standing]) -> 
     assert not proposed(standings)
 
 
-def test_whoever_is_alive_is_not_gone() -> None:
+def test_a_live_voter_never_counts_as_gone() -> None:
     """Also where the settings contradict each other."""
     standings = (voter("a"), voter("b"), voter("c", 0.5), learner("d"))
     assert () == appoint(standings, voters_max=3, replace_after_s=0.1, alive_within_s=1.0)
@@ -271,7 +271,7 @@ def test_voters_are_spread_over_the_zones(standings: Sequence[Standing], voters_
         ),
     ],
 )
-def test_what_would_cost_the_quorum_is_objected_to(
+def test_a_change_that_would_cost_the_quorum_is_refused(
     standings: Sequence[Standing], voters_after: str, expected: str | None
 ) -> None:
     """In a sentence that says which members are down, how many must be alive, and what to do."""
@@ -321,7 +321,7 @@ VOTERS_MAX = st.integers(1, 7)
 
 
 @given(clusters(), VOTERS_MAX)
-def test_appointed_are_never_fewer_and_never_too_many(standings: list[Standing], voters_max: int) -> None:
+def test_the_number_of_voters_stays_within_bounds(standings: list[Standing], voters_max: int) -> None:
     """Voters never become fewer, but for one of an even number, nor more than the maximum, unless there were more."""
     before = voters_of(standings)
     changes = changes_of(standings, voters_max)
@@ -330,7 +330,7 @@ def test_appointed_are_never_fewer_and_never_too_many(standings: list[Standing],
 
 
 @given(clusters(), VOTERS_MAX)
-def test_appointing_comes_to_rest(standings: list[Standing], voters_max: int) -> None:
+def test_role_changes_converge(standings: list[Standing], voters_max: int) -> None:
     """After the changes there is nothing more to do: votes are not passed on in circles."""
     changes = changes_of(standings, voters_max)
     if changes:
@@ -338,7 +338,7 @@ def test_appointing_comes_to_rest(standings: list[Standing], voters_max: int) ->
 
 
 @given(clusters(), VOTERS_MAX)
-def test_nothing_is_appointed_that_would_be_objected_to(standings: list[Standing], voters_max: int) -> None:
+def test_role_changes_keep_a_live_majority(standings: list[Standing], voters_max: int) -> None:
     """A majority of the voters before and of those after is alive, whenever something is proposed."""
     changes = changes_of(standings, voters_max)
     if changes:
@@ -347,7 +347,9 @@ def test_nothing_is_appointed_that_would_be_objected_to(standings: list[Standing
 
 
 @given(clusters(), VOTERS_MAX)
-def test_who_is_appointed_could_vote_and_who_is_dismissed_is_gone(standings: list[Standing], voters_max: int) -> None:
+def test_only_eligible_learners_are_promoted_and_only_gone_voters_demoted(
+    standings: list[Standing], voters_max: int
+) -> None:
     """Promoted is who is willing, alive and caught up; demoted is a voter that was silent for long."""
     early = 0
     known = {standing.node_id: standing for standing in standings}
@@ -377,7 +379,7 @@ def test_the_order_of_the_members_makes_no_difference(
 
 
 @given(clusters(), VOTERS_MAX)
-def test_no_place_stays_empty_that_somebody_could_take(standings: list[Standing], voters_max: int) -> None:
+def test_eligible_learners_fill_every_vacancy(standings: list[Standing], voters_max: int) -> None:
     """While a quorum lives, a candidate is left over only if no voter is gone and there is no room."""
     if objection(standings, voters_of(standings), alive_within_s=ALIVE_WITHIN_S) is not None:
         return

@@ -19,7 +19,7 @@ async def test_bytes_are_spread_over_time(autojump_clock: trio.abc.Clock) -> Non
     assert trio.current_time() - started == pytest.approx(5.0 - BURST_S)
 
 
-async def test_a_pause_is_made_up_for_only_in_part(autojump_clock: trio.abc.Clock) -> None:
+async def test_a_long_pause_allows_no_burst(autojump_clock: trio.abc.Clock) -> None:
     """Late wake-ups do not lower the rate, but a long pause does not allow a burst."""
     pacer = Pacer(1000)
     await trio.sleep_until(pacer.reserve(1000))
@@ -81,7 +81,7 @@ async def test_a_turn_and_a_cancellation_at_once_lose_no_turn() -> None:
             pass
 
 
-async def test_whoever_waits_may_say_so(autojump_clock: trio.abc.Clock, nursery: trio.Nursery) -> None:
+async def test_a_waiting_task_calls_reassure_regularly(autojump_clock: trio.abc.Clock, nursery: trio.Nursery) -> None:
     """A waiting task calls its ``reassure`` regularly, and keeps its place. If that raises, it loses its place."""
     turns = Turns(1)
     said: list[float] = []

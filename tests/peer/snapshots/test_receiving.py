@@ -50,7 +50,7 @@ async def follower(nursery: trio.Nursery) -> Follower:
     ],
     ids=range(14),
 )
-async def test_what_makes_no_snapshot_is_thrown_away(follower: Follower, frames: list[bytes]) -> None:
+async def test_an_invalid_snapshot_is_discarded(follower: Follower, frames: list[bytes]) -> None:
     """Incomplete, reordered or changed data is rejected and deleted, and the next snapshot is accepted."""
     channel = await begin(follower)
     assert NOTHING_YET == await channel.receive()
@@ -243,7 +243,7 @@ async def test_a_snapshot_in_its_last_sync_is_installed(nursery: trio.Nursery) -
     assert ["a", "d"] == [received.sender for received in follower.installed]
 
 
-async def test_a_peer_that_stops_throws_away_what_it_has() -> None:
+async def test_a_stopping_peer_discards_a_partial_snapshot() -> None:
     """If it stops during a transfer, the lock is released, and no file is open."""
     storage = WatchedStorage()
     async with trio.open_nursery() as nursery:
@@ -269,7 +269,7 @@ class Machine(StateMachine):
         pass
 
 
-async def test_a_snapshot_that_needs_another_machine_is_the_end_of_the_peer() -> None:
+async def test_a_snapshot_that_needs_another_machine_ends_the_peer() -> None:
     """The error ends the peer, so that the operator sees it."""
     storage = WatchedStorage()
     source = Replica(Machine())

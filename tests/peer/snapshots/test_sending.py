@@ -102,7 +102,7 @@ async def test_one_snapshot_at_a_time_goes_to_a_follower(follower: Follower, nur
     assert [("b", False)] == reports
 
 
-async def test_a_follower_that_has_as_much_refuses(follower: Follower) -> None:
+async def test_an_up_to_date_follower_refuses_a_snapshot(follower: Follower) -> None:
     """It does not replace its snapshot by an older one. Its core learns of the offer, and answers with its index."""
     channel = await begin(follower, index=9)
     assert encode_resume(0) == await channel.receive()
@@ -114,7 +114,7 @@ async def test_a_follower_that_has_as_much_refuses(follower: Follower) -> None:
     assert [9] == follower.known
 
 
-async def test_few_are_sent_at_once(follower: Follower, nursery: trio.Nursery) -> None:
+async def test_concurrent_transfers_are_limited(follower: Follower, nursery: trio.Nursery) -> None:
     """The others wait in the order of the requests, before they open a channel."""
     transport = Stopped(follower)
     sending, reports = sender(stored(state(1), 9), transport, Settings(snapshot_sends_max=2))
@@ -149,7 +149,7 @@ async def test_each_attempt_is_reported_once_also_when_cancelled(follower: Follo
     assert ["b"] == transport.asked
 
 
-async def test_all_together_keep_to_the_rate(autojump_clock: trio.abc.Clock, nursery: trio.Nursery) -> None:
+async def test_transfers_share_one_rate_limit(autojump_clock: trio.abc.Clock, nursery: trio.Nursery) -> None:
     """Twice as many take twice as long. A sender that sleeps sends keep-alive frames in time."""
     chunks = list(state(3000).snapshot())
     size = sum(map(len, chunks))
@@ -178,7 +178,7 @@ async def test_all_together_keep_to_the_rate(autojump_clock: trio.abc.Clock, nur
         assert all(channel.signs_of_life for channel in transport.opened)
 
 
-async def test_what_is_sent_can_be_watched(autojump_clock: trio.abc.Clock, follower: Follower) -> None:
+async def test_both_sides_report_the_progress_of_a_transfer(autojump_clock: trio.abc.Clock, follower: Follower) -> None:
     """Both sides have the start, the number of bytes and the time of the last progress."""
     chunks = list(state(3000).snapshot())
     size = sum(map(len, chunks))
@@ -200,7 +200,7 @@ async def test_what_is_sent_can_be_watched(autojump_clock: trio.abc.Clock, follo
     [((), ANSWER_MAX_S), ((encode_resume(0),), SILENCE_MAX_S), ((encode_resume(10**6),), ANSWER_MAX_S)],
     ids=["never-begins", "takes-nothing", "never-ends"],
 )
-async def test_a_follower_that_stopped_does_not_keep_others_from_theirs(
+async def test_a_stalled_follower_does_not_block_other_transfers(
     autojump_clock: trio.abc.Clock, follower: Follower, answers: tuple[bytes, ...], limit_s: float
 ) -> None:
     """If its process was stopped with an open connection, the transfer ends after a time limit, and is reported."""
@@ -213,7 +213,7 @@ async def test_a_follower_that_stopped_does_not_keep_others_from_theirs(
 
 
 @pytest.mark.parametrize("answer", [b"", b"\x01", b"\x01\x00", b"\x07", REFUSED + b"\xff"])
-async def test_an_answer_that_is_none_ends_the_attempt(follower: Follower, answer: bytes) -> None:
+async def test_an_invalid_answer_ends_the_transfer(follower: Follower, answer: bytes) -> None:
     """An invalid answer ends the transfer."""
     sending, reports = sender(stored(state(1), 9), Stopped(follower, answer))
     await sending.send("b", 1, 9)
@@ -281,7 +281,7 @@ class Answering:
         await self.theirs.send(last)
 
 
-async def test_who_asks_over_a_channel_gets_the_newest(follower: Follower, nursery: trio.Nursery) -> None:
+async def test_a_request_over_a_channel_gets_the_newest_snapshot(follower: Follower, nursery: trio.Nursery) -> None:
     """It gets the header, the chunks and the end. The call returns the sent snapshot, reports nothing to the core, and
     can be observed meanwhile."""
     sending, reports = sender(stored(state(3), 9), OneWay(follower))
@@ -295,9 +295,7 @@ async def test_who_asks_over_a_channel_gets_the_newest(follower: Follower, nurse
     assert {} == sending.joining
 
 
-async def test_what_the_other_side_has_is_not_sent_and_yet_vouched_for(
-    follower: Follower, nursery: trio.Nursery
-) -> None:
+async def test_the_digest_covers_skipped_chunks(follower: Follower, nursery: trio.Nursery) -> None:
     """The digest covers all chunks, also those that are not sent."""
     sending, _ = sender(stored(state(1000), 9), OneWay(follower))
     asker = Answering(nursery, had=5)
@@ -307,7 +305,7 @@ async def test_what_the_other_side_has_is_not_sent_and_yet_vouched_for(
     assert end_of(state(1000).snapshot()) == end
 
 
-async def test_who_asks_waits_for_its_turn_and_hears_so(
+async def test_a_waiting_requester_gets_keep_alive_frames(
     autojump_clock: trio.abc.Clock, follower: Follower, nursery: trio.Nursery
 ) -> None:
     """It gets keep-alive frames, so that it does not give up."""
@@ -325,7 +323,7 @@ async def test_who_asks_waits_for_its_turn_and_hears_so(
     assert end_of(state(1).snapshot()) == asker.frames[-1]
 
 
-async def test_who_asks_and_fails_is_told_why_not(
+async def test_a_failed_requested_transfer_ends_with_the_reason(
     autojump_clock: trio.abc.Clock, follower: Follower, nursery: trio.Nursery
 ) -> None:
     """If the other side rejects, is silent or leaves, the transfer ends with the reason, and frees its turn."""

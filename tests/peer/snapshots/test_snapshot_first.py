@@ -106,7 +106,7 @@ async def test_a_channel_that_breaks_leaves_an_empty_storage(
     ],
     ids=range(7),
 )
-async def test_what_is_no_snapshot_leaves_an_empty_storage(
+async def test_an_invalid_snapshot_leaves_an_empty_storage(
     nursery: trio.Nursery, storage: Storage, tmp_path: Path, frames: list[bytes]
 ) -> None:
     """This covers invalid frames, and chunks that do not match the digest."""
@@ -154,7 +154,7 @@ async def test_a_joiner_that_is_cancelled_leaves_an_empty_storage(storage: Stora
     expect_empty(storage, tmp_path)
 
 
-async def test_a_joiner_without_room_says_so(nursery: trio.Nursery, tmp_path: Path) -> None:
+async def test_a_joiner_with_a_full_disk_raises_the_disk_error(nursery: trio.Nursery, tmp_path: Path) -> None:
     """The caller gets the error of the disk unchanged."""
     storage = WatchedStorage()
     for chunks in (0, 5):
@@ -167,7 +167,7 @@ async def test_a_joiner_without_room_says_so(nursery: trio.Nursery, tmp_path: Pa
         expect_empty(storage, tmp_path)
 
 
-async def test_whoever_has_an_identity_does_not_join() -> None:
+async def test_an_initialized_storage_takes_no_first_snapshot() -> None:
     """Its log would contradict the snapshot."""
     storage = WatchedStorage()
     storage.initialize(IDENTITY, SnapshotMetadata(0, 0, metadata_at(0).membership))

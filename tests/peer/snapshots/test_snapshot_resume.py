@@ -53,7 +53,7 @@ async def break_off(follower: Follower, chunks: Iterable[bytes], *, term: int = 
     await trio.testing.wait_all_tasks_blocked()
 
 
-async def test_a_sender_goes_on_where_it_was_cut_off(autojump_clock: trio.abc.Clock, follower: Follower) -> None:
+async def test_a_broken_transfer_resumes(autojump_clock: trio.abc.Clock, follower: Follower) -> None:
     """Each chunk is sent about once, however often the channel breaks."""
     transport = OneWay(follower, frames=[6, 5, 5])
     sending, reports = sender(stored(LARGE, 9), transport)
@@ -72,7 +72,7 @@ async def test_a_sender_goes_on_where_it_was_cut_off(autojump_clock: trio.abc.Cl
     assert 0 == writers(follower)
 
 
-async def test_a_sender_that_was_silent_too_long_may_go_on(autojump_clock: trio.abc.Clock, follower: Follower) -> None:
+async def test_a_timed_out_sender_can_resume(autojump_clock: trio.abc.Clock, follower: Follower) -> None:
     """Its transfer has ended, but the chunks are kept."""
     channel = await begin(follower)
     assert encode_resume(0) == await channel.receive()
@@ -85,7 +85,7 @@ async def test_a_sender_that_was_silent_too_long_may_go_on(autojump_clock: trio.
     assert GO == await finish(channel, LARGE, had=1)
 
 
-async def test_a_later_leader_goes_on_with_what_another_began(
+async def test_a_new_leader_resumes_the_transfer_of_the_old_one(
     autojump_clock: trio.abc.Clock, follower: Follower
 ) -> None:
     """Equal logs give equal chunks. The new leader replaces the old one, even if that is still connected."""
@@ -105,7 +105,7 @@ async def test_a_later_leader_goes_on_with_what_another_began(
         await stalled.receive()
 
 
-async def test_senders_whose_chunks_differ_are_found_out(autojump_clock: trio.abc.Clock, follower: Follower) -> None:
+async def test_differing_chunks_of_two_senders_are_detected(autojump_clock: trio.abc.Clock, follower: Follower) -> None:
     """The digest is wrong, so nothing is installed or kept. The next attempt starts from the beginning and succeeds."""
     await break_off(follower, list(state(2000, value=1).snapshot())[:7])
     transport = OneWay(follower)
@@ -121,7 +121,7 @@ async def test_senders_whose_chunks_differ_are_found_out(autojump_clock: trio.ab
 
 
 @pytest.mark.parametrize("frames", [[], CHUNKS[7:], [b"more"], [*CHUNKS[7:], b"more"]], ids=range(4))
-async def test_an_end_too_early_or_too_late_is_found_out(
+async def test_a_wrong_number_of_chunks_is_detected(
     autojump_clock: trio.abc.Clock, follower: Follower, frames: list[bytes]
 ) -> None:
     """The number of chunks is checked as well."""
@@ -139,7 +139,7 @@ async def test_an_end_too_early_or_too_late_is_found_out(
 @pytest.mark.parametrize(
     "other", [metadata_at(10), metadata_at(8), SnapshotMetadata(9, 2, metadata_at(9).membership)], ids=range(3)
 )
-async def test_another_snapshot_puts_an_end_to_what_was_kept(
+async def test_another_snapshot_discards_the_kept_chunks(
     autojump_clock: trio.abc.Clock, follower: Follower, other: SnapshotMetadata
 ) -> None:
     """It starts from the beginning, and so does the first snapshot if it is sent again."""
@@ -158,7 +158,7 @@ async def test_another_snapshot_puts_an_end_to_what_was_kept(
     assert encode_resume(0) == await channel.receive()
 
 
-async def test_what_was_kept_goes_when_its_time_has_passed(autojump_clock: trio.abc.Clock, follower: Follower) -> None:
+async def test_kept_chunks_expire(autojump_clock: trio.abc.Clock, follower: Follower) -> None:
     """Until then, the lock is held, because the storage can write only one snapshot at a time."""
     for _ in range(2):
         await break_off(follower, CHUNKS[:7])
@@ -173,7 +173,7 @@ async def test_what_was_kept_goes_when_its_time_has_passed(autojump_clock: trio.
     assert GO == await finish(channel, LARGE)
 
 
-async def test_how_long_it_is_kept_is_a_setting(autojump_clock: trio.abc.Clock, nursery: trio.Nursery) -> None:
+async def test_the_retention_of_chunks_is_a_setting(autojump_clock: trio.abc.Clock, nursery: trio.Nursery) -> None:
     """The time counts from the loss of the sender."""
     follower = Follower(nursery, settings=Settings(snapshot_resume_s=5.0))
     await break_off(follower, CHUNKS[:7])
@@ -183,14 +183,14 @@ async def test_how_long_it_is_kept_is_a_setting(autojump_clock: trio.abc.Clock, 
     assert not follower.lock.locked()
 
 
-async def test_a_sender_of_an_earlier_term_does_not_go_on(autojump_clock: trio.abc.Clock, follower: Follower) -> None:
+async def test_a_sender_of_an_earlier_term_cannot_resume(autojump_clock: trio.abc.Clock, follower: Follower) -> None:
     """It is rejected, and the kept chunks stay."""
     await break_off(follower, CHUNKS[:7], term=5)
     assert REFUSED == (await (await begin(follower, term=4)).receive())[:1]
     assert encode_resume(7) == await (await begin(follower, term=5)).receive()
 
 
-async def test_a_peer_that_stops_throws_away_what_was_kept(autojump_clock: trio.abc.Clock) -> None:
+async def test_a_stopping_peer_discards_the_kept_chunks(autojump_clock: trio.abc.Clock) -> None:
     """No sender can continue after the end of the peer."""
     async with trio.open_nursery() as nursery:
         follower = Follower(nursery)
@@ -201,9 +201,7 @@ async def test_a_peer_that_stops_throws_away_what_was_kept(autojump_clock: trio.
     assert not follower.lock.locked()
 
 
-async def test_what_was_lost_on_the_way_to_the_end_is_asked_for_again(
-    autojump_clock: trio.abc.Clock, follower: Follower
-) -> None:
+async def test_a_lost_last_frame_is_resent_alone(autojump_clock: trio.abc.Clock, follower: Follower) -> None:
     """If only the last frame is missing, only that is sent."""
     await break_off(follower, CHUNKS)
     transport = OneWay(follower)
@@ -213,7 +211,7 @@ async def test_what_was_lost_on_the_way_to_the_end_is_asked_for_again(
     assert LARGE.digest() == follower.replica.digest()
 
 
-async def test_a_full_disk_ends_it_also_for_whoever_goes_on(autojump_clock: trio.abc.Clock, follower: Follower) -> None:
+async def test_a_full_disk_discards_the_kept_chunks(autojump_clock: trio.abc.Clock, follower: Follower) -> None:
     """Nothing is kept of a snapshot that could not be written."""
     assert isinstance(follower.storage, WatchedStorage)
     await break_off(follower, CHUNKS[:7])
@@ -227,9 +225,7 @@ async def test_a_full_disk_ends_it_also_for_whoever_goes_on(autojump_clock: trio
     assert [("b", True), ("b", False)] == reports
 
 
-async def test_a_snapshot_of_ones_own_waits_for_what_is_kept(
-    autojump_clock: trio.abc.Clock, follower: Follower
-) -> None:
+async def test_a_local_snapshot_waits_while_chunks_are_kept(autojump_clock: trio.abc.Clock, follower: Follower) -> None:
     """The storage does not allow two snapshots at the same time."""
     await break_off(follower, CHUNKS[:7])
     waited = trio.current_time()

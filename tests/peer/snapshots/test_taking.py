@@ -48,7 +48,9 @@ def log(last: int, *, snapshot: int, compacted: int = 0, data: int = 76) -> Memo
         (log(50, snapshot=0), 10, 10**6, 0),
     ],
 )
-def test_what_stays_of_the_log_behind_a_snapshot(image: MemoryStorage, entries: int, size: int, expected: int) -> None:
+def test_a_snapshot_keeps_a_bounded_tail_of_the_log(
+    image: MemoryStorage, entries: int, size: int, expected: int
+) -> None:
     """Entries for followers that lag a little stay, within a limit in bytes, and so do all entries that are not in the
     snapshot."""
     settings = Settings(trailing_entries=entries, trailing_bytes=size)

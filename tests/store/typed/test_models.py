@@ -71,7 +71,7 @@ def schema(kind: Any, **options: Any) -> Schema[Any]:
 
 
 @kinds
-def test_what_is_put_comes_back(kind: Any, part: Any) -> None:
+def test_models_round_trip(kind: Any, part: Any) -> None:
     """This covers every type. Values are stored with their types, not as text."""
     value = kind(name="a", tags={"y", "x"}, parts=[part(size=2), part()], ratio=1)
     one = schema(kind, version=2)
@@ -97,7 +97,7 @@ def test_what_is_put_comes_back(kind: Any, part: Any) -> None:
         ({"name": "a", "id": "00000000-0000-0000-0000-000000000005"}, r"id: expected UUID, found str|refuses it"),
     ],
 )
-def test_what_does_not_fit(kind: Any, part: Any, fields: dict[str, Any], reason: str) -> None:
+def test_mismatched_values_are_not_converted(kind: Any, part: Any, fields: dict[str, Any], reason: str) -> None:
     """Nothing is converted or ignored, whatever the library does by default."""
     with pytest.raises(SchemaError, match=reason.replace("{kind}", kind.__name__)) as caught:
         schema(kind).decode("key", {VERSION_ENTRY: 1, **fields})
@@ -112,7 +112,7 @@ def test_unknown_fields_may_be_ignored_and_versions_upgraded(kind: Any, part: An
 
 
 @kinds
-def test_what_is_put_is_of_the_class(kind: Any, part: Any) -> None:
+def test_objects_of_other_classes_are_refused(kind: Any, part: Any) -> None:
     """Objects of subclasses and other classes are rejected."""
     with pytest.raises(SchemaError, match=f"'key' cannot be put: expected {kind.__name__}, found {part.__name__}"):
         schema(kind).encode("key", part())
@@ -149,21 +149,21 @@ class Unchecked(pydantic.BaseModel):
     ],
 )
 @pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
-def test_what_could_not_be_read_again_is_not_put(value: Any, reason: str) -> None:
+def test_an_object_that_could_not_be_read_back_is_refused(value: Any, reason: str) -> None:
     """The put raises the error, not a later read."""
     with pytest.raises(SchemaError, match=reason):
         schema(type(value)).encode("key", value)
 
 
 @pytest.mark.parametrize(("kind", "library"), [(Struct, "msgspec"), (Model, "pydantic")])
-def test_a_library_that_is_missing(kind: Any, library: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_library_that_is_missing_is_named(kind: Any, library: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The error names what to install."""
     monkeypatch.setitem(sys.modules, library, None)
     with pytest.raises(ConfigurationError, match=rf"needs {library}, which .* install replikv\[{library}\]"):
         schema(kind)
 
 
-def test_models_of_the_first_pydantic() -> None:
+def test_pydantic_1_models_are_refused() -> None:
     """They are recognised, and rejected with a reason."""
 
     class Old(pydantic.v1.BaseModel):

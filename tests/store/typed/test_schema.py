@@ -18,6 +18,7 @@ import attrs
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.tiers import examples
 
 from replikv.errors import ConfigurationError, EncodingError, SchemaError
 from replikv.machine.values import decode_value, encode_value
@@ -37,7 +38,7 @@ class Level(enum.IntEnum):
     HIGH = 2
 
 
-class Rights(enum.Flag):
+class Rights(enum.Flag, boundary=enum.STRICT):  # not the default in early versions of Python 3.11
     READ = 1
     WRITE = 2
 
@@ -200,9 +201,9 @@ everything = st.builds(
 )
 
 
-@settings(max_examples=50)  # of thirty values each
+@settings(max_examples=examples(50))  # of thirty values each
 @given(everything)
-def test_what_is_put_comes_back(value: Everything) -> None:
+def test_objects_round_trip(value: Everything) -> None:
     """The object is equal, with the same types at every level."""
     back = returned(Everything, value)
     assert value == back
@@ -219,7 +220,7 @@ def test_equal_sets_are_stored_alike() -> None:
     assert stored[0] == stored[1]
 
 
-def test_attrs_classes() -> None:
+def test_attrs_classes_keep_their_aliases_and_validators() -> None:
     """Their own names for ``__init__`` and their validators are respected. Their library is not imported for other
     classes."""
     value = Machine("a", secret=5, parts=[Machine("b", volts=12)])
@@ -231,7 +232,7 @@ def test_attrs_classes() -> None:
         schema(Machine).decode("m", {VERSION_ENTRY: 1, "name": "a", "parts": [{"name": "b", "volts": -1}]})
 
 
-def test_a_class_within_itself() -> None:
+def test_recursive_classes_are_supported() -> None:
     """Values may be nested up to the limit. An object that contains itself is rejected."""
     tree = Node("root", [Node("a", [Node("b")]), Node("c")])
     assert tree == returned(Node, tree)
@@ -240,7 +241,7 @@ def test_a_class_within_itself() -> None:
         schema(Node).encode("t", tree)
 
 
-def test_a_default_that_is_not_stored() -> None:
+def test_a_missing_field_gets_its_default() -> None:
     """A field with a default may be missing, because it is new or was left out."""
     assert User("Ann") == schema(User).decode("key", {VERSION_ENTRY: 1, "name": "Ann"})
 
@@ -251,7 +252,7 @@ class Number:
     other: int | float = 0
 
 
-def test_of_an_int_int_knows_better_than_float() -> None:
+def test_an_int_stays_an_int_in_a_union_with_float() -> None:
     """In a union of both, it stays an int of any size, whatever their order."""
     for number in (2**60 + 1, 1.5):
         again = returned(Number, Number(number, number))
@@ -302,7 +303,7 @@ def test_floats_are_numbers() -> None:
         ({"text": "", 5: 1}, "5", "Everything has no such field"),
     ],
 )
-def test_what_is_stored_and_does_not_fit(fields: dict[Any, Any], field: str, reason: str) -> None:
+def test_a_mismatched_stored_value_is_reported_in_detail(fields: dict[Any, Any], field: str, reason: str) -> None:
     """The error has the key, the class, the field, the expected type and the stored value."""
     stored = {VERSION_ENTRY: 1, **fields}
     with pytest.raises(SchemaError) as caught:
@@ -313,7 +314,7 @@ def test_what_is_stored_and_does_not_fit(fields: dict[Any, Any], field: str, rea
 
 
 @pytest.mark.parametrize("stored", [None, [], "text", 5])
-def test_what_is_no_dict(stored: object) -> None:
+def test_a_stored_non_dict_is_reported_with_its_type(stored: object) -> None:
     """The error has the type of the stored value."""
     with pytest.raises(SchemaError, match="under 'k' is no User: expected a dict of its fields, found"):
         schema(User).decode("k", stored)
@@ -329,14 +330,14 @@ def test_what_is_no_dict(stored: object) -> None:
         (None, "expected User, found None"),
     ],
 )
-def test_what_is_put_and_does_not_fit(value: Any, reason: str) -> None:
+def test_a_put_checks_the_annotations(value: Any, reason: str) -> None:
     """The put checks the annotations, so that no later read fails."""
     with pytest.raises(SchemaError, match=f"'ann' cannot be put: {reason}") as caught:
         schema(User).encode("ann", value)
     assert value is caught.value.value
 
 
-def test_an_object_without_one_of_its_fields() -> None:
+def test_an_object_without_one_of_its_fields_is_refused() -> None:
     """The field was deleted from the object, or never set."""
     ann = User("Ann")
     del ann.name
@@ -385,13 +386,13 @@ def test_older_versions_become_the_present_one() -> None:
         ({VERSION_ENTRY: 0}, "schema-version: expected an int of at least 1, found int 0"),
     ],
 )
-def test_versions_that_do_not_fit(stored: dict[str, Any], reason: str) -> None:
+def test_versions_that_do_not_fit_are_refused(stored: dict[str, Any], reason: str) -> None:
     """This covers a newer version, one without an upgrade, and a failing upgrade."""
     with pytest.raises(SchemaError, match=reason):
         schema(User, version=3, upgrade={2: full_name}).decode("key", stored)
 
 
-def test_an_upgrade_that_returns_no_dict() -> None:
+def test_an_upgrade_that_returns_no_dict_is_an_error() -> None:
     """For example one that changes the fields in place, and returns None."""
     with pytest.raises(SchemaError, match="the upgrade of version 1 must return a dict, not None"):
         schema(User, version=2, upgrade={1: lambda _: None}).decode("key", {VERSION_ENTRY: 1})
@@ -408,7 +409,7 @@ def test_an_upgrade_that_returns_no_dict() -> None:
         (2, [full_name], "upgrade must be a dict"),
     ],
 )
-def test_versions_that_make_no_sense(version: int, upgrade: Any, reason: str) -> None:
+def test_invalid_versions_are_refused(version: int, upgrade: Any, reason: str) -> None:
     """The error is raised when the map is created, not at the first old value."""
     with pytest.raises(ConfigurationError, match=reason):
         schema(User, version=version, upgrade=upgrade)
@@ -436,7 +437,7 @@ def test_versions_that_make_no_sense(version: int, upgrade: Any, reason: str) ->
         (Literal[Colour.RED], "a Literal that is stored has"),
     ],
 )
-def test_a_field_that_cannot_be_stored(annotation: Any, reason: str) -> None:
+def test_a_field_that_cannot_be_stored_is_refused(annotation: Any, reason: str) -> None:
     """The error is raised when the map is created, and names the field and an alternative."""
     made = dataclasses.make_dataclass("Made", [("field", annotation)])
     with pytest.raises(ConfigurationError, match=reason):
@@ -481,13 +482,13 @@ class Unannotated:
         (Unannotated, "Unannotated.name has no annotation"),
     ],
 )
-def test_a_class_that_cannot_be_stored(record_class: Any, reason: str) -> None:
+def test_a_class_that_cannot_be_stored_is_refused(record_class: Any, reason: str) -> None:
     """The error is raised when the map is created."""
     with pytest.raises(ConfigurationError, match=reason):
         schema(record_class)
 
 
-def test_annotations_that_cannot_be_read() -> None:
+def test_annotations_that_cannot_be_read_are_refused() -> None:
     """The annotation has a local name of the function that defines the class."""
 
     @dataclasses.dataclass
@@ -541,7 +542,7 @@ def test_a_datetime_keeps_the_zone_that_its_field_is_annotated_with() -> None:
         )
 
 
-def test_a_datetime_without_a_zone_where_one_belongs() -> None:
+def test_a_naive_datetime_is_refused_for_a_field_with_a_zone() -> None:
     """Its moment is unknown, so puts and reads reject it."""
     schema = Schema(Meeting, 1, {}, False)
     naive = datetime.datetime(2024, 3, 30, 12)

@@ -76,7 +76,7 @@ async def test_operations_take_and_give_objects(store: Store, users: TypedStore[
     assert 0 == len(users)
 
 
-async def test_reads_of_the_replica(store: Store, users: TypedStore[User]) -> None:
+async def test_local_reads_have_sorted_relative_keys(store: Store, users: TypedStore[User]) -> None:
     """Keys are relative to the prefix, and sorted."""
     await store.put("other", 1)
     await users.update({"ann": ANN, "bob": BOB})
@@ -131,7 +131,7 @@ async def test_an_object_that_is_far_too_large_is_refused_at_once(store: Store) 
         await heaps.update({str(number): far for number in range(2000)})
 
 
-async def test_what_is_stored_and_does_not_fit(store: Store, users: TypedStore[User]) -> None:
+async def test_a_mismatched_stored_value_raises_and_can_be_corrected(store: Store, users: TypedStore[User]) -> None:
     """Readers of the value get an error. The key can be listed, and the value corrected."""
     await store.put("users/bad", {VERSION_ENTRY: 1, "name": 5})
     await users.put("good", ANN)
@@ -155,7 +155,7 @@ async def test_what_is_stored_and_does_not_fit(store: Store, users: TypedStore[U
     assert [ANN] == list(users.values())
 
 
-async def test_compare_and_set_of_what_was_read(store: Store) -> None:
+async def test_compare_and_set_accepts_an_object_that_was_read(store: Store) -> None:
     """It succeeds even if the value is stored in another form than a new put would have."""
     users = store.typed("", User, version=2, upgrade={1: lambda fields: fields | {"age": 7}}, ignore_unknown=True)
     await store.update({"old": {VERSION_ENTRY: 1, "name": "Ann"}, "more": {VERSION_ENTRY: 2, "name": "Bob", "hat": 1}})
@@ -188,7 +188,7 @@ async def test_compare_and_set_of_an_object_with_a_nan(store: Store) -> None:
     assert "1" not in sensors
 
 
-async def test_what_does_not_fit_is_left_out(store: Store, users: TypedStore[User]) -> None:
+async def test_on_error_skips_mismatched_values(store: Store, users: TypedStore[User]) -> None:
     """``on_error`` gets the errors, and the iteration continues with later values."""
     await users.put("ann", ANN)
     await store.typed("users/", User, version=2, upgrade={1: dict}).put("ben", BOB)
@@ -311,7 +311,7 @@ async def test_a_watch_takes_the_options_of_the_store(
         second.cancel()
 
 
-def test_there_are_no_other_options() -> None:
+def test_the_tests_cover_all_watch_options() -> None:
     """The tests cover all options of watches and subscriptions."""
     names = {name for options in OPTIONS for name in options}
     for typed, plain, others in (
@@ -339,7 +339,7 @@ async def test_reads_take_the_options_of_the_store(users: TypedStore[User], opti
     assert expected == [key for key, _ in users.items(**options)]
 
 
-async def test_objects_are_the_readers_own(users: TypedStore[User]) -> None:
+async def test_readers_get_copies_of_objects(users: TypedStore[User]) -> None:
     """Changes of an object after a read or a put do not change the stored value."""
     ann = User("Ann")
     await users.put("ann", ann)
@@ -348,7 +348,7 @@ async def test_objects_are_the_readers_own(users: TypedStore[User]) -> None:
     assert 0 == users["ann"].age
 
 
-async def test_two_versions_beside_each_other(store: Store, replicator: LocalReplicator) -> None:
+async def test_two_schema_versions_coexist_during_an_upgrade(store: Store, replicator: LocalReplicator) -> None:
     """During a rolling upgrade, the new process reads both versions, and the old one gets an error with the reason."""
 
     @dataclasses.dataclass
@@ -388,7 +388,7 @@ if TYPE_CHECKING:
     def takes_int(number: int) -> Any: ...
 
 
-async def test_whatever_is_set_has_its_lease(users: TypedStore[User]) -> None:
+async def test_every_call_that_sets_a_key_applies_its_lease(users: TypedStore[User]) -> None:
     """Each operation that sets a key attaches it to the given lease, or to none."""
     lease = await users.untyped.grant_lease(10)
     for number in (lease, None):
@@ -403,7 +403,7 @@ async def test_whatever_is_set_has_its_lease(users: TypedStore[User]) -> None:
         users.watch(since=1, snapshot=True)
 
 
-async def test_leases_and_filters_are_those_of_the_store(store: Store, users: TypedStore[User]) -> None:
+async def test_leases_and_filters_work_as_in_the_store(store: Store, users: TypedStore[User]) -> None:
     """Every put accepts a lease, and a watch accepts a key, a range, kinds and marks."""
     told: list[str] = []
     async with (

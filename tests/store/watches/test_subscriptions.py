@@ -178,7 +178,7 @@ async def test_only_compacted_changes_are_missed(store: Store, replicator: Local
     assert notes.errors[1].revision == 40
 
 
-async def test_floor_that_rises_before_it_continues_is_no_end(store: Store, replicator: LocalReplicator) -> None:
+async def test_a_subscription_survives_a_second_compaction(store: Store, replicator: LocalReplicator) -> None:
     """If the revision of an error is compacted meanwhile, another error follows, and then changes."""
     notes = Notes()
     with structlog.testing.capture_logs():
@@ -274,7 +274,7 @@ async def test_closing_cluster_ends_subscriptions_quietly(
 
 @pytest.mark.parametrize("end", ["cancelled", "closed"])
 @pytest.mark.parametrize("failing", ["callback", "on_error"])
-async def test_what_fails_while_a_callback_is_cancelled_stays_inside(end: str, failing: str) -> None:
+async def test_an_error_in_a_cancelled_callback_does_not_propagate(end: str, failing: str) -> None:
     """A nursery of the callback raises it in a group with the cancellation. It is logged, and affects nothing else."""
     notes = Notes()
 
@@ -375,7 +375,9 @@ async def test_a_revision_that_does_not_exist_ends_the_subscription(store: Store
     assert [] == notes.changes
 
 
-async def test_a_bookmark_of_another_peer_is_right(store: Store, replicator: LocalReplicator) -> None:
+async def test_a_subscription_resumes_from_a_revision_of_another_peer(
+    store: Store, replicator: LocalReplicator
+) -> None:
     """This replica has not reached it: earlier changes are not repeated."""
     notes = Notes()
     replicator.fall_behind()

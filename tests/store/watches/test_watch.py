@@ -154,7 +154,7 @@ async def test_scoped_watch_has_relative_keys_everywhere(store: Store) -> None:
         assert [("y", 3, 2)] == await take(past, 1) == await take(state, 1) == await take(live, 1)
 
 
-async def test_key_is_that_key_only(store: Store) -> None:
+async def test_a_key_watch_matches_only_that_key(store: Store) -> None:
     """This holds for live changes, the history and the state, in scopes, and for the empty key."""
     await store.update({"": 0, "a": 1, "aa": 2, "b": 3})
     async with (
@@ -203,7 +203,7 @@ async def test_ranges_begin_and_end_at_their_bounds(store: Store) -> None:
             assert await has_nothing(changes)
 
 
-async def test_kinds_are_those_that_are_asked_for(store: Store, replicator: LocalReplicator) -> None:
+async def test_kinds_filter_the_changes(store: Store, replicator: LocalReplicator) -> None:
     """This holds for live changes, for the history, and for the state, which has only puts."""
     await store.put("old", 0)
     async with (
@@ -246,7 +246,7 @@ async def test_previous_values_can_be_left_out(store: Store) -> None:
 # -- since -------------------------------------------------------------------------------------------------------------
 
 
-async def test_since_is_what_came_after_it(store: Store) -> None:
+async def test_since_yields_the_changes_after_its_revision(store: Store) -> None:
     """The history comes first, then live changes, without a gap or a repetition."""
     for number in range(1, 6):
         await store.put("key", number)
@@ -267,7 +267,7 @@ async def test_history_is_read_in_slices_of_the_buffer(store: Store, replicator:
         assert [("key", number, number) for number in range(1501, 4001)] == await take(changes, 2500)
 
 
-async def test_history_without_a_match_is_passed_by(store: Store, replicator: LocalReplicator) -> None:
+async def test_history_without_a_match_is_skipped(store: Store, replicator: LocalReplicator) -> None:
     """A rare prefix is found behind thousands of other changes, with checkpoints between."""
     replicator.sweep(*(put("other", number) for number in range(5000)), put("rare", 1))
     ticks = 0
@@ -395,7 +395,7 @@ async def test_a_cache_that_is_changed_by_revisions_is_never_half_new(
 # -- snapshot=True -----------------------------------------------------------------------------------------------------
 
 
-async def test_snapshot_is_the_state_and_what_follows(store: Store) -> None:
+async def test_snapshot_yields_the_state_and_then_changes(store: Store) -> None:
     """The state in key order as puts of one revision, unchanged by what happens meanwhile, then that."""
     await store.update({"a": 1, "b": 2, "c": 3})
     await store.put("b", 4)
@@ -408,14 +408,14 @@ async def test_snapshot_is_the_state_and_what_follows(store: Store) -> None:
         assert [("a", 6, 5)] == await take(changes, 1)
 
 
-async def test_snapshot_of_nothing_goes_live(store: Store) -> None:
+async def test_an_empty_snapshot_is_followed_by_live_changes(store: Store) -> None:
     """The watch continues with live changes."""
     async with store.watch("x", snapshot=True) as changes:
         await store.put("x", 1)
         assert [("x", 1, 1)] == await take(changes, 1)
 
 
-async def test_snapshot_is_left_in_time_or_compacted(store: Store, replicator: LocalReplicator) -> None:
+async def test_a_snapshot_read_too_slowly_raises_compacted_error(store: Store, replicator: LocalReplicator) -> None:
     """A reader gets CompactedError if the floor passes the revision of the state before it has read everything."""
     await store.update({"a": 1, "b": 2})
     async with store.watch(snapshot=True, buffer=1) as changes:
@@ -474,7 +474,7 @@ async def test_slow_reader_stalls_nothing_else(store: Store) -> None:
         assert len(slow._ready or ()) == 5
 
 
-async def test_reader_of_a_busy_map_keeps_up(store: Store) -> None:
+async def test_reader_of_a_busy_map_keeps_up(store: Store, autojump_clock: trio.abc.Clock) -> None:
     """Dozens of changes are applied per turn, and the reader takes as many: a buffer of two sweeps is enough.
 
     Its steps are checkpoints, and other tasks run.
@@ -513,7 +513,7 @@ async def test_steps_without_a_pause_are_bounded(
     assert 0 == hub.spare_steps
 
 
-async def test_cancelled_step_takes_no_change_without_a_pause_either(store: Store, replicator: LocalReplicator) -> None:
+async def test_a_cancelled_step_consumes_no_buffered_change(store: Store, replicator: LocalReplicator) -> None:
     """A step without a pause is cancelled, too."""
     async with store.watch() as changes:
         replicator.sweep(put("a", 1), put("a", 2), put("a", 3))
@@ -570,7 +570,7 @@ async def test_coalesced_changes_are_the_newest_with_the_last_value_given(
         assert await has_nothing(changes)
 
 
-async def test_coalesced_keys_may_come_and_go(store: Store, replicator: LocalReplicator) -> None:
+async def test_creations_and_deletions_are_coalesced(store: Store, replicator: LocalReplicator) -> None:
     """A key that was made and deleted gives a delete without a previous value.
 
     A key that was deleted and made again had one.
@@ -631,7 +631,7 @@ async def test_the_state_has_the_entries_of_its_keys(store: Store) -> None:
 # -- progress ----------------------------------------------------------------------------------------------------------
 
 
-async def test_progress_on_request(store: Store) -> None:
+async def test_progress_is_sent_on_request(store: Store) -> None:
     """One mark, with the newest revision, after all changes.
 
     Another one after the next request, though nothing has changed.
@@ -715,7 +715,7 @@ async def test_marks_at_the_end_of_the_state_and_of_the_history(store: Store, re
 
 
 @pytest.mark.parametrize("settings", [Settings(watch_progress_interval_s=5.0)])
-async def test_marks_when_there_are_no_changes(
+async def test_an_idle_watch_gets_progress_marks(
     store: Store, replicator: LocalReplicator, autojump_clock: trio.abc.Clock
 ) -> None:
     """After the interval, and only if other keys have changed.
@@ -743,7 +743,9 @@ async def test_marks_when_there_are_no_changes(
         assert [("a", 2, 5)] == await take(changes, 1)
 
 
-async def test_no_mark_below_since(hub: WatchHub, replicator: LocalReplicator, autojump_clock: trio.abc.Clock) -> None:
+async def test_no_progress_mark_is_below_since(
+    hub: WatchHub, replicator: LocalReplicator, autojump_clock: trio.abc.Clock
+) -> None:
     """The replica may be behind ``since`` of a subscription. A watch from such a mark would repeat changes."""
     options = WatchOptions(select("", "a", None, None, None, None), progress=True)
     with contextlib.closing(hub.open(options, since=3)) as changes:
@@ -953,7 +955,7 @@ async def test_every_change_wakes_a_task(store: Store, nursery: trio.Nursery, re
         assert [1, 2, 3] == sorted(taken)
 
 
-async def test_closed_watch_gives_nothing_that_was_on_its_way(store: Store, replicator: LocalReplicator) -> None:
+async def test_a_closed_watch_yields_no_pending_change(store: Store, replicator: LocalReplicator) -> None:
     """A task that was woken for a change does not get it after the block has ended."""
     async with trio.open_nursery() as tasks:
 

@@ -50,7 +50,7 @@ async def cost_us(store: Store, tasks: int, puts: int, keys: list[str]) -> float
         pytest.param(50, KEYS, 3.0, id="fifty-tasks-to-all-of-them"),
     ],
 )
-async def test_what_ten_thousand_watches_add_to_a_put(tasks: int, keys: list[str], limit: float) -> None:
+async def test_ten_thousand_watches_at_most_double_the_cost_of_a_put(tasks: int, keys: list[str], limit: float) -> None:
     """A put to a watched key costs at most twice the time of a put without watches, in a cluster of one in memory. In
     the worst case, fifty puts share a turn of the peer, and each wakes another task that is not in the processor's
     caches. That costs about twice the time, and three times on a busy machine. The best of several rounds counts."""

@@ -6,6 +6,7 @@ import random
 import time
 from typing import Any, TypeAlias
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from local_replicator import LocalReplicator
@@ -36,7 +37,7 @@ def matches(arguments: Arguments, key: str) -> bool:
 
 
 @given(st.lists(st.tuples(SELECTIONS, st.integers(0, 20)), max_size=25))
-def test_a_change_finds_exactly_those_that_it_is_for(steps: list[tuple[Arguments, int]]) -> None:
+def test_a_change_finds_exactly_its_matching_watches(steps: list[tuple[Arguments, int]]) -> None:
     """It finds each matching watch once. After the last removal, the index is empty."""
     hub = WatchHub(LocalReplicator())
     index = WatchIndex()
@@ -62,7 +63,7 @@ def test_a_change_finds_exactly_those_that_it_is_for(steps: list[tuple[Arguments
     st.dictionaries(st.tuples(WORD, STOP), st.integers(), max_size=12),
     st.lists(st.tuples(WORD, STOP), max_size=12),
 )
-def test_intervals_are_those_that_a_key_is_in(items: dict[tuple[str, str | None], int], gone: Any) -> None:
+def test_a_lookup_finds_all_intervals_that_contain_the_key(items: dict[tuple[str, str | None], int], gone: Any) -> None:
     """The result equals a search through all intervals, also for empty and unbounded ones."""
     intervals: Intervals[int] = Intervals()
     for ends, item in items.items():
@@ -77,6 +78,7 @@ def test_intervals_are_those_that_a_key_is_in(items: dict[tuple[str, str | None]
     assert bool(items) is bool(intervals)
 
 
+@pytest.mark.slow
 def test_intervals_are_balanced() -> None:
     """In any order of additions, ten thousand intervals have a depth of at most forty."""
 
@@ -93,6 +95,7 @@ def test_intervals_are_balanced() -> None:
         assert ["05000"] == intervals.at("05000/x")
 
 
+@pytest.mark.slow
 def test_watches_that_do_not_match_cost_nothing() -> None:
     """A search takes about as long among ten thousand watches of each sort as among ten."""
 
@@ -105,16 +108,17 @@ def test_watches_that_do_not_match_cost_nothing() -> None:
                 index.add(Watch(hub, WatchOptions(select("", *arguments, None)), 0))
         best = float("inf")
         for _ in range(20):
-            began = time.perf_counter()
+            began = time.process_time()
             for _ in range(200):
                 assert 3 == len(index.audiences_of("00007"))
-            best = min(best, time.perf_counter() - began)
+            best = min(best, time.process_time() - began)
         return best
 
     assert duration_s(10_000) < 10 * duration_s(10)
 
 
-def test_to_leave_costs_the_same_however_many_watch_the_same_keys() -> None:
+@pytest.mark.slow
+def test_removing_a_watch_costs_the_same_for_shared_keys() -> None:
     """Removing many watches of one prefix takes about as long as removing watches of different prefixes, in any
     order."""
 

@@ -8,14 +8,24 @@ block::
     with planted("vote-twice"):
         assert find("vote-twice", range(50)) is not None
 
-The bugs of consensus are in ``elections``, ``replication``, ``reads`` and ``membership``. Those of the log on disk and
-of snapshot files are in ``storage``, those of the replicated state in ``machine``, and those of lease deadlines in
-``leases``.
+Each module has the bugs of one part of a peer.
 """
 
 from __future__ import annotations
 
-from replikv.testing.simulator.planted import elections, leases, machine, membership, reads, replication, storage
+from replikv.testing.simulator.planted import (
+    elections,
+    failover,
+    founding,
+    joining,
+    leases,
+    machine,
+    membership,
+    reads,
+    replication,
+    storage,
+    transfers,
+)
 from replikv.testing.simulator.planted.catalogue import CATALOGUE, Bug, bug, find, planted
 
 __all__ = [
@@ -23,7 +33,10 @@ __all__ = [
     "Bug",
     "bug",
     "elections",
+    "failover",
     "find",
+    "founding",
+    "joining",
     "leases",
     "machine",
     "membership",
@@ -31,4 +44,5 @@ __all__ = [
     "reads",
     "replication",
     "storage",
+    "transfers",
 ]

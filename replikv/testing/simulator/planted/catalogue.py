@@ -11,7 +11,7 @@ from replikv.testing.simulator.options import FAULT_GROUPS, Options
 from replikv.testing.simulator.patching import Patch
 from replikv.testing.simulator.simulation import Report, run
 
-__all__ = ["CALM", "CATALOGUE", "Bug", "bug", "find", "planted"]
+__all__ = ["CALM", "CATALOGUE", "SMALL", "Bug", "bug", "find", "planted"]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -33,6 +33,21 @@ CATALOGUE: Final[dict[str, Bug]] = {}
 CALM: Final[dict[str, object]] = dict.fromkeys(sorted(set().union(*FAULT_GROUPS)), 0)
 """No faults at all: for bugs that need few kinds of faults in a cluster without others."""
 
+SMALL: Final = CALM | {"peers": 3, "spares": 0, "clients": 2, "holders": 0, "chaos_s": 8, "election_heartbeats": 5}
+"""The same, in a short run of a small cluster."""
+
+_USUAL: Final = {
+    "start": "members",
+    "disaster": "none",
+    "in_memory": 0,
+    "workers": 0,
+    "late_starts": 0,
+    "absences": 0,
+    "users": 0,
+    "calm_s": 25,
+}
+"""Most bugs need a cluster with disks that works most of the time."""
+
 
 def bug(
     options: dict[str, object] | None = None, /, *, seeds: int = 20, **others: object
@@ -41,7 +56,7 @@ def bug(
 
     def enter(plant: Callable[[Patch], None]) -> Callable[[Patch], None]:
         name = plant.__name__.replace("_", "-")
-        described = {option: str(value) for option, value in {**(options or {}), **others}.items()}
+        described = {option: str(value) for option, value in {**_USUAL, **(options or {}), **others}.items()}
         CATALOGUE[name] = Bug(name, (plant.__doc__ or "").strip(), seeds, described, plant)
         return plant
 

@@ -24,7 +24,7 @@ from replikv.raft.quorum import VoteResult
 from replikv.raft.roles import Role
 from replikv.raft.stable import MemoryStorage
 from replikv.testing.simulator.patching import Patch
-from replikv.testing.simulator.planted.catalogue import CALM, bug
+from replikv.testing.simulator.planted.catalogue import SMALL, bug
 
 __all__: list[str] = []
 
@@ -104,17 +104,7 @@ def vote_for_any_log(patch: Patch) -> None:
     patch.set(RaftLog, "is_up_to_date", lambda self, index, term: True)
 
 
-@bug(
-    seeds=60,
-    peers=5,
-    spares=0,
-    heartbeat_s=0.05,
-    election_heartbeats=5,
-    loss=0.3,
-    duplication=0.5,
-    late=0.3,
-    depositions=0.5,
-)
+@bug(SMALL, peers=5, clients=0, heartbeat_s=0.05, loss=0.1, duplication=0.8, late=0.5, transfers=8, seeds=60)
 def count_a_stale_vote(patch: Patch) -> None:
     """A vote of an older term counts in the current one (little-raft#44)."""
 
@@ -191,7 +181,7 @@ def lead_on_without_a_quorum(patch: Patch) -> None:
     patch.set(leader, "_still_leading", lambda raft: raft.tracker.membership.is_voter(raft.id))
 
 
-@bug(CALM | {"peers": 3, "spares": 0, "transfers": 0.5, "loss": 0.3}, seeds=30)
+@bug(SMALL, loss=0.5, transfers=10, chaos_s=6, heartbeat_s=0.05, election_heartbeats=10, clients=1, think_s=3, seeds=30)
 def ignore_leaders_of_older_terms(patch: Patch) -> None:
     """A leader of an older term never learns the newer one: nodes in that term have no leader (canonical/raft#279)."""
     patch.set(Raft, "_take_term", _take_no_older_term)

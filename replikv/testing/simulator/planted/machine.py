@@ -19,7 +19,7 @@ from replikv.machine.sessions import Sessions
 from replikv.peer.applier import Applier
 from replikv.store.watches.selection import Selection
 from replikv.testing.simulator.patching import Patch
-from replikv.testing.simulator.planted.catalogue import bug
+from replikv.testing.simulator.planted.catalogue import SMALL, bug
 
 __all__: list[str] = []
 
@@ -84,7 +84,7 @@ def evict_sessions_by_the_local_clock(patch: Patch) -> None:
     right = patch.set(Sessions, "register", wrong)
 
 
-@bug(seeds=30, apply_look_s=0.0004, snapshot_log_entries=8, clients=8, think_s=0.1, crashes=0.3)
+@bug(SMALL, apply_look_s=0.002, turn_s=0.02, snapshot_log_entries=8, clients=12, think_s=0.02, crashes=0.3, seeds=30)
 def take_a_snapshot_within_an_entry(patch: Patch) -> None:
     """The state of a snapshot is newer than its index (etcd#13766)."""
     patch.set(Applier, "at_boundary", property(lambda self: True))

@@ -14,7 +14,7 @@ from replikv.raft.progress import Tracker
 from replikv.raft.quorum import committed_index, vote_result
 from replikv.raft.stable import MemoryStorage
 from replikv.testing.simulator.patching import Patch
-from replikv.testing.simulator.planted.catalogue import bug
+from replikv.testing.simulator.planted.catalogue import SMALL, bug
 
 __all__: list[str] = []
 
@@ -25,7 +25,7 @@ def count_one_majority_in_a_joint_change(patch: Patch) -> None:
     patch.set(progress, "joint_committed_index", lambda voters, outgoing, match: committed_index(voters, match))
 
 
-@bug(seeds=60, depositions=1, changes=2, spares=2, peers=5, write_s=0.05, bit_flips=0)
+@bug(SMALL, peers=5, clients=0, changes=3, transfers=8, loss=0.1, heartbeat_s=0.1, seeds=60)
 def forget_the_outgoing_voters_in_elections(patch: Patch) -> None:
     """In a joint configuration, elections need no majority of the outgoing voters (thesis 4.3)."""
     patch.set(progress, "joint_vote_result", lambda voters, outgoing, votes: vote_result(voters, votes))
@@ -91,7 +91,7 @@ def change_several_voters_at_once(patch: Patch) -> None:
     right = patch.set(changer, "apply_change", wrong)
 
 
-@bug(seeds=30, changes=1.5, transfers=2, spares=2, peers=5, write_s=0.05, delay_s=0.02, bit_flips=0)
+@bug(SMALL, peers=5, changes=3, transfers=8, write_s=0.05, delay_s=0.02, heartbeat_s=0.1, calm_s=12, seeds=30)
 def leave_a_joint_configuration_at_once_or_never(patch: Patch) -> None:
     """Only the leader at its begin leaves a joint configuration, and only without a transfer (etcd#12136)."""
 

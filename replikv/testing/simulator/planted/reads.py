@@ -12,7 +12,7 @@ from replikv.raft.core import Raft
 from replikv.raft.reads import ReadLease
 from replikv.raft.roles import Role
 from replikv.testing.simulator.patching import Patch
-from replikv.testing.simulator.planted.catalogue import CALM, bug
+from replikv.testing.simulator.planted.catalogue import CALM, SMALL, bug
 
 __all__: list[str] = []
 
@@ -44,7 +44,14 @@ def answer_reads_at_the_index_of_their_answer(patch: Patch) -> None:
 
 
 @bug(
-    CALM | {"peers": 3, "depositions": 0.3, "late": 0.3, "drift": 0.3, "reads": 0.9, "clients": 8, "think_s": 0.1},
+    SMALL,
+    depositions=1,
+    late=0.3,
+    heartbeat_s=0.05,
+    reads=0.9,
+    clients=8,
+    think_s=0.1,
+    request_timeout_s=0.5,
     seeds=100,
 )
 def confirm_reads_by_old_heartbeats(patch: Patch) -> None:
@@ -84,31 +91,17 @@ def keep_the_lease_of_a_deposed_leader(patch: Patch) -> None:
     patch.set(ReadLease, "holds", lambda self, now: now is not None and self.expires > -math.inf)
 
 
-@bug(
-    CALM
-    | {
-        "peers": 3,
-        "stalls": 1.5,
-        "lease_reads": True,
-        "heartbeat_s": 0.1,
-        "election_heartbeats": 5,
-        "turn_s": 0.05,
-        "reads": 0.5,
-        "clients": 8,
-        "think_s": 0.02,
-    },
-    seeds=40,
-)
+@bug(SMALL, stalls=1, chaos_s=20, lease_reads=True, heartbeat_s=0.1, reads=1, clients=6, think_s=0.05, seeds=40)
 def look_at_the_clock_of_leases_once_per_tick(patch: Patch) -> None:
     """After a pause, a leader checks its read lease against the time before the pause (thesis 6.4.1)."""
     known: dict[Driver, float] = {}
 
-    def wrong(self: Driver) -> None:
+    def wrong(self: Driver, *, on_arrival: bool = False) -> None:
         clock = self._clock
         if self._ticks_due or self not in known:
             known[self] = clock.now()
         with Patch() as inner:
             inner.set(clock, "now", lambda: known[self])
-            right(self)
+            right(self, on_arrival=on_arrival)
 
     right = patch.set(Driver, "_turn", wrong)

@@ -23,7 +23,7 @@ from replikv.raft.progress import Progress, ProgressState
 from replikv.raft.roles import Role
 from replikv.raft.unstable import Unstable
 from replikv.testing.simulator.patching import Patch
-from replikv.testing.simulator.planted.catalogue import bug
+from replikv.testing.simulator.planted.catalogue import SMALL, bug
 
 __all__: list[str] = []
 
@@ -42,7 +42,7 @@ def commit_earlier_terms_by_counting(patch: Patch) -> None:
     patch.set(replication, "maybe_commit", wrong)
 
 
-@bug(seeds=60, peers=3, partitions=1, depositions=0.5, clients=8, think_s=0.1, reorder=True)
+@bug(SMALL, depositions=2, transfers=2, clients=6, think_s=0.1, snapshot_log_entries=400, seeds=60)
 def skip_the_log_matching_check(patch: Patch) -> None:
     """A follower appends entries without a check of the previous term (5.3)."""
 
@@ -91,12 +91,12 @@ def append_after_step_down(patch: Patch) -> None:
         waiting.setdefault(raft, []).append((data, kind))
         return raft.log.last_index() + 1
 
-    def tick(self: RawNode) -> None:
+    def tick(self: RawNode, *, quiet: bool = False) -> None:
         for data, kind in waiting.pop(self.raft, ()):
             replication.append(self.raft, data, kind)
         if self.raft.role is Role.LEADER:
             replication.broadcast_append(self.raft)
-        tock(self)
+        tock(self, quiet=quiet)
 
     right = patch.set(leader, "propose", wrong)
     tock = patch.set(RawNode, "tick", tick)
@@ -210,7 +210,7 @@ def probe_the_same_place_again(patch: Patch) -> None:
     patch.set(Progress, "maybe_decrease_to", wrong)
 
 
-@bug(snapshot_log_entries=8, trailing_entries=1, partitions=0.5, crashes=0.3, peers=3, clients=8, think_s=0.1)
+@bug(SMALL, snapshot_log_entries=8, trailing_entries=1, partitions=0.5, crashes=0.3, think_s=0.1, calm_s=10)
 def send_what_is_left_of_a_purged_log(patch: Patch) -> None:
     """A follower that needs compacted entries receives the remaining ones instead of a snapshot (openraft)."""
 
@@ -233,16 +233,18 @@ def send_what_is_left_of_a_purged_log(patch: Patch) -> None:
 
 
 @bug(
-    seeds=30,
+    SMALL,
     snapshot_log_entries=8,
     trailing_entries=1,
-    depositions=0.5,
-    loss=0.1,
-    delay_s=0.05,
-    jitter_s=0.05,
-    clients=8,
+    partitions=0.7,
+    loss=0.15,
+    late=0.2,
+    transfers=2,
+    clients=4,
     think_s=0.1,
-    peers=5,
+    write_s=0.05,
+    chaos_s=15,
+    seeds=30,
 )
 def take_an_older_snapshot(patch: Patch) -> None:
     """A snapshot replaces a log that is already further (section 7)."""

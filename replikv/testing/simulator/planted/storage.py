@@ -24,7 +24,7 @@ from replikv.storage.snapshotter import Snapshotter
 from replikv.storage.wal import Wal
 from replikv.testing.simulated_disk import SimulatedDisk
 from replikv.testing.simulator.patching import Patch
-from replikv.testing.simulator.planted.catalogue import CALM, bug
+from replikv.testing.simulator.planted.catalogue import SMALL, bug
 
 __all__: list[str] = []
 
@@ -102,9 +102,7 @@ def refuse_a_torn_tail(patch: Patch) -> None:
     patch.set(recovery, "judge_tail", wrong)
 
 
-@bug(
-    seeds=30, bit_flips=1, peers=5, changes=0, segment_bytes=2048, snapshot_log_entries=100000, clients=8, think_s=0.05
-)
+@bug(SMALL, bit_flips=2, segment_bytes=16384, snapshot_log_entries=100000, think_s=0.2, seeds=30)
 def take_damage_for_a_torn_tail(patch: Patch) -> None:
     """A damaged frame that was synced is removed, with all later ones, as if it were incomplete (pebble#453)."""
 
@@ -114,7 +112,7 @@ def take_damage_for_a_torn_tail(patch: Patch) -> None:
     patch.set(recovery, "judge_tail", wrong)
 
 
-@bug(seeds=30, cuts_in_writes=0.8, clients=8, think_s=0.1)
+@bug(SMALL, cuts_in_writes=2, think_s=0.1, seeds=30)
 def write_the_hard_state_apart(patch: Patch) -> None:
     """The hard state is written and synced before the entries that its commit index covers."""
 
@@ -177,25 +175,21 @@ def never_recover_from_a_full_disk(patch: Patch) -> None:
     right = patch.set(Wal, "write", wrong)
 
 
-@bug(LONG_WRITES, segment_bytes=16384, cuts_in_writes=4, crashes=1)
+@bug(SMALL | LONG_WRITES, peers=1, watchers=0, segment_bytes=16384, cuts_in_writes=4)
 def leave_a_torn_tail(patch: Patch) -> None:
     """The rest of an incomplete frame stays in the file after a shorter new frame (amelie#17)."""
     patch.set(recovery, "wipe", lambda file, start, end: None)
 
 
 @bug(
-    CALM
-    | {
-        "peers": 5,
-        "chaos_s": 60,
-        "snapshot_log_entries": 60,
-        "trailing_entries": 1,
-        "history_revisions": 10,
-        "cuts_in_writes": 2,
-        "clients": 8,
-        "think_s": 0.05,
-        "segment_bytes": 2048,
-    }
+    SMALL,
+    peers=5,
+    chaos_s=20,
+    heartbeat_s=0.1,
+    snapshot_log_entries=25,
+    trailing_entries=1,
+    cuts_in_writes=1,
+    think_s=0.1,
 )
 def go_on_with_a_log_that_the_snapshot_contradicts(patch: Patch) -> None:
     """After a power cut, a peer continues with a log that lacks the snapshot it had received (canonical/raft#199)."""
@@ -206,10 +200,10 @@ def go_on_with_a_log_that_the_snapshot_contradicts(patch: Patch) -> None:
 def remove_the_old_snapshot_before_the_new_one_is_durable(patch: Patch) -> None:
     """A crash between the two steps leaves no snapshot."""
 
-    def wrong(self: Snapshotter, temporary: Path, metadata: SnapshotMetadata) -> None:
+    def wrong(self: Snapshotter, *arguments: Any) -> None:
         for path in self._paths():
             self._filesystem.unlink(path)
-        right(self, temporary, metadata)
+        right(self, *arguments)
 
     right = patch.set(Snapshotter, "_publish", wrong)
 

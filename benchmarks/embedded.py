@@ -1,0 +1,149 @@
+"""What an application feels of its peer: when the leader ends, when a process computes, and when nothing happens."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import math
+import shutil
+import statistics
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Self
+
+from benchmarks.applications import serve_beside_etcd, serve_with_peer
+from benchmarks.children import Child, ChildFailedError
+from benchmarks.member import free_addresses
+from benchmarks.results import Cell, Section
+
+__all__ = ["measure_embedded", "measure_failover"]
+
+
+class Processes(contextlib.ExitStack):
+    """Three members of one system, and those that join them."""
+
+    def __init__(self, directory: Path, serve: Callable[..., None] = serve_with_peer) -> None:
+        super().__init__()
+        self._directory = directory
+        self._serve = serve
+        self.members = free_addresses("abc")
+        self.children: dict[str, Child] = {}
+
+    def __enter__(self) -> Self:
+        for name in self.members:
+            self.start(name)
+        return self
+
+    def start(self, name: str, **more: object) -> Child:
+        """Start a process, or start it again."""
+        serve = functools.partial(self._serve, **more)
+        self.children[name] = self.enter_context(Child(name, serve, name, self.members, self._directory / name))
+        return self.children[name]
+
+    def roles(self) -> list[Child]:
+        """Wait until all are ready. The leader comes first."""
+        for child in self.children.values():
+            child.ask("ready")
+        return sorted(self.children.values(), key=lambda child: not child.ask("leads"))
+
+
+def _systems() -> dict[str, Callable[..., None]]:
+    return {"replikv": serve_with_peer} | ({"etcd": serve_beside_etcd} if shutil.which("etcd") else {})
+
+
+def _puts(child: Child, seconds: float, pause_s: float = 0.0) -> list[float]:
+    child.ask("begin_puts", pause_s)
+    time.sleep(seconds)
+    return list(child.ask("end_puts"))
+
+
+def measure_failover(directory: Path, *, kills: int = 50, stops: int = 20) -> Section:
+    """Kill the leader so often, stop it so often, and replace all members. Raises ChildFailedError."""
+    rows = []
+    for system, serve in _systems().items():
+        with Processes(directory / system, serve) as processes:
+            times = kills if system == "replikv" else math.ceil(kills / 5)
+            rows.append(_row(system, "kill -9", [_gap(processes, kill=True) for _ in range(times)]))
+            if system == "replikv":
+                rows.append(_row(system, "clean stop", [_gap(processes, kill=False) for _ in range(stops)]))
+                rows.append(_row(system, "replaced", _replacements(processes, stops)))
+    return Section(
+        "Failover",
+        "The longest put of another process while the leader of three ends. To replace it, a new member joins, and then"
+        " the leader is removed.",
+        ("system", "end of the leader", "times", "p50 ms", "p95 ms", "max ms"),
+        rows,
+    )
+
+
+def _row(system: str, end: str, gaps_s: Sequence[float]) -> tuple[Cell, ...]:
+    ordered_ms = sorted(gap_s * 1e3 for gap_s in gaps_s)
+    return system, end, len(gaps_s), *(ordered_ms[math.ceil(len(gaps_s) * part) - 1] for part in (0.5, 0.95, 1))
+
+
+def _gap(processes: Processes, *, kill: bool) -> float:
+    leader, client, _ = processes.roles()
+    client.ask("begin_puts")
+    time.sleep(0.2)
+    if kill:
+        with contextlib.suppress(ChildFailedError):
+            leader.ask("kill")
+    leader.__exit__(None, None, None)
+    time.sleep(0.2)
+    gap_s: float = max(client.ask("end_puts"))
+    processes.start(leader.name)
+    return gap_s
+
+
+def _replacements(processes: Processes, times: int) -> list[float]:
+    gaps_s = []
+    for name, address in free_addresses(f"new-{number}" for number in range(times)).items():
+        leader, client, _ = processes.roles()
+        client.ask("begin_puts")
+        processes.start(name, address=address).ask("ready")
+        client.ask("remove", leader.name)
+        time.sleep(0.3)
+        processes.children.pop(leader.name).__exit__(None, None, None)
+        processes.members[name] = address
+        del processes.members[leader.name]
+        gaps_s.append(max(client.ask("end_puts")))
+    return gaps_s
+
+
+def measure_embedded(directory: Path, *, seconds: float = 5.0, learners: int = 24) -> Section:
+    """Quiet clusters, callbacks, and a leader whose application computes. Raises ChildFailedError."""
+    rows: list[tuple[Cell, ...]] = []
+    for system, serve in _systems().items():
+        with Processes(directory / system, serve) as processes:
+            _, putting, listening = processes.roles()
+            listening.ask("listen")
+            _puts(putting, seconds / 2, 0.01)
+            rows.append((system, "from a put to the callback, ms", 1e3 * statistics.median(listening.ask("delays"))))
+            rows.append((system, "3 quiet processes, % of a core", _idle(processes, seconds)))
+            if system == "replikv":
+                for name, address in free_addresses(f"learner-{number}" for number in range(learners)).items():
+                    processes.start(name, address=address, learner=True).ask("ready")
+                rows.append((system, f"{3 + learners} quiet processes, % of a core", _idle(processes, seconds)))
+    for threads in (1, 4):
+        with Processes(directory / f"busy-{threads}") as processes:
+            leader, client, _ = processes.roles()
+            quiet_s = statistics.mean(_puts(client, seconds / 2))
+            leader.ask("compute", threads)
+            _puts(client, 5.0)
+            slowdown = statistics.mean(_puts(client, seconds / 2)) / quiet_s
+            rows.append(("replikv", f"a put while {threads} threads compute, times as slow", slowdown))
+    return Section(
+        "Inside an application",
+        "Processes on threads. One follower puts, and the other has the callback. Processor time is the sum of all"
+        " processes. The threads have computed in the process of the leader for 5 s.",
+        ("system", "what", "value"),
+        rows,
+    )
+
+
+def _idle(processes: Processes, seconds: float) -> float:
+    time.sleep(2 * seconds)  # new processes collect garbage and end threads at first
+    before_s = sum(child.ask("cpu") for child in processes.children.values())
+    time.sleep(2 * seconds)
+    return float(100 * (sum(child.ask("cpu") for child in processes.children.values()) - before_s) / (2 * seconds))

@@ -1,0 +1,58 @@
+"""A plain put of asyncio or of a thread, without a task of trio: its two steps would cost as much as the put."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, cast
+
+from replikv.machine.commands import encode_put
+from replikv.peer.peer import Peer
+from replikv.peer.proposals import Proposal
+from replikv.store.arguments import refusal
+from replikv.store.store import MAP, Store
+
+if TYPE_CHECKING:
+    from replikv.bridge.loop import Call
+
+__all__ = ["begin_put"]
+
+
+class _Put(Proposal):
+    """A proposal whose ``task`` is a call. It is also the scope of that call."""
+
+    __slots__ = ("end",)
+
+    end: Callable[[Call, Any, BaseException | None], None]
+    """Answers a call with a value or an error; as cancelled if both are None."""
+
+    def answer(self, result: bytes) -> None:
+        call: Any = self.task
+        self.task, self.payload = None, b""
+        if call is None:
+            return
+        if result[0]:
+            self.end(call, None, refusal(result))
+        else:
+            self.end(call, int.from_bytes(result[1:9]), None)
+
+    def fail(self, task: Any, error: Exception) -> None:
+        self.end(task, None, error)
+
+    def cancel(self) -> None:
+        call: Any = self.task
+        self.abandon(None)
+        self.end(call, None, None)
+
+
+def begin_put(call: Call, end: Callable[[Call, Any, BaseException | None], None]) -> bool:
+    """Propose a call of ``Store.put`` with a store, a key and a value. False if it needs a task after all."""
+    store: Store
+    store, key, value = call.args
+    try:
+        payload = encode_put(store._key(key), store._value(key, value), 0)
+        put = cast("Peer", store._replicator).propose_as(_Put, MAP, payload, call)
+    except Exception:  # nothing was proposed, and the task raises it again
+        return False
+    if put is not None:
+        put.end, call.scope = end, put
+    return put is not None

@@ -1,0 +1,149 @@
+"""One run of a cluster, shared by all blocks and starts that use it at the same time."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+from collections.abc import AsyncGenerator, Callable
+from typing import Final
+
+import trio
+
+from replikv.bridge.loop import PeerLoop
+from replikv.cluster import Cluster
+from replikv.errors import AddressError, ClusterClosedError, DataDirInUseError
+from replikv.runner import block_error
+
+__all__ = ["SharedRun", "shut_down_all"]
+
+
+class _Run:
+    """The time from one start of a peer to its end. Also the ``task_status`` of that start."""
+
+    def __init__(self, peers: PeerLoop) -> None:
+        self.peers = peers
+        self.scope = trio.CancelScope()
+        self.bodies: set[trio.CancelScope] = set()
+        self.has_opened = False
+        self.failure: BaseException | None = None
+        # Set when the cluster is open or has ended, and when it has ended.
+        self.begun = trio.Event()
+        self.ended = trio.Event()
+
+    def started(self, _: None = None) -> None:
+        self.has_opened = True
+        self.begun.set()
+
+
+_runs: Final = trio.lowlevel.RunVar[tuple[_Run, ...]]("the runs of all clusters", default=())
+
+
+class SharedRun:
+    """Starts a cluster for its first user, and ends it after its last. The methods run in the peers' loop.
+
+    ``remedy`` is the statement with which the application ends all clusters of the process.
+    """
+
+    def __init__(self, cluster: Cluster, remedy: str) -> None:
+        self._cluster = cluster
+        self._remedy = remedy
+        self._run: _Run | None = None
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the cluster was started, and has ended since. From any thread."""
+        return self._run is not None and self._run.ended.is_set()
+
+    @contextlib.asynccontextmanager
+    async def use(self, peers: PeerLoop) -> AsyncGenerator[trio.Event]:
+        """As the block of a cluster of trio. The value is set when the peer has ended."""
+        await trio.lowlevel.checkpoint_if_cancelled()
+        while (run := self._present(peers)) is not None and run.scope.cancel_called:
+            await run.ended.wait()
+        if run is None and self._run is None and self._cluster._running:  # one of replikv.testing, which runs it
+            yield self._cluster._ended
+            return
+        if run is None:
+            run = self._run = _Run(peers)
+            peers.nursery.start_soon(self._live, run)
+        body = trio.CancelScope()
+        run.bodies.add(body)
+        error: BaseException | None = None
+        try:
+            await run.begun.wait()
+            if not run.has_opened or run.failure is not None:
+                raise ClusterClosedError("the cluster was shut down before its start had ended")
+            with body:
+                yield run.ended
+        except BaseException as exc:  # raised below, unless it follows from the peer's failure
+            error = exc
+        run.bodies.remove(body)
+        if not run.bodies:
+            run.scope.cancel()
+            with trio.CancelScope(shield=True):
+                await run.ended.wait()
+        if run.failure is not None:
+            raise block_error(run.failure, error)
+        if error is not None:
+            raise error
+
+    async def run(self, peers: PeerLoop, started: Callable[[], object]) -> None:
+        """Use the cluster until it is shut down."""
+        async with self.use(peers) as ended:
+            started()
+            await ended.wait()
+
+    async def shutdown(self, peers: PeerLoop) -> None:
+        """End the peer although it has users, and return when it has ended."""
+        if (run := self._present(peers)) is None:
+            if self._cluster._running:
+                await self._cluster.shutdown()
+            return
+        run.scope.cancel()
+        await run.ended.wait()
+
+    def _present(self, peers: PeerLoop) -> _Run | None:
+        run = self._run
+        return run if run is not None and run.peers is peers and not run.ended.is_set() else None
+
+    async def _live(self, run: _Run) -> None:
+        run.peers.retain(run)  # a caller may stop waiting for the end of the peer
+        _runs.set((*_runs.get(), run))
+        cluster = self._cluster
+        try:
+            with (
+                run.scope,
+                run.peers.switching.for_cluster(cluster._settings.shorten_switch_interval, cluster._bindings),
+            ):
+                await cluster.run(task_status=run)
+        except trio.Cancelled:  # the process ends
+            raise
+        except BaseException as exc:
+            run.failure = self._with_remedy(exc)
+            for body in run.bodies:
+                body.cancel()
+        finally:
+            _runs.set(tuple(other for other in _runs.get() if other is not run))
+            run.peers.release(run)
+            run.begun.set()
+            run.ended.set()
+
+    def _with_remedy(self, error: BaseException) -> BaseException:
+        """The error. If another cluster of this process may be its cause, it says how to end that one."""
+        if len(_runs.get()) > 1:
+            remedy = (
+                "; another Cluster runs in this process: if no name refers to it any more, as when a notebook's cell"
+                f" runs again, end it with `{self._remedy}`"
+            )
+            if isinstance(error, AddressError) and error.errno == errno.EADDRINUSE:
+                return AddressError(error.errno, f"{error.strerror}{remedy}")
+            if isinstance(error, DataDirInUseError):
+                return DataDirInUseError(f"{error}{remedy}")
+        return error
+
+
+async def shut_down_all() -> None:
+    """End the peers of all clusters in this loop, the newest first."""
+    for run in reversed(_runs.get()):
+        run.scope.cancel()
+        await run.ended.wait()

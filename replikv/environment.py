@@ -1,0 +1,136 @@
+"""The arguments of ``Cluster.from_env()``."""
+
+from __future__ import annotations
+
+import contextlib
+import difflib
+import os
+import socket
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+from typing import Any, Final
+from urllib.parse import quote
+
+from replikv.control.protocol import LOCAL, STATE
+from replikv.errors import ConfigurationError
+from replikv.startup import check_node_id
+from replikv.transport.addresses import parse_address
+
+__all__ = ["arguments_from_env", "has_data_dir"]
+
+PREFIX: Final = "REPLIKV_"
+
+
+def _node_id(text: str) -> str:
+    check_node_id(text)
+    return text
+
+
+def _address(text: str) -> str:
+    parse_address(text)
+    return text
+
+
+def _listen(text: str) -> str:
+    parse_address(text, listening=True)
+    return text
+
+
+def _members(text: str) -> dict[str, str]:
+    members: dict[str, str] = {}
+    for member in text.replace(",", " ").split():
+        name, equals, address = member.partition("=")
+        if not equals:
+            raise ConfigurationError(f"{member!r} lacks a name: write a=10.0.0.1:7001,b=10.0.0.2:7001")
+        if name in members:
+            raise ConfigurationError(f"{name!r} is named twice")
+        members[_node_id(name)] = _address(address)
+    return members
+
+
+def _join(text: str) -> list[str] | bool:
+    if (truth := {"true": True, "1": True, "false": False, "0": False}.get(text.lower())) is not None:
+        return truth
+    return [_address(address) for address in text.replace(",", " ").split()]
+
+
+def _expect(text: str) -> int:
+    if not text.isdecimal():
+        raise ConfigurationError(f"{text!r} is no number of processes")
+    return int(text)
+
+
+def has_data_dir(given: object) -> bool:
+    """Whether the argument or the variable names a directory."""
+    return given is not None or bool(os.environ.get(PREFIX + "DATA_DIR", "").strip())
+
+
+def _directory(text: str) -> Path:
+    path = Path(os.path.expanduser(text))
+    if os.path.isfile(path):
+        raise ConfigurationError(f"{text!r} is a file: name a directory")
+    return path
+
+
+VARIABLES: Final[Mapping[str, tuple[str, Callable[[str], object]]]] = {
+    "NODE": ("node_id", _node_id),
+    "MEMBERS": ("members", _members),
+    "JOIN": ("join", _join),
+    "EXPECT": ("expect", _expect),
+    "ADDRESS": ("address", _address),
+    "LISTEN": ("listen", _listen),
+    "DATA_DIR": ("data_dir", _directory),
+}
+"""Name after the prefix -> its argument, and how it is read. The transport reads REPLIKV_SECRET itself."""
+
+
+@contextlib.contextmanager
+def arguments_from_env(**given: Any) -> Iterator[dict[str, Any]]:
+    """The arguments of a Cluster: those that are given and not None, else the variables, else defaults.
+
+    Raises ConfigurationError. One that is raised in the block is told which variables the arguments came from.
+    """
+    _check_spelling(given)
+    arguments, origins = dict(given), []
+    for name, (argument, read) in VARIABLES.items():
+        if arguments[argument] is None and (text := os.environ.get(PREFIX + name, "").strip()):
+            try:
+                arguments[argument] = read(text)
+            except ConfigurationError as exc:
+                raise ConfigurationError(f"{PREFIX}{name}: {exc}") from None
+            origins.append(f"{argument} is {PREFIX}{name}")
+    _add_defaults(arguments)
+    try:
+        yield arguments
+    except ConfigurationError as exc:
+        if not origins:
+            raise
+        raise ConfigurationError(f"{exc} ({', '.join(origins)})") from None
+
+
+def _add_defaults(arguments: dict[str, Any]) -> None:
+    members = arguments["members"]
+    if arguments["join"] is None:
+        arguments["join"] = bool(members)
+    name = LOCAL
+    if members or any(arguments[argument] for argument in ("join", "address", "listen")):
+        name = arguments["node_id"] = arguments["node_id"] or socket.gethostname()
+        if arguments["address"] is None and name not in (members or ()):
+            names = f" ({', '.join(members)})" if members else ""
+            raise ConfigurationError(
+                f"the node {name!r} has no address: set {PREFIX}ADDRESS to the one that other machines dial, or"
+                f" {PREFIX}NODE to one of the names in {PREFIX}MEMBERS{names}"
+            )
+    if arguments["data_dir"] is None:
+        arguments["data_dir"] = Path(STATE, quote(name, safe="")).absolute()
+
+
+def _check_spelling(given: Mapping[str, Any]) -> None:
+    """A misspelled variable would make each machine a cluster of its own, or leave it without its secret."""
+    known = {name: argument for name, (argument, _) in VARIABLES.items()} | {"SECRET": "secret"}
+    for variable in os.environ:
+        name = variable.removeprefix(PREFIX)
+        if name != variable and name not in known:
+            for meant in difflib.get_close_matches(name, known, n=1, cutoff=0.7):
+                if PREFIX + meant not in os.environ and given[known[meant]] is None:
+                    raise ConfigurationError(f"{variable} is not a variable of replikv: did you mean {PREFIX}{meant}?")

@@ -1,0 +1,191 @@
+"""The changes of the map as encoded events. Watches of the same keys share a *feed*, which encodes each event once."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+from collections.abc import Awaitable, Callable, Iterator
+from typing import Final, NamedTuple, Protocol
+
+import trio
+
+from replikv import Change, LaggedError, ReplikvError, Watch
+from replikv.etcd.backend import Backend
+from replikv.etcd.grpc import Parts
+from replikv.etcd.keys import Keys, encode_key
+from replikv.etcd.rpc import Event, EventType, KeyValue, WatchResponse
+
+__all__ = ["Batch", "Feed", "Feeds", "Reader", "Selection"]
+
+BATCH_CHANGES: Final = 128
+BATCH_BYTES: Final = 128 * 1024
+"""A batch ends with the revision that reaches one of these: about a millisecond."""
+
+FOLLOWERS_PER_TURN: Final = 1000
+"""Watches that get a batch before other tasks run."""
+
+
+class Selection(NamedTuple):
+    """All that the events of a watch depend on."""
+
+    keys: Keys
+    previous: bool
+    puts: bool
+    deletes: bool
+
+
+@dataclasses.dataclass(slots=True)
+class Batch:
+    """All events since the batch before, up to a revision. There may be none."""
+
+    revision: int = 0
+    events: Parts = dataclasses.field(default_factory=list)
+    """Parts of a WatchResponse."""
+    revisions: list[int] = dataclasses.field(default_factory=list)
+    """That of each event."""
+    size: int = 0
+
+
+class Reader:
+    """Reads batches: from the history, and then as they come."""
+
+    def __init__(self, backend: Backend, selection: Selection, revision: int) -> None:
+        self.revision = revision
+        """That of the last batch."""
+        self._backend = backend
+        self._selection = selection
+        self._changes: Watch | None = None
+
+    def request_progress(self) -> None:
+        """Have a batch follow that reaches the newest revision."""
+        if self._changes is not None:
+            self._changes.request_progress()
+
+    async def read(self, take: Callable[[Batch], Awaitable[bool]]) -> None:
+        """Call ``take`` with each batch, until it returns False. Raises the errors of a watch, except LaggedError."""
+        keys, previous, store = self._selection.keys, self._selection.previous, self._backend.store
+        key, start, stop = (keys.start, None, None) if keys.one else (None, keys.start, keys.stop)
+        while True:
+            with contextlib.suppress(LaggedError):
+                async with store.watch(
+                    key=key, start=start, stop=stop, since=self.revision, previous=previous
+                ) as changes:
+                    self._changes = changes
+                    changes.request_progress()  # for those who asked while no watch was open
+                    try:
+                        async for change in changes:
+                            async with self._backend.turn:
+                                batch = self._gather(change, changes)
+                            self.revision = batch.revision
+                            if not await take(batch):
+                                return
+                    finally:
+                        self._changes = None
+
+    def _gather(self, change: Change, changes: Watch) -> Batch:
+        """This change, and those that wait behind it. Changes wait in whole revisions."""
+        batch = Batch()
+        count = 0
+        with contextlib.suppress(trio.WouldBlock):
+            while True:
+                count += 1
+                batch.revision = change.revision
+                if self._selects(change):
+                    batch.events.append(self._encode(change))
+                    batch.revisions.append(change.revision)
+                    batch.size += len(batch.events[-1])
+                if change.last and (count >= BATCH_CHANGES or batch.size >= BATCH_BYTES):
+                    break
+                change = changes.take_nowait()
+        return batch
+
+    def _selects(self, change: Change) -> bool:
+        if change.kind == "progress" or self._backend.hides(change.key):
+            return False
+        return self._selection.puts if change.kind == "put" else self._selection.deletes
+
+    def _encode(self, change: Change) -> bytes:
+        if change.entry is None:
+            event = Event(type=EventType.DELETE, kv=KeyValue(key=encode_key(change.key), mod_revision=change.revision))
+        else:
+            event = Event(kv=self._backend.key_value(change.entry))
+        if change.previous_entry is not None:
+            event.prev_kv.CopyFrom(self._backend.key_value(change.previous_entry))
+        return WatchResponse(events=[event]).SerializeToString()
+
+
+class Follower(Protocol):
+    """A watch, as a feed sees it."""
+
+    def take(self, batch: Batch) -> bool:
+        """Take a batch, and return whether there is room for another one."""
+
+
+class Feed(Reader):
+    """Gives each batch to its followers, and waits for none of them."""
+
+    def __init__(self, backend: Backend, selection: Selection) -> None:
+        super().__init__(backend, selection, backend.store.revision)
+        self.users = 0
+        self.scope = trio.CancelScope()
+        self.error: ReplikvError | None = None
+        """What has ended the feed."""
+        self._followers: dict[Follower, trio.Event] = {}
+
+    async def follow(self, follower: Follower) -> None:
+        """Give it the batches after ``revision``, until it has no room. Raises what ends the feed."""
+        if self.error is None:
+            dropped = self._followers[follower] = trio.Event()
+            try:
+                await dropped.wait()
+            finally:
+                del self._followers[follower]
+        if self.error is not None:
+            raise self.error
+
+    async def run(self) -> None:
+        """Read until the scope is cancelled."""
+        with self.scope:
+            try:
+                await self.read(self._spread)
+            except ReplikvError as exc:
+                self.error = exc
+                for dropped in self._followers.values():
+                    dropped.set()
+
+    async def _spread(self, batch: Batch) -> bool:
+        for count, (follower, dropped) in enumerate(list(self._followers.items()), 1):
+            if not dropped.is_set() and not follower.take(batch):
+                dropped.set()
+            if not count % FOLLOWERS_PER_TURN:
+                await trio.lowlevel.checkpoint()
+        return True
+
+
+class Feeds:
+    """The feeds of one gateway. Each runs while it is used."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+        self._feeds: dict[Selection, Feed] = {}
+        self.users = 0
+        """Of all feeds."""
+
+    @contextlib.contextmanager
+    def using(self, selection: Selection) -> Iterator[Feed]:
+        """The feed of a selection."""
+        feed = self._feeds.get(selection)
+        if feed is None or feed.error is not None:
+            feed = self._feeds[selection] = Feed(self._backend, selection)
+            self._backend.nursery.start_soon(feed.run)
+        feed.users += 1
+        self.users += 1
+        try:
+            yield feed
+        finally:
+            feed.users -= 1
+            self.users -= 1
+            if not feed.users:
+                feed.scope.cancel()
+                if self._feeds.get(selection) is feed:
+                    del self._feeds[selection]

@@ -1,0 +1,192 @@
+"""etcd's JSON API: the methods of gRPC, with a path for each, and ``/version`` and ``/health``.
+
+A page in a browser can send a POST to any address, and can read the response if it makes its own name point to that
+address. The first has a foreign ``Origin``, the second a foreign ``Host``. Both are refused.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+import trio
+
+from replikv import ReplikvError
+from replikv.etcd.backend import Backend
+from replikv.etcd.cluster import VERSION
+from replikv.etcd.grpc import GrpcError, Method, Parts, Status, run_call
+from replikv.etcd.http1 import Exchange
+from replikv.etcd.json_messages import JsonRequests, dump, to_text
+from replikv.etcd.messages import Message
+
+__all__ = ["JsonApi"]
+
+HEALTH_S: Final = 1.0
+"""For the read that ``/health`` makes. etcd: 1."""
+
+ROOTS: Final = ("/v3/", "/v3beta/", "/v3alpha/")
+"""Clients that were written for etcd 3.2 and 3.3 use the last two."""
+
+PATHS: Final = {
+    "Compact": "kv/compaction",
+    "Watch": "watch",
+    "MoveLeader": "maintenance/transfer-leadership",
+    "UserChangePassword": "auth/user/changepw",
+    "UserGrantRole": "auth/user/grant",
+    "UserRevokeRole": "auth/user/revoke",
+    "RoleGrantPermission": "auth/role/grant",
+    "RoleRevokePermission": "auth/role/revoke",
+}
+"""The paths that do not follow from the names of service and method."""
+
+HTTP_STATUS: Final = {
+    Status.INVALID_ARGUMENT: (400, "Bad Request"),
+    Status.OUT_OF_RANGE: (400, "Bad Request"),
+    Status.UNAUTHENTICATED: (401, "Unauthorized"),
+    Status.PERMISSION_DENIED: (403, "Forbidden"),
+    Status.NOT_FOUND: (404, "Not Found"),
+    Status.FAILED_PRECONDITION: (412, "Precondition Failed"),
+    Status.RESOURCE_EXHAUSTED: (429, "Too Many Requests"),
+    Status.UNIMPLEMENTED: (501, "Not Implemented"),
+    Status.UNAVAILABLE: (503, "Service Unavailable"),
+    Status.DEADLINE_EXCEEDED: (504, "Gateway Timeout"),
+}
+
+JSON: Final = ("content-type", "application/json")
+
+
+class JsonApi:
+    """Answers the requests that are not gRPC."""
+
+    def __init__(
+        self, backend: Backend, services: Mapping[str, Mapping[str, Method]], names: Iterable[str] | None
+    ) -> None:
+        """``names`` are the host names of this server; None for any."""
+        self._backend = backend
+        self._names = None if names is None else {"localhost", *(name.lower() for name in names)}
+        self._methods = {
+            root + path: method
+            for service, methods in services.items()
+            for name, method in methods.items()
+            for path in _paths(service.rpartition(".")[2], name)
+            for root in ROOTS
+        }
+
+    async def serve(self, exchange: Exchange) -> None:
+        """Handle one request."""
+        headers = exchange.headers
+        path = headers.get(":path", "").partition("?")[0]
+        method = self._methods.get(path)
+        allowed = ("GET", "HEAD") if method is None else ("POST",)
+        if (objection := self._objection(headers)) is not None:
+            await _respond(exchange, 403, _error(Status.PERMISSION_DENIED, objection))
+        elif method is None and path not in ("/version", "/health"):
+            await _respond(exchange, 404, _error(Status.NOT_FOUND, "replikv: not found: this is etcd's API below /v3/"))
+        elif headers.get(":method") not in allowed:
+            text = _error(Status.UNIMPLEMENTED, f"replikv: {path} takes {allowed[0]}")
+            await _respond(exchange, 405, text, ("allow", ", ".join(allowed)))
+        elif method is not None:
+            await _Call(exchange, method).run()
+        elif path == "/version":
+            await _respond(exchange, 200, dump({"etcdserver": VERSION, "etcdcluster": VERSION}))
+        elif await self._is_healthy():
+            await _respond(exchange, 200, dump({"health": "true"}))
+        else:
+            await _respond(exchange, 503, dump({"health": "false"}))
+
+    def _objection(self, headers: Mapping[str, str]) -> str | None:
+        """Why the request may be from a page in a browser; None if it is not."""
+        host = headers.get(":authority", headers.get("host", "localhost")).lower()
+        is_foreign = "origin" in headers and headers["origin"].lower() not in (f"http://{host}", f"https://{host}")
+        if is_foreign or headers.get("sec-fetch-site") in ("cross-site", "same-site"):
+            return "replikv: pages in a browser cannot use this gateway"
+        name = re.sub(r":\d*$", "", host).strip("[]").removesuffix(".")
+        if self._names is None or name in self._names:
+            return None
+        try:
+            ipaddress.ip_address(name)
+        except ValueError:
+            return (
+                f"replikv: {name!r:.100} is not a known name of this gateway: use its IP address, or add the name to"
+                " hosts= of EtcdGateway, or to --etcd-hosts of replikv run"
+            )
+        return None
+
+    async def _is_healthy(self) -> bool:
+        try:
+            with trio.fail_after(HEALTH_S):
+                await self._backend.store.barrier()
+        except (ReplikvError, trio.TooSlowError):
+            return False
+        return True
+
+
+def _paths(service: str, method: str) -> list[str]:
+    """As in ``lease/grant`` for LeaseGrant, and ``cluster/member/list`` for MemberList."""
+    name = re.sub("^(Member|User|Role)", r"\1/", re.sub(f"^{service}(?=[A-Z])", "", method))
+    path = PATHS.get(method, f"{service}/{name}".lower())
+    return [path, f"kv/{path}"] if service == "Lease" else [path]
+
+
+def _error(status: Status, message: str) -> str:
+    return dump({"error": message, "message": message, "code": status})
+
+
+async def _respond(exchange: Exchange, status: int, text: str, *headers: tuple[str, str]) -> None:
+    data = text.encode()
+    exchange.send_headers([(":status", str(status)), JSON, ("content-length", str(len(data))), *headers])
+    if exchange.headers.get(":method") != "HEAD":
+        await exchange.send(data)
+    exchange.end()
+
+
+class _Call:
+    """The call of a method. Each response of a stream is a line, and a chunk of its own: clients rely on either."""
+
+    def __init__(self, exchange: Exchange, method: Method) -> None:
+        self._exchange = exchange
+        self._method = method
+        self._text = ""
+        """The response of a method that has one."""
+        self._has_headers = False
+
+    async def run(self) -> None:
+        exchange, method = self._exchange, self._method
+        metadata = {name.removeprefix("grpc-metadata-"): value for name, value in exchange.headers.items()}
+        status = 200
+        try:
+            await run_call(method, JsonRequests(exchange, method), self._send, metadata, exchange.peer)
+        except GrpcError as error:
+            status, phrase = HTTP_STATUS.get(error.status, (500, "Internal Server Error"))
+            if method.streams_responses:
+                fields = {
+                    "grpc_code": error.status,
+                    "http_code": status,
+                    "message": error.message,
+                    "http_status": phrase,
+                }
+                await self._send_line(dump({"error": fields}), status)
+            self._text = _error(error.status, error.message)
+        if self._has_headers:
+            exchange.end()
+        else:
+            await _respond(exchange, status, self._text)
+
+    async def _send(self, *responses: Message | Parts) -> None:
+        for response in responses:
+            text = await to_text(self._method.response, response, self._exchange.limits.turn)
+            if not self._method.streams_responses:
+                self._text = text
+                continue
+            try:
+                await self._send_line(f'{{"result":{text}}}')
+            except (trio.BrokenResourceError, trio.TooSlowError) as exc:
+                raise GrpcError(Status.CANCELLED, "the client does not read") from exc
+
+    async def _send_line(self, text: str, status: int = 200) -> None:
+        if not self._has_headers:
+            self._has_headers = True
+            self._exchange.send_headers([(":status", str(status)), JSON])
+        await self._exchange.send(f"{text}\n".encode())

@@ -1,0 +1,178 @@
+"""Messages as JSON: protobuf's mapping, with etcd's names of fields, and the limits of gRPC."""
+
+from __future__ import annotations
+
+import functools
+import json
+import re
+from typing import Any, Final, Self
+
+import trio
+from google.protobuf import json_format
+
+from replikv.etcd.grpc import MESSAGE_BYTES_MAX, GrpcError, Method, Parts, Status
+from replikv.etcd.http1 import Exchange
+from replikv.etcd.messages import Message
+from replikv.etcd.turns import Turn
+
+__all__ = ["JsonRequests", "dump", "to_text"]
+
+TEXT_BYTES_MAX: Final = MESSAGE_BYTES_MAX * 3 // 2
+"""Of one request. Base64 adds a third."""
+
+VALUES_MAX: Final = 5000
+"""In one request. Each takes some microseconds. The largest flat transaction that etcd accepts has about 2,000."""
+
+REQUEST_S: Final = 60.0
+"""Silence within a request."""
+
+TURN_BYTES: Final = 2048
+"""Encoded bytes that are written as JSON in one turn, unless they are a single part: up to 100 events."""
+
+_BASE64: Final = re.compile(r"[A-Za-z0-9+/_\r\n-]*+[=\r\n]*")
+_TOKENS: Final = re.compile(rb'\\.?|["{}\[,]', re.DOTALL)
+
+
+def dump(value: object) -> str:
+    """JSON without spaces."""
+    return json.dumps(value, separators=(",", ":"))
+
+
+async def to_text(kind: type[Message], response: Message | Parts, turn: Turn) -> str:
+    """A response as JSON. A large one takes many turns."""
+    parts = response if isinstance(response, list) else [response.SerializeToString()]
+    single: dict[str, str] = {}
+    repeated: dict[str, list[str]] = {}
+    at = 0
+    while at < len(parts):
+        data = b""
+        while at < len(parts) and len(data) < TURN_BYTES:
+            data, at = data + parts[at], at + 1
+        async with turn:
+            for name, value in json_format.MessageToDict(kind.FromString(data)).items():
+                if isinstance(value, list):
+                    repeated.setdefault(name, []).append(dump(value)[1:-1])
+                else:
+                    single[name] = dump(value)
+    fields = single | {name: f"[{','.join(items)}]" for name, items in repeated.items()}
+    names = (field.json_name for field in kind.DESCRIPTOR.fields)
+    return "{" + ",".join(f'"{name}":{fields[name]}' for name in names if name in fields) + "}"
+
+
+class JsonRequests:
+    """The messages in a body: one object after the other. For a method with one request, no object is an empty one."""
+
+    def __init__(self, exchange: Exchange, method: Method) -> None:
+        self._exchange = exchange
+        self._method = method
+        self._text = bytearray()
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Message:
+        text = await self._next_object()
+        if not text.strip():
+            if self._method.streams_requests:
+                raise StopAsyncIteration
+            return self._method.request()
+        async with self._exchange.limits.turn:
+            return _parse(self._method.request, text)
+
+    async def _next_object(self) -> bytes:
+        """The text up to the brace that closes the first one, or to the end of the body."""
+        text = self._text
+        at = depth = values = 0
+        in_string = False
+        while True:
+            token = _TOKENS.search(text, at)
+            if token is None or token[0] == b"\\":  # an escape lacks its second character
+                at = len(text) - (token is not None)
+                if await self._receive():
+                    continue
+                at = len(text)
+                break
+            at, sign = token.end(), token[0]
+            if sign == b'"':
+                in_string = not in_string
+            elif not in_string:
+                depth += (sign == b"{") - (sign == b"}")
+                values += sign != b"}"
+                if depth <= 0:
+                    break
+                if values > VALUES_MAX:
+                    raise GrpcError(Status.RESOURCE_EXHAUSTED, f"replikv: a request has at most {VALUES_MAX} values")
+        found = bytes(text[:at])
+        del text[:at]
+        return found
+
+    async def _receive(self) -> bool:
+        """Add to the text. Returns False at the end of the body."""
+        limits, size = self._exchange.limits, len(self._text)
+        if size > TEXT_BYTES_MAX or limits.lacks_room(size):
+            raise _too_large(size)
+        may_pause = self._method.streams_requests and (not size or self._text.isspace())
+        limits.buffered_bytes += size
+        try:
+            with trio.CancelScope() if may_pause else trio.move_on_after(REQUEST_S):
+                data = await self._exchange.receive_some()
+                async with limits.turn:  # the search belongs to the turn: no other task runs before it
+                    self._text += data
+                    return bool(data)
+        finally:
+            limits.buffered_bytes -= size
+        raise GrpcError(Status.DEADLINE_EXCEEDED, "replikv: the rest of the request has not arrived")
+
+
+def _parse(kind: type[Message], text: bytes) -> Message:
+    try:
+        message = json_format.ParseDict(_known(kind.DESCRIPTOR, json.loads(text)), kind())
+    except (json_format.ParseError, ValueError, TypeError, OverflowError, RecursionError) as exc:
+        raise GrpcError(Status.INVALID_ARGUMENT, f"replikv: malformed {kind.__name__}: {exc!s:.200}") from exc
+    if message.ByteSize() > MESSAGE_BYTES_MAX:
+        raise _too_large(message.ByteSize())
+    return message
+
+
+def _known(descriptor: Any, given: object) -> dict[str, Any]:
+    """The fields that a message has, under our names. etcd ignores others.
+
+    protobuf could ignore them, but would then take a wrong name of an enum's value for the default. It also skips what
+    is not Base64, and would write to a key that the client has not meant.
+    """
+    if not isinstance(given, dict):
+        raise TypeError(f"{descriptor.name} must be an object")
+    known: dict[str, Any] = {}
+    for name, value in given.items():
+        field = _fields(descriptor).get(name)
+        if field is None or value is None:
+            continue
+        if field.type == field.TYPE_BYTES and not _is_base64(value):
+            raise ValueError(f"{name} must be Base64")
+        if field.message_type is None:
+            known[field.name] = value
+        elif isinstance(value, list):
+            known[field.name] = [_known(field.message_type, item) for item in value]
+        else:
+            known[field.name] = _known(field.message_type, value)
+    return known
+
+
+def _is_base64(value: object) -> bool:
+    if not isinstance(value, str) or not _BASE64.fullmatch(value):
+        return False
+    return (len(value) - value.count("\n") - value.count("\r")) % 4 == 0
+
+
+@functools.cache
+def _fields(descriptor: Any) -> dict[str, Any]:
+    """Name -> field, as in ``range_end`` and in ``rangeEnd``."""
+    return {
+        name: field
+        for field in descriptor.fields
+        for name in (field.json_name, re.sub("_(.)", lambda found: found[1].upper(), field.json_name))
+    }
+
+
+def _too_large(size: int) -> GrpcError:
+    return GrpcError(Status.RESOURCE_EXHAUSTED, f"received message larger than max ({size} vs. {MESSAGE_BYTES_MAX})")

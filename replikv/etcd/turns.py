@@ -1,0 +1,27 @@
+"""Work for clients is done in turns, one at a time. Between two, every other task runs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import trio
+
+__all__ = ["Turn"]
+
+
+class Turn:
+    """Hold it for about a millisecond of work that a client can ask for more than once. ``taken`` counts the turns."""
+
+    def __init__(self, taken: Callable[[], None] = lambda: None) -> None:
+        self._lock = trio.Lock()
+        self._taken = taken
+        self.locked = self._lock.locked
+
+    @trio.lowlevel.enable_ki_protection
+    async def __aenter__(self) -> None:
+        await self._lock.acquire()
+        self._taken()
+
+    @trio.lowlevel.enable_ki_protection
+    async def __aexit__(self, *_: object) -> None:
+        self._lock.release()

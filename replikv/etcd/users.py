@@ -1,0 +1,207 @@
+"""Users: their passwords, their tokens, and what each request needs.
+
+A token has the name of its user and its time of expiry, signed with a key that is derived from the password. Nothing is
+stored. So every gateway with this user accepts it, as clients with several endpoints expect. A new password ends it.
+As in etcd, each use gives a token its full time again, at the gateway that it is used at.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import hashlib
+import hmac
+import itertools
+import time
+from collections import OrderedDict
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final
+
+from replikv import ConfigurationError, LeaseExpiredError, Store
+from replikv.etcd import rpc
+from replikv.etcd.grpc import Context, GrpcError, Status
+from replikv.etcd.keys import decode_lease, encode_key
+from replikv.etcd.sizes import check_size
+
+__all__ = ["User", "Users", "parse_users"]
+
+KEY_ROUNDS: Final = 10_000
+"""Of PBKDF2: some milliseconds, once for each user. It slows down guessing a password from a token."""
+
+USED_MAX: Final = 10_000
+"""Tokens whose last use is remembered."""
+
+_OPEN: Final = (rpc.AuthenticateRequest, rpc.AuthStatusRequest, rpc.MemberListRequest, rpc.StatusRequest)
+"""Requests that need no user, as in etcd: clients look for an endpoint before they log in."""
+
+
+class Prefixes:
+    """The keys that begin with one of some prefixes."""
+
+    def __init__(self, prefixes: Iterable[str]) -> None:
+        self._prefixes = tuple(sorted(prefix.encode() for prefix in prefixes))
+        self.has_all = b"" in self._prefixes
+        self.has_any = bool(self._prefixes)
+
+    def check(self, key: bytes, range_end: bytes = b"") -> None:
+        """Raise GrpcError unless the key is one of them, or all keys of the range are."""
+        if self.has_all:
+            return
+        for prefix in self._prefixes:
+            if key.startswith(prefix) and range_end != b"\0":
+                key = prefix[:-1] + bytes([prefix[-1] + 1])  # the first key behind it; UTF-8 has no byte 255
+                if range_end <= key:
+                    return
+        raise _denied()
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class User:
+    """What a client may do."""
+
+    password: bytes = dataclasses.field(repr=False)
+    reads: Prefixes
+    writes: Prefixes
+
+    def check_writer(self) -> None:
+        """Raise GrpcError for a user that only reads. It has no use for leases."""
+        if not self.writes.has_any:
+            raise _denied()
+
+
+_ANYONE: Final = User(b"", Prefixes([""]), Prefixes([""]))
+
+
+def parse_users(users: Any) -> dict[str, User]:
+    """The users of a gateway's argument. Raises ConfigurationError, whose text has no password."""
+    form = '{"password": "...", "read": ["prefix/"], "write": ["prefix/"]}'
+    if not isinstance(users, Mapping) or not users:
+        raise ConfigurationError(f"users must map at least one name to {form}; leave it out to check no passwords")
+    parsed = {}
+    for name, fields in users.items():
+        if not isinstance(name, str) or not name:
+            raise ConfigurationError(f"the name of a user must be a str that is not empty, not {name!r}")
+        if not isinstance(fields, Mapping) or fields.keys() - {"password", "read", "write"}:
+            raise ConfigurationError(f"the user {name!r} must have the form {form}")
+        password, read, write = fields.get("password"), fields.get("read", ()), fields.get("write", ())
+        if not isinstance(password, str) or not password:
+            raise ConfigurationError(f"the user {name!r} needs a password: a str that is not empty")
+        for given in read, write:
+            if isinstance(given, str) or not isinstance(given, Sequence) or not all(isinstance(p, str) for p in given):
+                raise ConfigurationError(f'read and write of the user {name!r} are lists of prefixes; [""] is all keys')
+        parsed[name] = User(password.encode(), Prefixes([*read, *write]), Prefixes(write))
+    return parsed
+
+
+class Users:
+    """The users of one gateway. Without any, every client may do everything."""
+
+    def __init__(self, users: Mapping[str, User], cluster_id: str, token_ttl_s: float) -> None:
+        self.enabled = bool(users)
+        self._users = {name.encode().hex(): user for name, user in users.items()}
+        """By their names as tokens have them."""
+        self._cluster_id = cluster_id
+        self._token_ttl_s = token_ttl_s
+        self._keys: dict[str, bytes] = {}
+        self._expiries: OrderedDict[str, float] = OrderedDict()
+        """Token -> when it expires; the one that was used last is at the end."""
+
+    def authenticate(self, name: str, password: str) -> str:
+        """A token. Raises GrpcError."""
+        if not self.enabled:  # clients go on without a token
+            raise GrpcError(Status.FAILED_PRECONDITION, "etcdserver: authentication is not enabled")
+        name = name.encode().hex()
+        user = self._users.get(name)
+        if user is None or not hmac.compare_digest(user.password, password.encode()):
+            raise GrpcError(Status.INVALID_ARGUMENT, "etcdserver: authentication failed, invalid user ID or password")
+        return self._token(name, str(round(1000 * (time.time() + self._token_ttl_s))))
+
+    def identify(self, context: Context, *, may_be_expired: bool = False) -> User:
+        """The user of a call. Raises GrpcError."""
+        if not self.enabled:
+            return _ANYONE
+        token = context.metadata.get("token") or context.metadata.get("authorization", "").removeprefix("Bearer ")
+        if not token:
+            raise GrpcError(Status.INVALID_ARGUMENT, "etcdserver: user name is empty")
+        name, _, expires_ms = token.rpartition(".")[0].partition(".")
+        is_signed = name in self._users and hmac.compare_digest(self._token(name, expires_ms).encode(), token.encode())
+        if is_signed and expires_ms.isdecimal() and (self._renew(token, float(expires_ms) / 1000) or may_be_expired):
+            return self._users[name]
+        raise GrpcError(Status.UNAUTHENTICATED, "etcdserver: invalid auth token")
+
+    def _renew(self, token: str, first_expiry: float) -> bool:
+        """Give a token its full time again, unless it has expired."""
+        now = time.time()
+        if self._expiries.pop(token, first_expiry) <= now:
+            return False
+        self._expiries[token] = now + self._token_ttl_s
+        if len(self._expiries) > USED_MAX:
+            self._expiries.popitem(last=False)
+        return True
+
+    def _token(self, name: str, expires_ms: str) -> str:
+        if name not in self._keys:
+            salt = f"replikv token {self._cluster_id} {name}".encode()
+            self._keys[name] = hashlib.pbkdf2_hmac("sha256", self._users[name].password, salt, KEY_ROUNDS)
+        signature = hashlib.blake2b(expires_ms.encode(), key=self._keys[name], digest_size=16).hexdigest()
+        return f"{name}.{expires_ms}.{signature}"
+
+    async def check(self, context: Context, request: object, store: Store) -> None:
+        """Raise GrpcError unless the user of the call may make this request."""
+        if isinstance(request, _OPEN):
+            return
+        user = self.identify(context)
+        if user.writes.has_all:
+            return
+        if isinstance(request, rpc.TxnRequest):
+            check_size(request)
+        needed = user.reads if isinstance(request, rpc.LeaseTimeToLiveRequest) else user.writes
+        for lease in _check_keys(user, request) - {0}:
+            with contextlib.suppress(LeaseExpiredError):  # the handler reports it
+                for key in (await store.time_to_live(decode_lease(lease))).keys:
+                    needed.check(encode_key(key))
+
+
+def _check_keys(user: User, request: object) -> set[int]:
+    """Check the keys that a request names. Returns the leases whose keys must be checked, too."""
+    match request:
+        case rpc.RangeRequest() | rpc.Compare():
+            user.reads.check(request.key, request.range_end)
+        case rpc.PutRequest():
+            user.writes.check(request.key)
+            return {request.lease}
+        case rpc.DeleteRangeRequest():
+            user.writes.check(request.key, request.range_end)
+        case rpc.TxnRequest():
+            parts = itertools.chain(request.compare, request.success, request.failure)
+            return {lease for part in parts for lease in _check_keys(user, part)}
+        case rpc.RequestOp():
+            return {lease for _, inner in request.ListFields() for lease in _check_keys(user, inner)}
+        case rpc.LockRequest() | rpc.CampaignRequest():
+            user.writes.check(request.name + b"/")
+            return {request.lease}
+        case rpc.UnlockRequest():
+            user.writes.check(request.key)
+        case rpc.ProclaimRequest() | rpc.ResignRequest():
+            user.writes.check(request.leader.key)
+            return {request.leader.lease}
+        case rpc.LeaderRequest():
+            user.reads.check(request.name + b"/")
+        case rpc.LeaseGrantRequest():
+            user.check_writer()
+        case rpc.LeaseRevokeRequest():
+            user.check_writer()
+            return {request.id}
+        case rpc.LeaseTimeToLiveRequest():
+            return {request.id} if request.keys else set()
+        case rpc.HashRequest() | rpc.HashKVRequest():
+            user.reads.check(b"\0", b"\0")
+        case rpc.LeaseLeasesRequest() | rpc.AlarmRequest():
+            pass
+        case _:  # concerns the whole map, as a compaction does
+            raise _denied()
+    return set()
+
+
+def _denied() -> GrpcError:
+    return GrpcError(Status.PERMISSION_DENIED, "etcdserver: permission denied")

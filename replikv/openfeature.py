@@ -1,0 +1,131 @@
+"""A provider for OpenFeature whose flags are keys of the map. It needs the extra ``openfeature``."""
+# ruff: noqa: ARG002 - the SDK names the arguments
+
+from __future__ import annotations
+
+import contextlib
+import json
+from typing import TYPE_CHECKING, Any
+
+import trio
+
+import replikv
+from replikv import ClusterClosedError, CompactedError, ConfigurationError, LaggedError
+from replikv.logs import get_logger
+
+try:
+    from openfeature.evaluation_context import EvaluationContext
+    from openfeature.event import ProviderEventDetails
+    from openfeature.exception import ErrorCode
+    from openfeature.flag_evaluation import FlagResolutionDetails, Reason
+    from openfeature.provider import AbstractProvider, Metadata
+except ModuleNotFoundError as exc:
+    raise ModuleNotFoundError(
+        "the provider needs the package openfeature-sdk: pip install 'replikv[openfeature]'", name=exc.name
+    ) from exc
+
+if TYPE_CHECKING:
+    from replikv import aio, blocking
+
+__all__ = ["ReplikvProvider"]
+
+
+class ReplikvProvider(AbstractProvider):
+    """The flag ``dark-mode`` is the key ``flags/dark-mode``: ``api.set_provider(ReplikvProvider(cluster))``.
+
+    Each evaluation reads the replica of this process, in any thread. The evaluation context is not used.
+
+    Args:
+        cluster: a cluster of trio, asyncio or threads, which need not run yet.
+        prefix: of the keys of all flags.
+    """
+
+    def __init__(self, cluster: replikv.Cluster | aio.Cluster | blocking.Cluster, prefix: str = "flags/") -> None:
+        super().__init__()
+        own = getattr(cluster, "_own", cluster)
+        if not isinstance(own, replikv.Cluster):
+            raise ConfigurationError(f"ReplikvProvider needs a Cluster, not {cluster!r:.100}")
+        self._cluster = cluster
+        self._prefix = prefix
+        self._log = get_logger("openfeature")
+        own.accompany(f"provider {id(self)}", lambda: self._tell_changes(own.store.scoped(prefix)))
+
+    def get_metadata(self) -> Metadata:
+        """The name of the provider."""
+        return Metadata("replikv")
+
+    def resolve_boolean_details(
+        self, flag_key: str, default_value: bool, evaluation_context: EvaluationContext | None = None
+    ) -> FlagResolutionDetails[bool]:
+        """A flag that is true or false."""
+        return self._resolve(flag_key, default_value, bool)
+
+    def resolve_string_details(
+        self, flag_key: str, default_value: str, evaluation_context: EvaluationContext | None = None
+    ) -> FlagResolutionDetails[str]:
+        """A flag that is text."""
+        return self._resolve(flag_key, default_value, str)
+
+    def resolve_integer_details(
+        self, flag_key: str, default_value: int, evaluation_context: EvaluationContext | None = None
+    ) -> FlagResolutionDetails[int]:
+        """A flag that is an int."""
+        return self._resolve(flag_key, default_value, int)
+
+    def resolve_float_details(
+        self, flag_key: str, default_value: float, evaluation_context: EvaluationContext | None = None
+    ) -> FlagResolutionDetails[float]:
+        """A flag that is a number."""
+        return self._resolve(flag_key, default_value, float)
+
+    def resolve_object_details(
+        self, flag_key: str, default_value: Any, evaluation_context: EvaluationContext | None = None
+    ) -> FlagResolutionDetails[Any]:
+        """A flag that is a dict or a list."""
+        return self._resolve(flag_key, default_value, dict, list)
+
+    def _resolve(self, flag: str, default: Any, *kinds: type) -> FlagResolutionDetails[Any]:
+        key = self._prefix + flag
+        try:
+            value = self._cluster.store[key]
+        except KeyError:
+            return _failed(default, ErrorCode.FLAG_NOT_FOUND, f"there is no key {key}")
+        except ClusterClosedError as exc:
+            return _failed(default, ErrorCode.PROVIDER_NOT_READY, str(exc))
+        with contextlib.suppress(ValueError, OverflowError, RecursionError):
+            if type(value) is str and str not in kinds:  # as etcdctl and .env files have it
+                value = json.loads(value)
+            if type(value) is int and float in kinds:
+                value = float(value)
+        if type(value) not in kinds:
+            return _failed(default, ErrorCode.TYPE_MISMATCH, f"{key} is no {kinds[0].__name__}")
+        return FlagResolutionDetails(value, reason=Reason.STATIC)
+
+    async def _tell_changes(self, flags: replikv.Store) -> None:
+        """Emit an event for each revision. One that names all flags stands for changes that were not seen."""
+        known: set[str] = set()
+        while True:
+            with contextlib.suppress(LaggedError, CompactedError):
+                async with flags.watch(previous=False) as changes:
+                    former, known = known, set(flags)
+                    await self._tell(former | known)
+                    changed = set()
+                    async for change in changes:
+                        changed.add(change.key)
+                        (known.add if change.kind == "put" else known.discard)(change.key)
+                        if change.last:
+                            await self._tell(changed)
+                            changed = set()
+
+    async def _tell(self, flags: set[str]) -> None:
+        if not flags:
+            return
+        emit, details = self.emit_provider_configuration_changed, ProviderEventDetails(flags_changed=sorted(flags))
+        try:  # in a thread, since the SDK may call the application's handlers at once
+            await trio.to_thread.run_sync(emit, details, abandon_on_cancel=True)
+        except Exception as exc:
+            self._log.exception("a subscription's callback failed", exc_info=exc)
+
+
+def _failed(default: Any, code: ErrorCode, message: str) -> FlagResolutionDetails[Any]:
+    return FlagResolutionDetails(default, error_code=code, error_message=message, reason=Reason.ERROR)

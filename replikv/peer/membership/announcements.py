@@ -1,0 +1,94 @@
+"""Words that a running member tells the cluster about itself, such as the URL of its gateway for etcd's clients.
+
+Each word is an attribute of the member, so it takes no revision of the map, and no lease. Attributes travel in hellos,
+and the leader records them in the membership. Every channel opens with a hello. So a member whose record is outdated
+opens a channel to each voter, and closes it again. This also works with leaders of earlier versions.
+
+The words of a member that has stopped stay in its record until it starts again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Awaitable, Callable, Iterator
+from typing import Final
+
+import trio
+
+from replikv.errors import AuthenticationError
+from replikv.peer.cluster_settings import versions_in
+from replikv.peer.membership.admission import SAYS
+from replikv.peer.runtime import Runtime
+from replikv.transport.base import Transport
+
+__all__ = ["Announcements"]
+
+FIRST_COMMANDS: Final = 3
+"""Members that know this version of the commands read announcements."""
+
+
+class Announcements:
+    """The words of this peer, and those of the other members."""
+
+    def __init__(
+        self,
+        transport: Transport,
+        runtime: Callable[[], Runtime],
+        start_soon: Callable[[Callable[[], Awaitable[None]], str], None],
+    ) -> None:
+        self._transport = transport
+        self._runtime = runtime
+        self._start_soon = start_soon
+        self._words: list[str] = []
+        self._changed: trio.Event | None = None
+        """None until the first word."""
+
+    @contextlib.contextmanager
+    def saying(self, word: str) -> Iterator[None]:
+        """Announce a word during a block. The others learn of it soon after. Raises ClusterClosedError."""
+        if self._changed is None:
+            self._start_soon(self._spread, "announcements")
+            self._changed = trio.Event()
+        self._words.append(word)
+        self._changed.set()
+        try:
+            yield
+        finally:
+            self._words.remove(word)
+            self._changed.set()
+
+    def of(self, node_id: str) -> set[str]:
+        """The words of a member."""
+        return set(self._words) if node_id == self._runtime().identity.node_id else self._recorded(node_id)
+
+    def are_read_by_all(self) -> bool:
+        """False while a member is known to run a version without announcements."""
+        runtime = self._runtime()
+        others = runtime.admission.membership.ids - {runtime.identity.node_id}
+        known = (versions_in(runtime.admission.attributes_of(node_id)) for node_id in others)
+        return all(versions is None or versions.commands >= FIRST_COMMANDS for versions in known)
+
+    def _recorded(self, node_id: str) -> set[str]:
+        record = self._runtime().admission.membership.members.get(node_id)
+        return {name.removeprefix(SAYS) for name in (record.attributes if record else ()) if name.startswith(SAYS)}
+
+    async def _spread(self) -> None:
+        """Keep the record up to date: a new leader may have an old hello, and a peer may join again."""
+        while True:
+            self._changed = trio.Event()
+            runtime = self._runtime()
+            own = runtime.identity.node_id
+            runtime.admission.say(self._words)
+            with trio.move_on_after(runtime.settings.connect_timeout_s):
+                async with trio.open_nursery() as nursery:
+                    if runtime.running and self._recorded(own) != set(self._words):
+                        runtime.admission.changes += 1  # if this peer leads, it looks at its own hello again
+                        for node_id in runtime.admission.membership.voters - {own}:
+                            if runtime.address_book.connected(node_id):
+                                nursery.start_soon(self._greet, node_id)
+            with trio.move_on_after(runtime.settings.election_timeout_s):
+                await self._changed.wait()
+
+    async def _greet(self, node_id: str) -> None:
+        with contextlib.suppress(OSError, AuthenticationError):
+            await (await self._transport.open_channel(node_id)).aclose()

@@ -1,0 +1,132 @@
+"""Moves leadership away from a process whose application computes: there, it would slow down the puts of all.
+
+1.  A busy leader says BUSY to the voters, twice in an election timeout.
+2.  A voter that had time between three of these answers IDLE. The leader transfers leadership to one of those. So
+    nothing moves when all are busy.
+3.  A peer that has given leadership away does not answer for a while, and for longer each time. So leadership comes to
+    rest also if the application computes wherever ``is_leader`` is true.
+4.  ``Cluster.transfer_leadership`` says STAY to the successor, which then keeps the leadership of that term.
+
+The load of the application is the processor time of the process, less a generous estimate of the peer's own work.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection
+from typing import Final
+
+import trio
+
+from replikv.logs import get_logger
+from replikv.peer.cluster_settings import versions_in
+from replikv.peer.membership.admission import Admission
+from replikv.peer.protocol import Load, encode_load
+from replikv.raft.node import RawNode
+from replikv.settings import Settings
+from replikv.transport.base import Transport
+
+__all__ = ["Placement", "processor_time_s"]
+
+BUSY: Final = 1
+IDLE: Final = 2
+STAY: Final = 3
+
+BUSY_SHARE: Final = 0.2
+"""A part of a core. On a crowded machine, a process that computes all the time gets little more."""
+IDLE_PART: Final = 1 / 3
+"""A voter has time if its load is less than this part of the leader's."""
+
+TURN_S: Final = 0.0003
+OPERATION_S: Final = 0.0001
+"""The estimate of the peer's own work: some three times what a turn of the driver, and a put or read, cost."""
+
+PAUSE_TIMEOUTS: Final = 30
+PAUSE_TIMEOUTS_MAX: Final = 3600
+"""Election timeouts of rule 3: the first time, and at most."""
+
+FIRST_COMMANDS: Final = 3
+"""Members that know this version of the commands know these frames."""
+
+
+class Placement:
+    """The part of one peer in these rules."""
+
+    def __init__(
+        self, node: RawNode, admission: Admission, transport: Transport, settings: Settings, cpu_s: Callable[[], float]
+    ) -> None:
+        self._node = node
+        self._admission = admission
+        self._transport = transport
+        self._settings = settings
+        self.cpu_s = cpu_s
+        self.turns = 0
+        self.operations = 0
+        """Counted by the driver."""
+        # The time, and the processor time of the application, at the last look.
+        self._looked: tuple[float, float] | None = None
+        self._idle_looks = 0
+        self._idle_voters: set[str] = set()
+        self._stays_in_term = 0
+        self._silent_until = -float("inf")
+        self._pause_timeouts = PAUSE_TIMEOUTS
+        self._log = get_logger("placement", node=node.raft.id)
+
+    def look(self, successor: Callable[[Collection[str]], str]) -> None:
+        """Called twice in an election timeout while this peer leads."""
+        raft = self._node.raft
+        idle, self._idle_voters = self._idle_voters, set()
+        if not self._settings.move_busy_leader or self._stays_in_term == raft.term or raft.transferee:
+            return
+        if (share := self._share()) is None or share < BUSY_SHARE:
+            return
+        if idle and (chosen := successor(idle)) and self._node.transfer_leadership(chosen):
+            self._log.info("busy leader hands over", successor=chosen)
+            self._silent_until = trio.current_time() + self._pause_timeouts * self._settings.election_timeout_s
+            self._pause_timeouts = min(2 * self._pause_timeouts, PAUSE_TIMEOUTS_MAX)
+            return
+        for node_id in sorted(raft.membership.voters - {raft.id}):
+            self._say(node_id, Load(BUSY, raft.term, min(100, round(100 * share))))
+
+    def keep(self, leader: str) -> None:
+        """The user has made this peer the leader of the present term."""
+        if leader == self._node.raft.id:
+            self._stays_in_term = self._node.raft.term
+        else:
+            self._say(leader, Load(STAY, self._node.raft.term))
+
+    def take(self, sender: str, load: Load, *, can_lead: bool) -> None:
+        """Handle a frame."""
+        if load.term != self._node.raft.term:
+            return
+        if load.word == STAY:
+            self._stays_in_term = load.term
+        elif load.word == IDLE:
+            self._idle_voters.add(sender)
+        elif load.word == BUSY and self._settings.move_busy_leader:
+            share = self._share()
+            has_time = share is not None and 100 * share < IDLE_PART * load.percent
+            self._idle_looks = self._idle_looks + 1 if has_time else 0
+            if can_lead and self._idle_looks >= 2 and trio.current_time() >= self._silent_until:
+                self._say(sender, Load(IDLE, load.term))
+
+    def _share(self) -> float | None:
+        """The part of a core that the application has used since the last look; None if that is not recent."""
+        now, used_s = trio.current_time(), self.cpu_s() - self.turns * TURN_S - self.operations * OPERATION_S
+        looked, self._looked = self._looked, (now, used_s)
+        if looked is None or not 0 < now - looked[0] <= 3 * self._settings.election_timeout_s:
+            return None
+        return (used_s - looked[1]) / (now - looked[0])
+
+    def _say(self, node_id: str, load: Load) -> None:
+        versions = versions_in(self._admission.attributes_of(node_id))
+        if versions is not None and versions.commands >= FIRST_COMMANDS:
+            self._transport.send(node_id, encode_load(load))
+
+
+def processor_time_s() -> float:
+    """Of this process. Always 0 under a virtual clock, with whose time it cannot be compared."""
+    try:
+        return time.process_time() if type(trio.lowlevel.current_clock()).__name__ == "SystemClock" else 0.0
+    except RuntimeError:  # no event loop
+        return 0.0

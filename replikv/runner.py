@@ -1,0 +1,424 @@
+"""The base of Cluster: starts its peer, runs it beside a block, and ends it, any number of times."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import math
+import os
+import signal
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Never, Self
+
+import trio
+
+from replikv.companions import Companions
+from replikv.control.protocol import STATE, control_path
+from replikv.control.server import serve_control
+from replikv.errors import (
+    ClusterClosedError,
+    OutcomeUnknownError,
+)
+from replikv.forks import ProcessLocal
+from replikv.logs import get_logger
+from replikv.machine.base import StateMachine
+from replikv.peer.failures import is_cancellation, sole_error
+from replikv.peer.forked import forked_error, leave, unstarted_error
+from replikv.peer.loop_thread import LoopThread, check_trio
+from replikv.peer.peer import Peer
+from replikv.peer.pulse import current_pulse
+from replikv.settings import Settings
+from replikv.startup import Startup
+from replikv.store.bound.bindings import Bindings
+from replikv.store.former_leases import revoke_former_leases
+from replikv.store.settled import check_interpreter_lock
+from replikv.store.store import Store
+from replikv.store.watches.hub import WatchHub
+from replikv.threads import run_in_thread
+from replikv.workers.local import take_local_place
+from replikv.workers.places import Workplace, another_machine, another_transport, take_place
+from replikv.workers.waiting import start_worker
+
+if TYPE_CHECKING:
+    from replikv.cluster import Cluster
+
+__all__ = ["Runner", "block_error"]
+
+
+class Runner(ProcessLocal):
+    """Has the arguments of a Cluster, and the state of its present or last run."""
+
+    def __init__(self, *, workers: bool, **arguments: Any) -> None:
+        self._startup = Startup(**arguments)
+        members = arguments["members"]
+        self._arguments = {**arguments, "members": members and dict(members), "join": list(arguments["join"])}
+        self._settings: Settings = arguments["settings"]
+        self._machine: StateMachine | None = arguments["machine"]
+        self._bindings = Bindings()
+        self._companions = Companions()
+        self._has_workers = workers
+        # Whether it has workers, and its directory has its address.
+        self._is_local = False
+        # Whether the peer of the machine keeps no data in the directory of the workers.
+        self._in_memory = False
+        # Task -> its open blocks, the innermost last. None is a block that found the peer running.
+        self._blocks: dict[trio.lowlevel.Task, list[RunningBlock | None]] = {}
+        self._forget_run()
+        if workers:
+            self._for_workers({})  # checks the arguments
+
+    def _forget_run(self) -> None:
+        """Be as before the first start."""
+        # With ``workers``: the peer that the arguments describe, which this process may run beside its own.
+        self._machine_peer: Cluster | None = None
+        # Whether a failure of the peer ends the server of this process.
+        self._stops_server = False
+        # The peer: set when it is made, and set again under the second name when it can be used.
+        self._begun: Peer | None = None
+        self._peer: Peer | None = None
+        # The peer when it has ended: it knows why.
+        self._ended_peer: Peer | None = None
+        self._hub: WatchHub | None = None
+        self._store: Store | None = None
+        # Cancelled to end the peer; the event is set when the peer has ended.
+        self._scope = trio.CancelScope()
+        self._ended = trio.Event()
+        # Set when the cluster is open, or has ended.
+        self._opened = trio.Event()
+        # None before the first start.
+        self._thread: LoopThread | None = None
+
+    @staticmethod
+    def _another(**arguments: Any) -> Cluster:
+        """A second Cluster."""
+        raise NotImplementedError
+
+    def _for_workers(self, defaults: Mapping[str, Any]) -> tuple[Workplace, Cluster]:
+        """The workplace and the peer of the machine for one run. ``defaults`` replace arguments that are None."""
+        given = {**self._arguments, "data_dir": self._startup.data_dir}
+        given |= {name: value for name, value in defaults.items() if given[name] is None}
+        if given["transport"] is not None:
+            given["secret"] = None
+        workplace = Workplace(
+            **{name: given[name] for name in ("node_id", "members", "address", "listen", "join", "data_dir")},
+            more={name: given[name] for name in ("transport", "machine", "settings", "secret")},
+        )
+        if self._in_memory:
+            socket = control_path(given["data_dir"], self._settings.control_socket)
+            given |= {
+                "data_dir": None,
+                "settings": dataclasses.replace(self._settings, control_socket=str(socket or "")),
+            }
+        copies = {"transport": another_transport(given["transport"]), "machine": another_machine(given["machine"])}
+        machine_peer = self._another(**given | copies)
+        machine_peer._bindings = Bindings(of=self._bindings)
+        return workplace, machine_peer
+
+    def __repr__(self) -> str:
+        peer = self._begun or self._ended_peer
+        return "<Cluster, not started>" if peer is None else f"<Cluster {peer.node_id}>"
+
+    # -- start and stop ------------------------------------------------------------------------------------------------
+
+    @trio.lowlevel.enable_ki_protection
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Run the peer until ``shutdown`` is called or this is cancelled: ``await nursery.start(cluster.run)``.
+
+        ``nursery.start`` returns when an ``async with`` block would begin. At the end, the peer stops in good order,
+        shielded from cancellation for at most ``settings.shutdown_timeout_s``.
+
+        Raises the error that made the peer fail (StorageError, CorruptionError, DataDirInUseError, WrongClusterError,
+        RemovedError, UpgradeRequiredError, InternalError for a replica that has diverged), and ConfigurationError if
+        the arguments contradict the data on disk.
+        """
+        self._begin()
+        await self._run(task_status)
+
+    def _begin(self) -> None:
+        """Forget the last run, and count as running from now on."""
+        self._check_caller()
+        if self._running:
+            raise ClusterClosedError("this cluster runs already: use it as it is, or enter it with 'async with'")
+        if self._thread is None and self._scope.cancel_called:
+            self._scope = trio.CancelScope()
+            raise ClusterClosedError("this cluster was shut down before its start")
+        self._startup.prepare()
+        self._forget_run()
+        self._thread = LoopThread()
+
+    async def _run(self, task_status: trio.TaskStatus[None]) -> None:
+        try:
+            with self._scope, current_pulse().watched():
+                if self._has_workers or self._is_local:
+                    await self._run_worker(task_status)
+                else:
+                    await self._open_and_run(self._startup, task_status)
+        except Exception as exc:
+            if self._ended_peer is not None:  # with ``workers``, the peer of the machine may have failed
+                self._ended_peer.ended_by(exc)
+            if self._stops_server:
+                _stop_server(exc)
+            raise
+        finally:
+            self._opened.set()
+            self._ended.set()
+
+    async def _run_worker(self, task_status: trio.TaskStatus[None]) -> None:
+        data_dir = self._startup.data_dir
+        assert data_dir is not None
+        with contextlib.ExitStack() as held:
+            if self._is_local:
+                place, defaults = await run_in_thread(take_local_place, data_dir, self._arguments["node_id"], held)
+            else:
+                place, defaults = await run_in_thread(take_place, data_dir, held), {}
+            if data_dir.parent.name == STATE:
+                with contextlib.suppress(OSError):
+                    await run_in_thread((data_dir.parent / ".gitignore").write_bytes, b"*\n")
+            workplace, self._machine_peer = self._for_workers(defaults)
+            async with workplace.work(place, self._machine_peer, self._wait_disconnected) as startup:
+                await self._open_and_run(startup, task_status)
+
+    async def _wait_disconnected(self, node_id: str) -> None:
+        if self._begun is not None:
+            await self._begun.wait_disconnected(node_id)
+
+    async def _open_and_run(self, startup: Startup, task_status: trio.TaskStatus[None]) -> None:
+        storage = await startup.open_storage()
+        try:
+            peer = startup.make_peer(storage)
+        except BaseException:
+            storage.close()
+            raise
+        self._begun, peer.needs_check = peer, self._bindings.may_concern
+        try:
+            with current_pulse().watched(peer.node_id):
+                await self._run_peer(peer, task_status)
+        finally:
+            self._begun = None
+
+    @property
+    def _running(self) -> bool:
+        return self._thread is not None and not self._ended.is_set()
+
+    def _check_caller(self) -> None:
+        """Raise an error unless the caller runs in trio, and in the loop of the peer if that runs."""
+        if self._thread is not None and self._running:
+            self._thread.check()
+        check_trio()
+        check_interpreter_lock()
+
+    async def _run_peer(self, peer: Peer, task_status: trio.TaskStatus[None]) -> None:
+        try:
+            async with trio.open_nursery() as nursery:
+                socket = control_path(self._startup.data_dir, self._settings.control_socket)
+                if self._machine_peer is None or socket is None:
+                    await nursery.start(peer.run)
+                else:
+                    peer = await start_worker(nursery, peer, socket)
+                self._peer = peer
+                self._hub = WatchHub(peer)
+                self._store = Store(peer, self._hub, propose=self._bindings.attach(peer))
+                if peer.former_leases:
+                    revoke = partial(revoke_former_leases, self._store, peer, peer.former_leases)
+                    peer.start_soon(revoke, "former leases")
+                if self._machine_peer is None and socket is not None:
+                    await nursery.start(serve_control, self, socket)
+                nursery.start_soon(self._companions.run)
+                self._opened.set()
+                task_status.started()
+        except BaseExceptionGroup as group:
+            raise sole_error(group) from None
+        finally:
+            if self._hub is not None:
+                self._hub.close()
+            self._peer, self._ended_peer = None, peer
+
+    @trio.lowlevel.enable_ki_protection
+    async def shutdown(self) -> None:
+        """End the peer, and return when it has ended: all acknowledged writes are on disk, and its tasks have ended.
+
+        Inside an ``async with`` block, the body runs on without the cluster, unless it holds a lease: end it yourself.
+        A second call does nothing. After a call before the first start, that start raises ClusterClosedError. If the
+        call is cancelled, the peer ends all the same. From another thread: ``trio.from_thread.run(cluster.shutdown)``,
+        with ``trio_token=`` unless trio has started that thread.
+        """
+        self._check_caller()
+        self._scope.cancel()
+        if self._running:
+            await self._ended.wait()
+        else:
+            await trio.lowlevel.checkpoint()
+
+    if not TYPE_CHECKING:  # type checkers report a plain ``with`` themselves
+
+        def __enter__(self) -> Never:
+            raise TypeError(
+                "a Cluster of replikv needs 'async with': in a program on threads, import everything from"
+                " replikv.blocking"
+            )
+
+        def __exit__(self, *_: object) -> None: ...
+
+    @trio.lowlevel.enable_ki_protection
+    async def __aenter__(self) -> Self:
+        self._check_caller()
+        await trio.lowlevel.checkpoint()
+        while self._running and (self._peer is None or self._scope.cancel_called):  # it begins, or ends
+            await (self._ended if self._opened.is_set() else self._opened).wait()
+        block = None
+        if not self._running:
+            self._begin()
+            block = RunningBlock(self._run, self._scope)
+            await block.enter()
+        self._blocks.setdefault(trio.lowlevel.current_task(), []).append(block)
+        return self
+
+    @trio.lowlevel.enable_ki_protection
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> bool:
+        if self._forked:
+            leave(error)
+        task = trio.lowlevel.current_task()
+        if task not in self._blocks:
+            raise RuntimeError("this task has not entered the cluster: on trio, a block ends in the task that began it")
+        block = self._blocks[task].pop()
+        if not self._blocks[task]:
+            del self._blocks[task]
+        return block is not None and await block.leave(kind, error, traceback)
+
+    def _open_peer(self) -> Peer:
+        if self._peer is None:
+            raise self._closed_error()
+        return self._peer
+
+    @property
+    def _forked(self) -> bool:
+        """Whether the peer runs in the parent of this process."""
+        return self._thread is not None and self._thread.forked and self._running
+
+    def _closed_error(self) -> ClusterClosedError:
+        if self._forked:
+            return forked_error()
+        if self._ended_peer is not None:
+            return self._ended_peer.closed_error()
+        if self._ended.is_set():
+            return ClusterClosedError("the cluster is not open: its start has failed, or was cancelled")
+        return unstarted_error()
+
+
+class RunningBlock:
+    """Runs ``run`` during a block. ``scope`` is the one that ends it."""
+
+    def __init__(self, run: Callable[[trio.TaskStatus[None]], Awaitable[None]], scope: trio.CancelScope) -> None:
+        self._run = run
+        self._scope = scope
+        self._nursery_manager: contextlib.AbstractAsyncContextManager[trio.Nursery] | None = None
+        self._failure: BaseException | None = None
+
+    async def enter(self) -> None:
+        """Start the peer. If this raises, the peer has ended."""
+        manager = self._nursery_manager = trio.open_nursery()
+        nursery = await manager.__aenter__()
+        try:
+            await nursery.start(self._run_for_block, nursery.cancel_scope)
+            if self._failure is None:  # else the failure itself has cancelled this scope, and is raised below
+                await trio.lowlevel.checkpoint_if_cancelled()
+        except BaseException:
+            self._scope.cancel()
+            nursery.cancel_scope.cancel()
+            await self._close_nursery()
+            raise
+        if self._failure is not None:
+            await self._close_nursery()
+            raise self._failure
+
+    @trio.lowlevel.enable_ki_protection
+    async def _run_for_block(
+        self, body: trio.CancelScope, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+    ) -> None:
+        """Run the peer. A failure cancels the body of the block, and is raised at the block's end."""
+        started = _Started(task_status, self._outlive_body)
+        try:
+            await self._run(started)
+        except trio.Cancelled:
+            raise
+        except BaseException as exc:  # raised again at the end of the block
+            self._failure = exc
+            body.cancel()
+        started.started()
+
+    def _outlive_body(self) -> None:
+        """Shield the peer from an outer cancellation: a shielded clean-up in the body may still use the cluster."""
+        # A cancellation that came before this reaches the peer's tasks anyway: a shield would be too late.
+        if trio.current_effective_deadline() > -math.inf:
+            self._scope.shield = True
+
+    @trio.lowlevel.enable_ki_protection
+    async def leave(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> bool:
+        """End the peer, as ``__aexit__``."""
+        self._scope.cancel()
+        try:
+            swallowed = await self._close_nursery(kind, error, traceback)
+        except (trio.Cancelled, BaseExceptionGroup):  # cancelled from outside: raise that only if there is no error
+            if self._failure is None and (error is None or is_cancellation(error)):
+                raise
+            swallowed = False
+        if self._failure is None:
+            return swallowed
+        raise block_error(self._failure, error)
+
+    async def _close_nursery(
+        self,
+        kind: type[BaseException] | None = None,
+        error: BaseException | None = None,
+        traceback: TracebackType | None = None,
+    ) -> bool:
+        """Wait for the peer's end. The nursery gets only cancellations: it would wrap other errors in a group."""
+        manager, self._nursery_manager = self._nursery_manager, None
+        assert manager is not None
+        if isinstance(error, trio.Cancelled):
+            return bool(await manager.__aexit__(kind, error, traceback))
+        await manager.__aexit__(None, None, None)
+        return False
+
+
+def _stop_server(failure: Exception) -> None:
+    """A server would serve on without the cluster. A program that does not handle SIGTERM gets the errors of calls."""
+    get_logger("cluster").error("the peer has failed", reason=str(failure))
+    if callable(signal.getsignal(signal.SIGTERM)):
+        os.kill(os.getpid(), signal.SIGTERM)
+
+
+def block_error(failure: BaseException, error: BaseException | None) -> BaseException:
+    """What a block raises whose peer has failed, and whose body has ended with this error."""
+    own = None if error is None else own_error(error)
+    if own is None:
+        return failure
+    return BaseExceptionGroup("the cluster failed, and so did the block's body", [own, failure])
+
+
+def own_error(error: BaseException) -> BaseException | None:
+    """The body's error without cancellations and errors of its calls, which follow from the peer's failure."""
+    felt = (trio.Cancelled, ClusterClosedError, OutcomeUnknownError)
+    if isinstance(error, BaseExceptionGroup):
+        return error.split(felt)[1]
+    return None if isinstance(error, felt) else error
+
+
+class _Started:
+    """A task status that may be started twice, and calls a function before the first time."""
+
+    def __init__(self, task_status: trio.TaskStatus[None], before: Callable[[], None]) -> None:
+        self._task_status: trio.TaskStatus[None] | None = task_status
+        self._before = before
+
+    def started(self, value: None = None) -> None:
+        task_status, self._task_status = self._task_status, None
+        if task_status is not None:
+            self._before()
+            task_status.started(value)

@@ -1,0 +1,1 @@
+"""Settings objects that follow the map: ``cluster.bind``."""

@@ -1,0 +1,234 @@
+"""One settings object and its keys: which values are right, and which take effect if some are not."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Iterator, Mapping
+from typing import Any, Final, TypeAlias
+
+from replikv.errors import ConfigurationError, SchemaError
+from replikv.machine.keyspace import Keyspace
+from replikv.machine.ranges import KeyRange
+from replikv.machine.record import unpack_record
+from replikv.machine.values import decode_value
+from replikv.store.bound.conversion import readings
+from replikv.store.bound.fields import WrongValueError, fields_of, is_secret, library_of
+from replikv.store.bound.objects import take_over
+from replikv.store.bound.templates import template_of
+
+__all__ = ["COPIES", "HIDDEN", "Binding", "Reading", "Values"]
+
+Values: TypeAlias = Mapping[str, bytes | None]
+"""Key -> its encoded value; None if the key is absent."""
+
+HIDDEN: Final = "**********"
+"""What people see in place of a secret, as in pydantic."""
+
+COPIES: Final = "_replikv/last-right/"
+"""Under this prefix and a key with a wrong value is its last right one (``copies.py``)."""
+
+VERSIONS_MAX: Final = 32
+"""The versions of a key among which its last right value is looked for."""
+
+REASON_CHARACTERS_MAX: Final = 300
+
+SHORT_CHARACTERS_MAX: Final = 3
+"""So short a secret is part of other words and numbers by chance."""
+
+
+class Binding:
+    """A settings object under a prefix. Raises ConfigurationError."""
+
+    def __init__(self, prefix: str, settings: object) -> None:
+        if not issubclass(type(prefix), str) or not prefix or prefix[-1].isalnum():
+            raise ConfigurationError(f"a prefix ends with a separator, as 'settings/' does, not {prefix!r:.100}")
+        self.name = type(settings).__name__
+        if not library_of(type(settings)):
+            given = f"the class: write {settings.__name__}()" if isinstance(settings, type) else f"a {self.name}"
+            raise ConfigurationError(
+                f"bind takes an object of a model of pydantic 2, a dataclass, an attrs class or a Struct, not {given}"
+            )
+        self.prefix = str.__str__(prefix)
+        self.range = KeyRange(prefix=self.prefix)
+        self.settings = settings
+        self.paths: dict[str, tuple[str, ...]] = {}
+        """Key -> the names that lead to its field. A nested object comes before its fields."""
+        self.secrets: dict[str, object] = {}
+        """Key of a secret -> its original value."""
+        self.spellings: dict[str, str] = {}
+        """A key with the name of an environment variable, in lower case -> the key of its field."""
+        self._add_fields(type(settings), settings, (), (), hidden=False)
+        try:
+            self._template = template_of(settings)
+        except WrongValueError as exc:
+            raise ConfigurationError(
+                f"{self.name} cannot be bound, since it refuses the values that this object has:"
+                f" {self._without_secrets(exc.reason, {})}"
+            ) from None
+        self._shown = self._template.original
+
+    def _add_fields(
+        self, kind: type, settings: object, above: tuple[str, ...], within: tuple[type, ...], *, hidden: bool
+    ) -> None:
+        variables = getattr(self.settings, "model_config", {}).get("env_prefix", "")
+        for name, field in fields_of(kind).items():
+            path, value = (*above, name), getattr(settings, name, None)
+            key = self.prefix + "/".join(path)
+            self.paths[key] = path
+            for spelling in ("__".join(path), variables + "__".join(path), "__".join((*above, field.argument))):
+                self.spellings[(self.prefix + spelling).lower()] = key
+            if hidden or not field.shown or is_secret(field.annotation) or is_secret(type(value)):
+                self.secrets[key] = value
+            nested = field.nested_class(value)
+            if nested is not None and (value is not None or nested not in within):
+                self._add_fields(nested, value, path, (*within, kind), hidden=hidden or not field.shown)
+
+    def make(self, values: Values, changes: Values) -> Any:
+        """A new object with the values, and the changes on top. Raises SchemaError, with the key of a change."""
+        merged = {**values, **changes}
+        plain: dict[str, Any] = {}
+        try:
+            plain = {key: decode_value(data) for key in self.paths if (data := merged.get(key)) is not None}
+            return self._template.make(self._tree(plain)) if plain else self._template.original
+        except (Exception, SystemExit) as exc:  # a validator that was written for the start may call sys.exit
+            wrong = WrongValueError.of(exc)
+            path, reason = wrong.path, self._without_secrets(wrong.reason, plain)
+        # The keys on the way to the wrong field, or below it.
+        keys = [key for key in changes if all(a == b for a, b in zip(self.paths[key], path, strict=False))]
+        keys = keys or list(changes)
+        field = ".".join(path)
+        if path and path != self.paths[keys[0]][: len(path)]:
+            reason = f"{field:.100}: {reason}"
+        key = keys[0]
+        raise SchemaError(f"{', '.join(keys)}: {reason}", key, field, HIDDEN if key in self.secrets else plain.get(key))
+
+    def _tree(self, plain: dict[str, Any]) -> dict[str, Any]:
+        """The values in nested dicts. A deeper key wins over the same field in a dict above it."""
+        tree: dict[str, Any] = {}
+        for key, value in plain.items():
+            *above, name = self.paths[key]
+            if key in self.secrets and value == HIDDEN:
+                raise WrongValueError("this is what is shown in place of a secret: put the secret", *above, name)
+            branch = tree
+            for step in above:
+                *_, parsed = readings(branch.get(step, {}))
+                if not isinstance(parsed, dict):
+                    raise WrongValueError(f"{step} is set to something without fields, and {key} is set, too", *above)
+                branch[step] = dict(parsed)
+                branch = branch[step]
+            branch[name] = value
+        return tree
+
+    def _without_secrets(self, reason: str, plain: dict[str, Any]) -> str:
+        """The message of a validator, unless it quotes a secret."""
+        secrets = [*self.secrets.values(), *(plain.get(key) for key in self.secrets)]
+        with contextlib.suppress(RecursionError):
+            if not any(_quotes(reason, text) for text in _texts(secrets)):
+                return reason[:REASON_CHARACTERS_MAX]
+        return f"{self.name} refuses it; the reason is hidden, since it may contain a secret"
+
+    def show(self, made: Any) -> None:
+        """Give the application's object the values of a new one."""
+        if made is not self._shown:
+            take_over(self.settings, made, self._shown)
+            self._shown = made
+
+
+def _quotes(reason: str, secret: str) -> bool:
+    if len(secret) <= SHORT_CHARACTERS_MAX and secret.isascii() and (secret.isdigit() or secret.isalpha()):
+        return secret in re.findall("[0-9]+|[A-Za-z]+", reason) or ("\\" in reason and secret in reason)
+    return bool(secret) and (secret in reason or repr(secret)[1:-1] in reason)
+
+
+def _texts(value: Any) -> Iterator[str]:
+    if hasattr(value, "get_secret_value"):
+        value = value.get_secret_value()
+    if isinstance(value, str):
+        yield value.strip()
+        *_, value = readings(value)
+    if isinstance(value, dict | list | tuple | set):
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from _texts(item)
+    elif isinstance(value, bytes):
+        yield repr(value)[2:-1]
+    elif isinstance(value, str | int | float):
+        with contextlib.suppress(ValueError):  # an int of thousands of digits
+            yield str(value)
+
+
+class Reading:
+    """The values of a binding that are in effect, by one replica.
+
+    Usually these are the stored ones. If the class refuses those, the retained changes are tried in their order, and
+    each one takes effect that the class accepts. So a process that starts later comes to the same values as those that
+    have seen the changes come.
+    """
+
+    def __init__(self, binding: Binding) -> None:
+        self.binding = binding
+        self._stored: Values = {}
+        self._used: Values = {}
+        self.made = binding.make({}, {})
+        """An object with the values in effect."""
+        self.refused: dict[str, str] = {}
+        """Key whose stored state is not in effect -> why."""
+
+    def read(self, keyspace: Keyspace) -> None:
+        """Take the values of the replica, as far as they are right."""
+        self._stored = {key: keyspace.get_value(key) for key in self.binding.paths}
+        if self._take(self._stored) is not None:
+            wanted: Values = {}
+            for changes in [*self._history(keyspace), self._stored]:
+                wanted = {**wanted, **changes}
+                self._take_most(wanted)
+                self._take_most(changes)
+                for key, data in wanted.items():
+                    self._take({key: data})
+        errors = {key: self._take({key: data}) for key, data in self._news(self._stored).items()}
+        self.refused = {key: str(error) for key, error in errors.items() if error is not None}
+
+    def used(self, key: str) -> bytes | None:
+        """The value in effect; None unless it is one of the map."""
+        return self._used.get(key)
+
+    def check(self, changes: Values) -> None:
+        """Raise SchemaError unless these changes would take effect."""
+        if self.refused:
+            with contextlib.suppress(SchemaError):  # they may be what the refused values have lacked
+                self.binding.make(self._stored, changes)
+                return
+        self.binding.make(self._used, changes)
+
+    def _news(self, values: Values) -> dict[str, bytes | None]:
+        return {key: data for key, data in values.items() if data != self._used.get(key)}
+
+    def _take(self, values: Values) -> SchemaError | None:
+        """Let all of the values take effect, or return why not."""
+        if news := self._news(values):
+            try:
+                self.made = self.binding.make(self._used, news)
+            except SchemaError as exc:
+                return exc
+            self._used = {**self._used, **news}
+        return None
+
+    def _take_most(self, values: Values) -> None:
+        """Let the values take effect together, except those that the class names as wrong."""
+        news = self._news(values)
+        while (error := self._take(news)) is not None and error.field:
+            del news[error.key]
+
+    def _history(self, keyspace: Keyspace) -> list[Values]:
+        """The retained changes since the values in effect, by revision. Copies stand for those not retained."""
+        revisions: dict[int, dict[str, bytes | None]] = {}
+        for key in self.binding.paths:
+            for record in keyspace.versions(key, VERSIONS_MAX):
+                data, _, revision, _, _ = unpack_record(record)
+                if key in self._used and data == self._used[key]:
+                    break
+                revisions.setdefault(revision, {})[key] = data
+            else:
+                if (copy := keyspace.get_value(COPIES + key)) is not None:
+                    revisions.setdefault(0, {})[key] = copy
+        return [revisions[revision] for revision in sorted(revisions)]

@@ -1,0 +1,163 @@
+"""The bindings of a cluster, which outlast its runs, and their connection to the replica of one run.
+
+An object gets its values in the driver's turn that has applied them, before any task runs. So it has them when ``put``
+returns, and when a watch or a callback gets the change. This runs the validators of the class in that turn.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import difflib
+import itertools
+from collections.abc import Awaitable, Iterator
+from typing import Final
+
+from replikv.errors import ClusterClosedError, ConfigurationError, SchemaError
+from replikv.logs import get_logger
+from replikv.machine.keyspace import Keyspace
+from replikv.peer.loop_thread import LoopThread
+from replikv.store.bound.binding import COPIES, Binding, Reading, Values
+from replikv.store.bound.copies import Copies
+from replikv.store.bound.writes import writes_of
+from replikv.store.replicator import Propose, Replicator
+
+__all__ = ["Bindings"]
+
+UNKNOWN_MAX: Final = 10
+"""How many keys that are no fields are reported for a prefix."""
+
+RESERVED: Final = "_replikv/"
+"""In the keys of replikv itself. A gateway for etcd keeps them below its own prefix, which may be a bound one."""
+
+GATEWAY_TEXTS: Final = RESERVED + "json/"
+"""Under this prefix and a key, the gateway for etcd may keep the value once more (``etcd/values.py``)."""
+
+
+class Bindings:
+    """The settings objects of a Cluster.
+
+    With ``of``, those of another Cluster of this process: puts are checked by them, and the other one changes them.
+    """
+
+    def __init__(self, of: Bindings | None = None) -> None:
+        self._all: list[Binding] = [] if of is None else of._all
+        self._changes_objects = of is None
+        self._readings: dict[Binding, Reading] = {}
+        self._log = get_logger("settings")
+        self._problems: dict[Binding, list[str]] = {} if of is None else of._problems
+        # -- of a run --
+        self._replicator: Replicator | None = None
+        self._thread: LoopThread | None = None
+        self._copies: Copies
+        # The state that the readings are of.
+        self._keyspace: Keyspace | None = None
+        self._revision = 0
+
+    def __len__(self) -> int:
+        return len(self._all)
+
+    def add(self, prefix: str, settings: object) -> None:
+        """As :meth:`Cluster.bind`."""
+        bound = next((each for each in self._all if each.settings is settings), None)
+        if bound is None:
+            self._all.append(Binding(prefix, settings))
+        elif bound.prefix != prefix:
+            raise ConfigurationError(f"this object is bound to {bound.prefix!r} already: bind another {bound.name}")
+        replicator, thread = self._replicator, self._thread
+        if replicator is not None and thread is not None:
+            with contextlib.suppress(ClusterClosedError):  # also in a forked child: the next run fills the object
+                thread.call(self._read, replicator.settings.request_timeout_s)
+
+    def attach(self, replicator: Replicator) -> Propose:
+        """Follow the replica of a new run, from now on. Returns its ``propose``, with a check of each command."""
+        self._copies = Copies(replicator, self._readings.values())
+        self._thread, self._replicator, self._keyspace = LoopThread(), replicator, None
+        if self._changes_objects:
+            replicator.add_listener(self._read)
+            self._read()
+        bindings, propose = self._all, replicator.propose
+
+        def checked(kind: int, payload: bytes, deadline: float | None = None) -> Awaitable[bytes]:
+            if bindings and self.may_concern(payload):
+                replicator.check_open()
+                replicator.check_thread()
+                fields = [key for each in bindings for key in each.paths]
+                for writes in writes_of(payload, replicator.replica.keyspace, fields):
+                    self.check(writes)
+            return propose(kind, payload, deadline)
+
+        return checked
+
+    def may_concern(self, payload: bytes) -> bool:
+        """Whether a command has a bound prefix anywhere: cheaper than to decode it."""
+        return bool(self._all) and any(binding.prefix.encode() in payload for binding in self._all)
+
+    def check(self, writes: Values) -> None:
+        """Raise SchemaError if one of the values would not take effect. Deletions alone are always allowed."""
+        self._read()
+        for key, data in writes.items():
+            if data is not None and (reason := self._unknown(key)):
+                raise SchemaError(reason, key, "", None)
+        for binding, reading in self._readings.items():
+            changes = {key: data for key, data in writes.items() if key in binding.paths}
+            if any(changes.values()):
+                reading.check(changes)
+
+    def hides(self, key: str) -> bool:
+        """Whether people are not shown the value of a key."""
+        return any(key.replace(GATEWAY_TEXTS, "", 1).removeprefix(COPIES) in binding.secrets for binding in self._all)
+
+    def describe(self) -> list[dict[str, object]]:
+        """Each binding, for the control socket."""
+        return [
+            {"prefix": one.prefix, "keys": [*one.paths], "secrets": [*one.secrets], "spellings": one.spellings}
+            for one in self._all
+        ]
+
+    def problems(self) -> list[str]:
+        """A sentence for each key that is not in effect. From any thread."""
+        return [problem for problems in list(self._problems.values()) for problem in problems]
+
+    def _read(self) -> None:
+        """Read the keys of each binding again, if they have changed."""
+        if not self._all or self._replicator is None:
+            return
+        keyspace, bindings = self._replicator.replica.keyspace, list(self._all)
+        everything = keyspace is not self._keyspace or len(bindings) != len(self._readings)
+        since, self._keyspace, self._revision = self._revision, keyspace, keyspace.revision
+        for binding in bindings:
+            if everything or not keyspace.unchanged_since(binding.range, since):
+                if binding not in self._readings:
+                    self._readings[binding] = Reading(binding)
+                reading = self._readings[binding]
+                reading.read(keyspace)
+                if self._changes_objects:
+                    binding.show(reading.made)
+                    self._report(binding, list(self._problems_of(reading, keyspace)))
+                    self._copies.update()
+
+    def _report(self, binding: Binding, problems: list[str]) -> None:
+        for problem in problems:
+            if problem not in self._problems.get(binding, ()):
+                self._log.error("a setting is not in effect", reason=problem)
+        self._problems[binding] = problems
+
+    def _problems_of(self, reading: Reading, keyspace: Keyspace) -> Iterator[str]:
+        for key, reason in reading.refused.items():
+            what = "The stored value" if key in keyspace else "The deletion"
+            stays = "the last right value" if reading.used(key) else "the value that this process began with"
+            yield f"{reason}. {what} is not in effect, and {stays} stays: put a right value"
+        keys = keyspace.first_keys(reading.binding.range, sum(len(each.paths) for each in self._all) + UNKNOWN_MAX)
+        yield from itertools.islice(filter(None, map(self._unknown, keys)), UNKNOWN_MAX)
+
+    def _unknown(self, key: str) -> str | None:
+        """What is wrong with a key under a bound prefix that is no field; None for any other key."""
+        bindings = [binding for binding in self._all if key.startswith(binding.prefix)]
+        if not bindings or RESERVED in key or any(key in binding.paths for binding in bindings):
+            return None
+        binding = max(bindings, key=lambda each: len(each.prefix))
+        names = [each.removeprefix(binding.prefix) for each in binding.paths]
+        name = binding.spellings.get(key.lower(), key).removeprefix(binding.prefix)
+        nearest = difflib.get_close_matches(name[:100], names, n=1, cutoff=0)
+        hint = f"; the nearest is {binding.prefix}{nearest[0]}" if nearest else ""
+        return f"{key:.200}: {binding.name} has no such field{hint}"

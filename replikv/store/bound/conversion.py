@@ -1,0 +1,145 @@
+"""Converts plain data and text to the type of a field, for classes that do not convert: dataclasses and attrs.
+
+No message contains the value, which may be a secret.
+"""
+
+from __future__ import annotations
+
+import collections.abc
+import contextlib
+import datetime
+import decimal
+import enum
+import importlib
+import json
+import types
+import typing
+from collections.abc import Callable, Iterator
+from typing import Any, Final
+
+from replikv.store.bound.fields import WrongValueError, alternatives, fields_of, library_of
+
+__all__ = ["convert", "first_accepted", "readings"]
+
+_TRUTH: Final = dict.fromkeys(("true", "yes", "on", "1"), True) | dict.fromkeys(("false", "no", "off", "0"), False)
+
+_COLLECTIONS: Final[dict[Any, type]] = {
+    **{kind: kind for kind in (list, tuple, set, frozenset)},
+    **dict.fromkeys((collections.abc.Sequence, collections.abc.MutableSequence, collections.abc.Collection), list),
+    collections.abc.Set: frozenset,
+}
+
+
+def readings(value: Any) -> Iterator[Any]:
+    """What a stored value may mean, itself first.
+
+    Text may be JSON. And a number may be meant as text, since the shell stores a password of digits as a number.
+    """
+    yield value
+    with contextlib.suppress(ValueError, RecursionError):
+        if isinstance(value, str):
+            yield json.loads(value)
+        elif isinstance(value, int | float):
+            yield json.dumps(value)
+
+
+def first_accepted(accept: Callable[[Any], Any], value: Any) -> Any:
+    """The result for the first reading of a value that a function accepts. Raises WrongValueError."""
+    refusal = None
+    for reading in readings(value):
+        try:
+            return accept(reading)
+        except Exception as exc:  # a validator may raise anything
+            if refusal is None or isinstance(reading, list | dict):
+                refusal = WrongValueError.of(exc)
+    assert refusal is not None
+    raise refusal
+
+
+def convert(annotation: Any, value: Any) -> Any:
+    """The value as one of this type. Raises WrongValueError."""
+    members = alternatives(annotation)
+    if type(value) in members:
+        return value
+    refusals = []
+    for member in members:
+        try:
+            return first_accepted(lambda reading: _convert(member, reading), value)  # noqa: B023 - called at once
+        except WrongValueError as exc:
+            refusals.append(exc)
+    raise refusals[0]
+
+
+def _convert(annotation: Any, value: Any) -> Any:
+    kind, arguments = typing.get_origin(annotation) or annotation, typing.get_args(annotation)
+    if kind is Any or kind is object:
+        return value
+    if kind is typing.Literal:
+        return _choose(arguments, value)
+    if isinstance(kind, enum.EnumType):
+        return _choose(tuple(kind), value)
+    if kind in _COLLECTIONS and isinstance(value, list | tuple | set | frozenset):
+        if kind is not tuple or not arguments or arguments[-1] is Ellipsis:
+            arguments = (arguments[:1] or (Any,)) * len(value)
+        if len(arguments) != len(value):
+            raise WrongValueError(f"expected {len(arguments)} items")
+        return _COLLECTIONS[kind](map(convert, arguments, value))
+    if isinstance(value, dict):
+        if kind in (dict, collections.abc.Mapping, collections.abc.MutableMapping):
+            of_keys, of_values = arguments or (Any, Any)
+            return {convert(of_keys, key): convert(of_values, item) for key, item in value.items()}
+        if library_of(kind) or typing.is_typeddict(kind):
+            return _record(kind, value)
+    elif kind not in _COLLECTIONS and not library_of(kind):
+        with contextlib.suppress(ValueError, TypeError, LookupError, ArithmeticError):
+            return _atom(kind, value)
+    raise WrongValueError(f"expected {'true or false' if kind is bool else getattr(kind, '__name__', kind)}")
+
+
+def _choose(choices: tuple[Any, ...], value: Any) -> Any:
+    stored = [choice.value if isinstance(choice, enum.Enum) else choice for choice in choices]
+    for choice, plain in zip(choices, stored, strict=True):
+        if type(plain) is type(value) and plain == value:
+            return choice
+    raise WrongValueError(f"expected one of {', '.join(map(repr, stored))}")
+
+
+def _atom(kind: Any, value: Any) -> Any:
+    if type(value) is kind:
+        return value
+    if kind is datetime.timedelta and type(value) in (int, float):
+        return datetime.timedelta(seconds=value)
+    if type(value) is decimal.Decimal and kind is float:
+        return float(value)
+    if kind.__name__ == "SecretBytes":
+        return kind(_atom(bytes, value))
+    if not isinstance(value, str) or kind is types.NoneType or issubclass(kind, dict):
+        raise TypeError
+    if kind is bool:
+        return _TRUTH[value.strip().lower()]
+    if kind is bytes:
+        return value.encode()
+    return getattr(kind, "fromisoformat", kind)(value)  # numbers, Path, UUID, ZoneInfo, addresses, SecretStr
+
+
+def _record(kind: Any, values: dict[str, Any]) -> Any:
+    library = library_of(kind)
+    if library == "pydantic":
+        return kind.model_validate(values)
+    if library == "msgspec":
+        return importlib.import_module("msgspec").convert(values, kind, strict=False)
+    if library:
+        annotations = {field.argument: field.annotation for field in fields_of(kind).values()}
+    else:
+        annotations = typing.get_type_hints(kind)
+        if missing := kind.__required_keys__ - values.keys():
+            raise WrongValueError("is missing", min(missing))
+    converted = {}
+    for name, value in values.items():
+        if name not in annotations:
+            raise WrongValueError(f"{kind.__name__} has no such field", str(name))
+        try:
+            converted[name] = convert(annotations[name], value)
+        except WrongValueError as exc:
+            raise WrongValueError.of(exc, name) from None
+    return kind(**converted)

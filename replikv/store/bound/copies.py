@@ -1,0 +1,61 @@
+"""Copies of last right values, for processes that start when the history no longer has them.
+
+A process that refuses a stored value copies the one that it uses to a key of its own. A process that accepts a value
+deletes a copy that is older. So releases that disagree about a value do not undo each other's writes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Collection
+
+from replikv.errors import OutcomeUnknownError, ReplikvError, UnavailableError
+from replikv.machine.envelope import CommandKind
+from replikv.machine.record import mod_revision_of
+from replikv.machine.txn import Choice, Comparison, Delete, Put, Relation, Target, encode_transact
+from replikv.store.bound.binding import COPIES, Reading
+from replikv.store.replicator import Replicator
+
+__all__ = ["Copies"]
+
+
+class Copies:
+    """Writes the copies for the readings of one run."""
+
+    def __init__(self, replicator: Replicator, readings: Collection[Reading]) -> None:
+        self._replicator = replicator
+        self._readings = readings
+        self._writing = False
+
+    def update(self) -> None:
+        """Begin to write what is needed, which is usually nothing."""
+        if not self._writing and self._next_write() is not None:
+            with contextlib.suppress(ReplikvError):  # the peer is ending
+                self._replicator.start_soon(self._write, "last right values")
+                self._writing = True
+
+    async def _write(self) -> None:
+        with contextlib.suppress(ReplikvError):
+            while (write := self._next_write()) is not None:
+                with contextlib.suppress(UnavailableError, OutcomeUnknownError):
+                    if (await self._replicator.propose(CommandKind.MAP, encode_transact(write)))[0]:
+                        break  # the map is full: the next change of a setting tries again
+        self._writing = False
+
+    def _next_write(self) -> Choice | None:
+        for reading in self._readings:
+            for key in reading.binding.paths:
+                stored, copied = self._revision(key), self._revision(COPIES + key)
+                right = reading.used(key) if stored and key in reading.refused else None
+                if (stored and copied >= stored) or not (right or copied):
+                    continue
+                unchanged = [
+                    Comparison(Target.MOD_REVISION, key, Relation.EQUAL, stored),
+                    Comparison(Target.MOD_REVISION, COPIES + key, Relation.EQUAL, copied),
+                ]
+                return Choice(unchanged, [Put(COPIES + key, right, 0) if right else Delete(COPIES + key)], ())
+        return None
+
+    def _revision(self, key: str) -> int:
+        record = self._replicator.replica.keyspace.get(key)
+        return 0 if record is None else mod_revision_of(record)

@@ -1,0 +1,148 @@
+"""The fields of a settings class: of a pydantic model, a dataclass, an attrs class or a msgspec Struct."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import functools
+import importlib
+import types
+import typing
+from typing import Any, Literal, NamedTuple
+
+from replikv.errors import ConfigurationError
+from replikv.store.typed.schema import resolved
+
+__all__ = ["Field", "WrongValueError", "alternatives", "fields_of", "is_secret", "library_of"]
+
+
+class WrongValueError(Exception):
+    """The class refuses a value. ``path`` has the names that lead to the field; none if no single field is wrong.
+
+    It is no ValueError, so that it passes through pydantic unchanged.
+    """
+
+    def __init__(self, reason: str, *path: str) -> None:
+        super().__init__(reason)
+        self.reason = reason
+        self.path = path
+
+    @classmethod
+    def of(cls, error: BaseException, *path: str) -> WrongValueError:
+        """The same for any error of a validator, below a path."""
+        if isinstance(error, WrongValueError):
+            return cls(error.reason, *path, *error.path)
+        if type(error).__module__.startswith("pydantic") and hasattr(error, "errors"):
+            first = error.errors()[0]
+            words = _LIMITS.get(first["type"])
+            reason = words.format_map(first["ctx"]) if words else first["msg"].removeprefix("Value error, ")
+            return cls(reason, *path, *map(str, first["loc"]))
+        # The validators of attrs have more arguments behind their message.
+        reason = error.args[0] if error.args and isinstance(error.args[0], str) else str(error)
+        if not reason or not isinstance(error, ValueError | TypeError):
+            reason = f"{type(error).__name__}: {reason}".removesuffix(": ")
+        return cls(reason, *path)
+
+
+_LIMITS = {
+    "less_than_equal": "at most {le}",
+    "greater_than_equal": "at least {ge}",
+    "less_than": "less than {lt}",
+    "greater_than": "more than {gt}",
+}
+
+
+class Field(NamedTuple):
+    """A field that can be set."""
+
+    annotation: Any
+    argument: str
+    """Its name in ``__init__``."""
+    shown: bool = True
+    """False if the class leaves it out of its ``repr``."""
+
+    def nested_class(self, value: object) -> type | None:
+        """The class whose fields are deeper keys, given the field's present value; None if there is none."""
+        if library_of(type(value)):
+            return type(value)
+        classes = [each for each in alternatives(self.annotation) if library_of(each)]
+        return classes[0] if len(classes) == 1 else None
+
+
+def library_of(kind: object) -> Literal["pydantic", "msgspec", "attrs", "dataclasses"] | None:
+    """What has made a class with fields; None for anything else."""
+    if not isinstance(kind, type) or type in kind.__mro__:
+        return None
+    if hasattr(kind, "__pydantic_root_model__"):
+        return None if kind.__pydantic_root_model__ else "pydantic"
+    if hasattr(kind, "__struct_fields__"):
+        return "msgspec"
+    if hasattr(kind, "__attrs_attrs__"):
+        return "attrs"
+    return "dataclasses" if dataclasses.is_dataclass(kind) else None
+
+
+@functools.lru_cache(256)
+def fields_of(kind: Any) -> dict[str, Field]:
+    """The fields by name. Raises ConfigurationError if the annotations cannot be read."""
+    library = library_of(kind)
+    if library == "pydantic":
+        return {name: Field(one.annotation, _alias(name, one), one.repr) for name, one in kind.model_fields.items()}
+    try:
+        if library == "msgspec":
+            fields = importlib.import_module("msgspec.structs").fields(kind)
+            return {one.name: Field(one.type, one.encode_name) for one in fields}
+        hints = typing.get_type_hints(kind, include_extras=True)
+    except NameError as exc:
+        raise ConfigurationError(
+            f"the annotations of {kind.__qualname__} cannot be read: {exc}; define their types in a module"
+        ) from exc
+    if library == "attrs":
+        return {
+            one.name: Field(hints.get(one.name, one.type or Any), one.alias, one.repr is not False)
+            for one in kind.__attrs_attrs__
+            if one.init
+        }
+    aliases = {name: _alias(name, one) for name, one in getattr(kind, "__pydantic_fields__", {}).items()}
+    return {
+        one.name: Field(hints[one.name], aliases.get(one.name, one.name), one.repr)
+        for one in dataclasses.fields(kind)
+        if one.init
+    }
+
+
+def _alias(name: str, field: Any) -> str:
+    choices = getattr(field.validation_alias, "choices", [field.validation_alias])
+    return next((choice for choice in choices if isinstance(choice, str)), name)
+
+
+def alternatives(annotation: Any) -> list[Any]:
+    """The members of a union, or else the one type: without ``Annotated`` and the like."""
+    annotation, _ = resolved(annotation)
+    if typing.get_origin(annotation) in (typing.Union, types.UnionType):
+        return [each for member in typing.get_args(annotation) for each in alternatives(member)]
+    return [types.NoneType if annotation is None else annotation]
+
+
+def is_secret(annotation: Any, within: tuple[Any, ...] = ()) -> bool:
+    """Whether a value of this type is a secret, or may contain one. ``within`` are the types that contain it."""
+    if annotation in within:
+        return False
+    within = (*within, annotation)
+    for each in alternatives(annotation):
+        kind = typing.get_origin(each) or each
+        if any(base.__name__ in ("Secret", "SecretStr", "SecretBytes") for base in getattr(kind, "__mro__", ())):
+            return True
+        parts = list(typing.get_args(each))
+        if library_of(kind):
+            if not all(field.shown for field in fields_of(kind).values()):
+                return True
+            parts += [field.annotation for field in fields_of(kind).values()]
+        elif getattr(kind, "__pydantic_root_model__", False):
+            parts.append(kind.model_fields["root"].annotation)
+        elif hasattr(kind, "__required_keys__") or hasattr(kind, "_fields"):  # a TypedDict or a NamedTuple
+            with contextlib.suppress(NameError):
+                parts += typing.get_type_hints(kind).values()
+        if any(is_secret(part, within) for part in parts):
+            return True
+    return False

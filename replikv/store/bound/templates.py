@@ -1,0 +1,254 @@
+"""Makes a settings object with some other values, by the rules of its class.
+
+The object that was bound has values which its class has converted already. Not every conversion can be made twice: one
+that splits text at commas fails for a list. So these values are kept as they are, while the checks of the whole object
+run for every change.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any
+
+from replikv.store.bound.conversion import convert, first_accepted, readings
+from replikv.store.bound.fields import WrongValueError, alternatives, fields_of, library_of
+from replikv.store.bound.objects import clone, set_field
+
+__all__ = ["Template", "template_of"]
+
+
+def template_of(settings: object) -> Template:
+    """The template with the present values of an object. Raises WrongValueError and ConfigurationError."""
+    library = library_of(type(settings))
+    assert library is not None
+    return {"pydantic": _Model, "msgspec": _Struct, "attrs": _Attrs, "dataclasses": _Dataclass}[library](settings)
+
+
+class Template:
+    """The values that an object had when it was bound."""
+
+    def __init__(self, settings: Any) -> None:
+        self.original = clone(settings)
+        self._class = settings.__class__
+        self._fields = fields_of(self._class)
+        self._values = {name: getattr(settings, name) for name in self._fields}
+        self._nested = {name: template_of(value) for name, value in self._values.items() if library_of(type(value))}
+        try:
+            again = self._make({})
+        except Exception as exc:
+            raise WrongValueError.of(exc) from exc
+        # Fields that the class changes each time when it makes an object.
+        self._unstable = {name for name, value in self._values.items() if getattr(again, name) != value}
+
+    def make(self, changes: dict[str, Any]) -> Any:
+        """An object with this plain data for some fields. A nested object takes a dict. Raises WrongValueError."""
+        values = {}
+        for name, value in changes.items():
+            try:
+                values[name] = self._field(name, value)
+            except Exception as exc:
+                raise WrongValueError.of(exc, str(name)) from None
+        try:
+            made = self._make(values)
+        except Exception as exc:
+            raise WrongValueError.of(exc) from None
+        for name in self._unstable - changes.keys():
+            set_field(made, name, self._values[name])
+        return made
+
+    def _field(self, name: str, value: Any) -> Any:
+        if name not in self._fields:
+            raise WrongValueError(f"{self._class.__name__} has no such field")
+        field = self._fields[name]
+        kind = field.nested_class(self._values[name])
+        *_, parsed = readings(value)
+        if kind is None or not isinstance(parsed, dict):
+            return self._convert(name, value)
+        if name not in self._nested:
+            return self._convert(name, _as_arguments(kind, parsed))
+        try:
+            return self._nested[name].make(parsed)
+        except WrongValueError:
+            if field.nested_class(None) is not None or not any(map(library_of, alternatives(field.annotation))):
+                raise
+            return self._convert(name, parsed)  # it may be another class of a union
+
+    def _convert(self, name: str, value: Any) -> Any:
+        """The plain data for a field, as :meth:`_make` takes it."""
+        return convert(self._fields[name].annotation, value)
+
+    def _make(self, values: dict[str, Any]) -> Any:
+        """A new object with these values, checked. Raises what the class raises."""
+        raise NotImplementedError
+
+    def _with(self, values: dict[str, Any]) -> dict[str, Any]:
+        """The values of all fields. The original ones are copies, since a validator may change what it gets."""
+        return {name: values[name] if name in values else _copied(value) for name, value in self._values.items()}
+
+
+def _copied(value: Any) -> Any:
+    if type(value) in (list, set, dict):
+        return value.copy()
+    return clone(value) if library_of(type(value)) else value
+
+
+def _as_arguments(kind: type, values: dict[str, Any]) -> dict[str, Any]:
+    fields = fields_of(kind)
+    return {fields[name].argument if name in fields else name: value for name, value in values.items()}
+
+
+class _Dataclass(Template):
+    def _convert(self, name: str, value: Any) -> Any:
+        try:
+            return super()._convert(name, value)
+        except WrongValueError:
+            if hasattr(self._class, "__pydantic_validator__"):  # a dataclass of pydantic knows more conversions
+                return value
+            raise
+
+    def _make(self, values: dict[str, Any]) -> Any:
+        return self._class(**_as_arguments(self._class, self._with(values)))
+
+
+class _Attrs(Template):
+    def _convert(self, name: str, value: Any) -> Any:
+        attribute = getattr(self._class.__attrs_attrs__, name)
+        if attribute.converter is None:
+            kind = type(self._values[name])
+            if attribute.type is None and kind in (bool, int, float, str, list, tuple, set, dict):
+                return convert(int | float if kind is int else kind, value)
+            return super()._convert(name, value)
+        if attribute.converter in (bool, list, tuple, set, frozenset):  # these would misread text: bool("false")
+            value = convert(attribute.converter, value)
+        return first_accepted(partial(importlib.import_module("attr").setters.convert, self.original, attribute), value)
+
+    def _make(self, values: dict[str, Any]) -> Any:
+        made = clone(self.original)
+        for name, value in self._with(values).items():
+            set_field(made, name, value)
+        for attribute in self._class.__attrs_attrs__:
+            if not attribute.init and getattr(attribute.default, "takes_self", False):
+                set_field(made, attribute.name, attribute.default.factory(made))
+            if attribute.validator is not None:
+                try:
+                    attribute.validator(made, attribute, getattr(made, attribute.name))
+                except Exception as exc:
+                    raise WrongValueError.of(exc, attribute.name) from None
+        if hasattr(made, "__attrs_post_init__"):
+            made.__attrs_post_init__()
+        return made
+
+
+class _Struct(Template):
+    def _convert(self, name: str, value: Any) -> Any:
+        annotation = self._fields[name].annotation
+        if annotation is bool:  # msgspec does not know "yes" and "on"
+            return convert(bool, value)
+        msgspec = importlib.import_module("msgspec")
+        return first_accepted(partial(msgspec.convert, type=annotation, strict=False, dec_hook=convert), value)
+
+    def _make(self, values: dict[str, Any]) -> Any:
+        return self._class(**self._with(values))
+
+
+def _validators_with_info(schema: Any) -> Iterator[Callable[[Any, Any], Any]]:
+    """Those that follow the conversion in the core schema of a field, in their order."""
+    if schema["type"] in ("default", "nullable", "function-before", "function-wrap", "function-after"):
+        yield from _validators_with_info(schema["schema"])
+    if schema["type"] == "function-after" and schema["function"]["type"] == "with-info":
+        yield schema["function"]["function"]
+
+
+class _Model(Template):
+    """A model of pydantic. Its core schema is used with a function around each field, and without ``__init__``.
+
+    The ``__init__`` of a BaseSettings would read the environment, files and vaults again, in the peer's event loop.
+    """
+
+    def __init__(self, settings: Any) -> None:
+        self._core = importlib.import_module("pydantic_core")
+        self._config = None
+        self._fields = fields_of(settings.__class__)
+        self._definitions: dict[str, Any] = {}
+        schema = self._adapted(type(settings).__pydantic_core_schema__)
+        self._validator = self._core.SchemaValidator(schema, self._config)
+        # Field -> whether its validators accept the original value unchanged. The first object finds that out.
+        self._repeatable: dict[str, bool] = {}
+        # The same for single validators of the other fields, by field and position.
+        self._repeatable_checks: dict[tuple[str, int], bool] = {}
+        self._changed: set[str] = set()
+        self._made: Any = None
+        super().__init__(settings)
+
+    def _adapted(self, original: Any) -> Any:
+        schemas = self._core.core_schema
+        schema = {name: part for name, part in original.items() if name != "ref"}
+        if schema["type"] == "definitions":
+            self._definitions = {each["ref"]: each for each in schema["definitions"]}
+        if schema["type"] == "definition-ref":
+            return self._adapted(self._definitions[schema["schema_ref"]])
+        if schema["type"] == "model":
+            self._config = schema.get("config", {}) | {"loc_by_alias": False, "validate_by_alias": True}
+            return schemas.no_info_after_validator_function(self._construct, self._adapted(schema["schema"]))
+        if schema["type"] != "model-fields":
+            return schema | {"schema": self._adapted(schema["schema"])}
+        schema["fields"] = {
+            name: schemas.model_field(
+                schemas.with_info_after_validator_function(
+                    partial(self._check_kept, name, list(_validators_with_info(field["schema"]))),
+                    schemas.no_info_wrap_validator_function(partial(self._validate, name), field["schema"]),
+                ),
+                validation_alias=self._fields[name].argument,
+            )
+            for name, field in schema["fields"].items()
+        }
+        return schema
+
+    def _validate(self, name: str, value: Any, validate: Callable[[Any], Any]) -> Any:
+        if name not in self._repeatable:
+            self._repeatable[name] = False
+            with contextlib.suppress(Exception):
+                self._repeatable[name] = bool(validate(value) == value)
+        if name not in self._changed and not self._repeatable[name]:
+            return value
+        try:
+            return first_accepted(validate, value)
+        except WrongValueError as exc:
+            with contextlib.suppress(Exception):  # a strict field takes an enum or a path only as such
+                if self._is_strict(name):
+                    return validate(convert(self._fields[name].annotation, value))
+            raise WrongValueError.of(exc, name) from None
+
+    def _check_kept(self, name: str, checks: list[Callable[[Any, Any], Any]], value: Any, info: Any) -> Any:
+        """For a value that is not converted again, ask the validators that may compare it with other fields."""
+        if name not in self._changed and not self._repeatable[name]:
+            for position, check in enumerate(checks):
+                if (name, position) not in self._repeatable_checks:
+                    self._repeatable_checks[name, position] = False
+                    with contextlib.suppress(Exception):
+                        self._repeatable_checks[name, position] = bool(check(_copied(value), info) == value)
+                elif self._repeatable_checks[name, position]:
+                    value = check(value, info)
+        return value
+
+    def _is_strict(self, name: str) -> bool:
+        notes = self._class.model_fields[name].metadata
+        return self._class.model_config.get("strict") or any(getattr(note, "strict", False) for note in notes)
+
+    def _construct(self, validated: tuple[dict[str, Any], Any, Any]) -> Any:
+        made = self._made = clone(self.original)
+        vars(made).update(validated[0])
+        made.model_fields_set.update(self._changed)
+        made.model_post_init(None)
+        return made
+
+    def _convert(self, name: str, value: Any) -> Any:  # noqa: ARG002
+        return value
+
+    def _make(self, values: dict[str, Any]) -> Any:
+        self._changed = set(values)
+        self._validator.validate_python(_as_arguments(self._class, self._with(values)))
+        return self._made  # as in ``__init__``, what a validator of the model returns does not count

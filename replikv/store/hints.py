@@ -1,0 +1,72 @@
+"""Errors that say what to write, for the names that people know from the clients of Redis, etcd and ZooKeeper.
+
+The names remain missing for ``hasattr``, ``dir`` and type checkers. They are descriptors, since a ``__getattr__`` slows
+down every attribute of its class in Python 3.11, and so every read of the map.
+"""
+
+from __future__ import annotations
+
+from abc import ABCMeta
+from collections.abc import Iterable
+from typing import Final, NoReturn
+
+__all__ = ["HINTS", "Hints"]
+
+HINTS: Final = {
+    name: call
+    for names, call in {
+        "set": "store.put(key, value)",
+        "setex expire": "store.put(key, value, ttl_s=60)",
+        "setnx create put_if_not_exists": "store.compare_and_set(key, ABSENT, value)",
+        "mset": "store.update({key: value})",
+        "exists": "key in store",
+        "incr incrby": "store.increment(key, by=1)",
+        "decr decrby": "store.increment(key, by=-1)",
+        "getdel": "store.pop(key)",
+        "get_prefix get_all hgetall": "store.items(prefix)",
+        "scan_iter get_children": "store.keys(prefix)",
+        "pipeline transaction": "store.transact(function)",
+        "watch_prefix": "store.watch(prefix)",
+        "add_watch_callback DataWatch": "store.subscribe(callback, key=key)",
+        "add_watch_prefix_callback ChildrenWatch pubsub": "store.subscribe(callback, prefix=prefix)",
+        "lock Lock": "cluster.lock(name)",
+        "Election": "cluster.lead(name, function)",
+    }.items()
+    for name in names.split()
+}
+"""A name that a map does not have -> what to write."""
+
+
+class _Missing:
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def __get__(self, instance: object, owner: type) -> NoReturn:
+        # With a name, Python adds no guess of its own, such as "get" for "set".
+        raise AttributeError(
+            f"{owner.__name__!r} object has no attribute {self._name!r}: use '{HINTS[self._name]}'", name=self._name
+        )
+
+
+def _present(names: Iterable[str], owner: object) -> list[str]:
+    return [name for name in names if name not in HINTS or hasattr(owner, name)]
+
+
+class _Unlisted(ABCMeta):
+    """Derived from ABCMeta, since the map for threads is a MutableMapping."""
+
+    def __dir__(cls) -> list[str]:
+        return _present(super().__dir__(), cls)
+
+
+class Hints(metaclass=_Unlisted):
+    """A base of the maps of all faces."""
+
+    __slots__ = ()
+
+    def __dir__(self) -> list[str]:
+        return _present(super().__dir__(), self)
+
+
+for _name in HINTS:
+    setattr(Hints, _name, _Missing(_name))

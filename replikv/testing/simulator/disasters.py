@@ -1,0 +1,239 @@
+"""Accidents that hit a recovered cluster at the end of a run, one at a time.
+
+The invariants of a single log do not apply to them. So they are judged as an application would: by the writes that are
+acknowledged, by errors, and by ``doctor()``.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from typing import Final
+
+import trio
+
+from replikv.cluster import Cluster
+from replikv.errors import OutcomeUnknownError, UnavailableError, WrongClusterError
+from replikv.testing.simulator.chaos import between
+from replikv.testing.simulator.disks import DIRECTORY
+from replikv.testing.simulator.host import Host, Site
+from replikv.testing.simulator.process import Process
+from replikv.testing.simulator.transport import SimulatedTransport
+from replikv.testing.simulator.world import broken
+
+__all__ = ["Disasters"]
+
+_WATCHED_S: Final = 14.0
+"""For how long a cluster is watched that may stay without a majority."""
+_SETTLED_S: Final = 6.0
+"""After this time no late frame, pause or slow dial is left."""
+
+
+class Disasters:
+    """Each public method is a value of the option ``disaster``, and returns whether it applies to this cluster."""
+
+    def __init__(self, sites: list[Site]) -> None:
+        self._sites = sites
+        self._site = sites[0]
+        self._world = self._site.world
+        self._options = self._world.options
+        self._random = self._world.random("disaster")
+        self._hosts = [host for host in self._site.hosts if host.wanted]
+        self._origin = self._site.processes()[0].node.driver.admission.origin
+        # Process -> the origin of the cluster that has acknowledged its write; empty until then.
+        self._written: dict[Process, str] = {}
+
+    def moved(self) -> bool:
+        """All machines start again at other addresses: new ones, or those of each other."""
+        if self._options.in_memory:
+            return False
+        addresses = [host.address if self._random.random() < 0.5 else "" for host in self._hosts]
+        self._random.shuffle(addresses)
+        for host, address in zip(self._hosts, addresses, strict=True):
+            host.cut_power()
+            host.move(address)
+        self._site.publish()
+        self._expect(self._hosts, self._origin)
+        return True
+
+    def copied(self) -> bool:
+        """A second process starts on a copy of a directory. It must end before it takes part."""
+        options, site, original = self._options, self._site, self._random.choice(self._hosts)
+        slow = 12 * (options.delay_s + options.jitter_s + options.turn_s) > site.settings.election_timeout_s
+        if options.in_memory or slow or original.volume.flipped:
+            return False
+        self._world.advance(2 * site.settings.election_timeout_s)  # its newest address is on its disk by then
+        host, errors = Host(site, 0), list[BaseException | None]()
+        copy = Process(host, "copy", original.volume.copy(self._random), site.oracle, core={}, old=False)
+        copy.cluster = Cluster(
+            address=host.address,
+            data_dir=DIRECTORY,
+            transport=SimulatedTransport(site.network, copy),
+            machine=None if site.machines is None else site.machines.make(),
+            settings=site.settings,
+        )
+        copy.start(copy.main, errors.append)
+        try:
+            self._until(lambda: copy.is_open or bool(errors), options.calm_s, 0.01)
+        finally:
+            copy.finish()
+        if not errors or not isinstance(errors[0], WrongClusterError):
+            broken("copies end", f"a copy of {original.name} has not ended with WrongClusterError: {errors}")
+        self._expect(self._hosts, self._origin)
+        return True
+
+    def majority(self) -> bool:
+        """All machines but one lose their data, and that one is cut off at first. They must not found a cluster."""
+        if self._options.start == "members" or len(self._hosts) < 2:
+            return False  # with members= alone, a majority does
+        survivor = self._random.choice(self._hosts)
+        if survivor in self._site.first or self._options.start == "expect":  # others are only asked, not waited for
+            self._site.network.part(
+                between([survivor], self._hosts), self._random.choice((0.5, 3.0, _WATCHED_S)), "survivor"
+            )
+        self._world.advance(self._options.name_age_s)
+        for host in self._hosts:
+            if host is not survivor:
+                host.lose_disk()
+                host.start()
+        self._expect_or_explained(self._hosts)
+        if set(self._written.values()) - {"", self._origin}:
+            broken(
+                "one cluster", f"a second cluster acknowledges writes, while {survivor.name} has the data of the first"
+            )
+        return True
+
+    def together(self) -> bool:
+        """All members in memory start again within a moment. Some of the new processes meet old ones."""
+        if not self._options.in_memory or self._options.start == "members":
+            return False
+        for host in self._random.sample(self._hosts, len(self._hosts)):
+            host.kill()
+            host.start()
+            self._world.advance(self._random.choice((0.0, 0.02, 0.3)))
+        self._world.advance(1.0)
+        nodes = [node for host in self._hosts for process in host.processes.values() for node in process.nodes.values()]
+        if any(node.driver.admission.origin == self._origin for node in nodes):  # it has joined just in time
+            self._expect_or_explained(self._hosts)
+        else:
+            self._expect(self._hosts, None)
+        return True
+
+    def rolled(self) -> bool:
+        """The machines stop in good order and start again, one after the other. No data is lost, even in memory."""
+        slow = 30 * (self._options.delay_s + self._options.jitter_s) > self._site.settings.election_timeout_s
+        if self._options.in_memory and (len(self._hosts) < 3 or slow or self._options.voters_max < 3):
+            return False
+        for host in self._hosts:
+            self._expect(self._hosts, self._origin)
+            stopping = list(host.processes.values())
+            for process in stopping:
+                process.stop()
+            self._until(lambda: all(process.over for process in stopping), self._options.calm_s)  # noqa: B023
+            host.start()
+        self._expect(self._hosts, self._origin)
+        return True
+
+    def neighbour(self) -> bool:
+        """A second cluster is founded with the same node ids. Then a machine of each gets the address of the other."""
+        if self._options.in_memory or self._options.start == "expect" or self._options.peers not in (3, 4):
+            return False
+        other = Site(self._site.network, "x")
+        other.oracle.closed = True
+        self._sites.append(other)
+        for host in other.first:
+            host.old = False
+            host.want()
+        theirs = self._expect(other.first, None)
+        number = self._random.randrange(self._options.peers)
+        pair = self._site.first[number], other.first[number]
+        for host, address in zip(pair, (pair[1].address, pair[0].address), strict=True):
+            host.kill()
+            host.move(address)
+            host.site.publish()
+            host.misled = True
+        self._written.clear()
+        self._expect(self._hosts, self._origin)
+        self._expect(other.first, theirs)
+        return True
+
+    def failover(self) -> bool:
+        """One follower takes the leader for dead, which changes nothing. Then it is dead, and replaced at once."""
+        options, site, world = self._options, self._site, self._world
+        timeout_s = site.settings.election_timeout_s
+        slow = 12 * (options.delay_s + options.jitter_s + options.turn_s + options.write_s) > timeout_s
+        if slow or options.lease_reads or options.busy or options.workers:
+            return False
+        world.advance(_SETTLED_S)
+        leader, voters = site.leader(), site.oracle.membership.voters
+        hosts = {host.node_id: host for host in self._hosts if host.node_id in voters}
+        if leader is None or len(hosts) < max(3, len(voters)):
+            return False
+        term, own = leader.raft.term, hosts.pop(leader.node_id)
+        links = between([own], [self._random.choice(list(hosts.values()))])
+        for _ in range(4):
+            site.network.reject(links, self._random.uniform(0.1, 0.5) * timeout_s)
+            world.advance(self._random.uniform(0.5, 1.5) * timeout_s)
+        world.advance(_SETTLED_S)
+        if site.oracle.membership.voters != voters:
+            return False
+        if leader.raft.term != term:
+            broken("stable leader", f"{leader.node_id} has lost term {term}, although a majority has heard it")
+        own.wanted = False
+        own.kill()
+        if not self._until(lambda: site.leader() is not None, 0.75 * timeout_s, 0.01):
+            broken("fast failover", f"{leader.node_id} was killed, and the others wait for their timeout")
+        return True
+
+    def isolated(self) -> bool:
+        """A machine is cut off. Its processes must report that, also those without a vote."""
+        self._world.advance(_SETTLED_S)
+        host, seconds = self._random.choice(self._hosts), 6 * self._site.settings.election_timeout_s
+        if self._site.oracle.membership.voters == {host.node_id}:
+            return False
+        self._site.network.part(between([host], self._hosts), seconds + 1.0, "isolation")
+        self._world.advance(seconds)
+        if any(process.cluster.ready() for process in host.processes.values()) or not host.complaints():
+            broken("member or reason", f"{host.name} is cut off, but ready() or doctor() does not say so")
+        return True
+
+    def _until(self, condition: Callable[[], bool], limit_s: float, step_s: float = 0.25) -> bool:
+        deadline = self._world.now + limit_s
+        while not (reached := condition()) and self._world.now < deadline:
+            self._world.advance(step_s)
+        return reached
+
+    def _waiting(self, hosts: list[Host]) -> list[Host]:
+        """Let each process write. Return the machines where one has not succeeded yet."""
+        for host in hosts:
+            for process in host.processes.values():
+                if process.is_open and process not in self._written:
+                    self._written[process] = ""
+                    process.spawn(self._write)
+        return [
+            host for host in hosts if not host.processes or not all(map(self._written.get, host.processes.values()))
+        ]
+
+    async def _write(self, process: Process) -> None:
+        while not self._written.get(process):
+            with contextlib.suppress(UnavailableError, OutcomeUnknownError):
+                await process.cluster.store.delete("r0")
+                if process.cluster.ready():
+                    self._written[process] = process.cluster.status().origin
+            await trio.sleep(0.2)
+
+    def _expect(self, hosts: list[Host], origin: str | None) -> str:
+        """Check that all processes get their writes acknowledged by one cluster, and return its origin."""
+        if not self._until(lambda: not self._waiting(hosts), self._options.calm_s):
+            host = self._waiting(hosts)[0]
+            broken("liveness", f"{host.name} cannot write after the disaster: {host.complaints()}")
+        origins = {self._written[process] for host in hosts for process in host.processes.values()}
+        if len(origins) > 1 or (origin is not None and origins != {origin}):
+            broken("one cluster", f"writes are acknowledged by {sorted(origins)}, and the data is that of {origin}")
+        return origins.pop()
+
+    def _expect_or_explained(self, hosts: list[Host]) -> None:
+        self._until(lambda: not self._waiting(hosts), _WATCHED_S)
+        if not self._until(lambda: all(host.complaints() for host in self._waiting(hosts)), self._options.calm_s):
+            silent = [host.name for host in self._waiting(hosts) if not host.complaints()]
+            broken("member or reason", f"{', '.join(silent)} cannot write, and doctor() does not say why")

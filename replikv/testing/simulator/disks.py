@@ -1,0 +1,239 @@
+"""The disk of a simulated machine under the real storage code, and the invariants of what a restart finds there."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from pathlib import Path
+from random import Random
+from typing import Any, Final
+
+import trio
+
+from replikv.peer.persister import FULL_RETRY_S, Persister
+from replikv.raft.entries import NO_NODE, SnapshotMetadata
+from replikv.raft.stable import MemoryStorage, Write
+from replikv.storage.base import Identity, Storage, StorageFullError
+from replikv.storage.disk import DiskStorage
+from replikv.storage.filesystem import File
+from replikv.storage.frames import Tail
+from replikv.storage.lease_notes import LeaseNotes
+from replikv.storage.replay import scan_log
+from replikv.testing.simulated_disk import PowerCut, SimulatedDisk
+from replikv.testing.simulator.runs import Run
+from replikv.testing.simulator.world import broken
+
+__all__ = ["DIRECTORY", "CheckedStorage", "Mount", "Notes", "Volume", "Writer"]
+
+DIRECTORY: Final = Path("/simulated/data")
+
+
+class Volume:
+    """A disk, and what must be on it."""
+
+    def __init__(self, disk: SimulatedDisk) -> None:
+        self.disk = disk
+        self.incarnation = ""
+        """Empty while it is not known what is on the disk."""
+        self.drawn: set[str] = set()
+        """All incarnations that it has had."""
+        self.durable = MemoryStorage()
+        self.snapshot_index = 0
+        self.doubtful: Sequence[Write] = ()
+        """The writes in progress. They may be on the disk or not."""
+        self.flipped = False
+        self.hangs_until = 0.0
+        self.leases: dict[tuple[Path, str], dict[int, None]] = {}
+
+    def copy(self, random: Random) -> Volume:
+        """Return a copy of the disk as it is now."""
+        copied = Volume(self.disk.copy(random))
+        copied.drawn = self.drawn
+        copied.disk.capacity_bytes = None
+        copied.disk.crash()
+        return copied
+
+
+class Mount:
+    """The FileSystem of one process. It refuses all calls when the process is over."""
+
+    def __init__(self, volume: Volume, run: Run) -> None:
+        self.volume = volume
+        self.run = run
+        self._files: list[File] = []
+
+    def __getattr__(self, name: str) -> Any:
+        if self.run.over:
+            raise PowerCut
+        return getattr(self.volume.disk, name)
+
+    def open(self, path: Path, *, create: bool = False) -> File:
+        """As :meth:`FileSystem.open`."""
+        self._files.append(self.__getattr__("open")(path, create=create))
+        return self._files[-1]
+
+    def close(self) -> None:
+        """Close all files of the process, which releases its locks."""
+        for file in self._files:
+            file.close()
+
+    def delay_s(self) -> float:
+        """Draw the time that half of a blocking call takes."""
+        world = self.run.world
+        hangs_s = max(0.0, self.volume.hangs_until - world.now)
+        return hangs_s + self.run.computer.random.random() * world.options.write_s
+
+
+class CheckedStorage(DiskStorage):
+    """Records what has become durable, and looks for it at the next start."""
+
+    def __init__(self, mount: Mount, directory: Path, **options: Any) -> None:
+        super().__init__(directory, filesystem=mount, prepare_ahead=False, **options)  # type: ignore[arg-type]
+        self._volume = volume = mount.volume
+        if volume.incarnation and not (volume.flipped and self.outdated):
+            self._check(mount.run.name)
+        self._adopt()
+
+    def draw_incarnation(self) -> str:
+        """As :meth:`Storage.draw_incarnation`."""
+        self._volume.drawn.add(incarnation := super().draw_incarnation())
+        return incarnation
+
+    def initialize(self, identity: Identity, snapshot: SnapshotMetadata) -> None:
+        """As :meth:`Storage.initialize`."""
+        super().initialize(identity, snapshot)
+        self._adopt()
+
+    def clear(self) -> None:
+        """As :meth:`Storage.clear`."""
+        self._volume.incarnation = ""
+        super().clear()
+
+    def write(self, writes: Sequence[Write]) -> None:
+        """As :meth:`Storage.write`."""
+        volume = self._volume
+        volume.doubtful = writes
+        super().write(writes)
+        volume.doubtful = ()
+        for write in writes:
+            volume.durable.apply(write)
+        volume.disk.calls.clear()
+
+    def _adopt(self) -> None:
+        volume = self._volume
+        volume.incarnation = "" if self.identity is None else self.identity.incarnation
+        volume.durable, volume.snapshot_index, volume.doubtful = self.image.copy(), self.image.snapshot().index, ()
+
+    def _check(self, name: str) -> None:
+        """Check that all durable writes are there, and all or none of the writes in progress."""
+        volume, reasons = self._volume, []
+        if self.identity is None or self.identity.incarnation != volume.incarnation:
+            broken("durable is durable", f"{name} has lost its identity")
+        files = SimulatedDisk(volume.disk.random, files=volume.disk.files())  # without its faults
+        if scan_log(files, DIRECTORY / "wal").tail is not Tail.CLEAN:
+            broken("torn is not damaged", f"{name} keeps the rest of a torn frame, which may look like damage later")
+        for lately in ((), volume.doubtful):
+            expected = volume.durable.copy()
+            for write in lately:
+                expected.apply(write)
+            if (reason := _difference(self.image, expected, volume.snapshot_index)) is None:
+                return
+            reasons.append(reason)
+        broken("durable is durable", f"{name} has lost synced data: {'; or '.join(dict.fromkeys(reasons))}")
+
+
+class Writer(Persister):
+    """The persister, with events of the world in place of its thread."""
+
+    def __init__(self, mount: Mount, storage: Storage, wake: Callable[[], None], shutdown_timeout_s: float) -> None:
+        super().__init__(storage, wake, shutdown_timeout_s)
+        self._mount = mount
+        self._busy = False
+        self._failures, self._failed = trio.open_memory_channel[BaseException](1)
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Raise the error of the disk. Writes that have not begun at a cancellation are lost."""
+        task_status.started()
+        try:
+            raise await self._failed.receive()
+        finally:
+            self._stopping = True
+
+    def _pass_to_thread(self) -> None:
+        super()._pass_to_thread()
+        if not self._busy and not self._queue.empty():
+            self._busy = True
+            self._later(lambda: self._store(*self._gather()[:2]))
+
+    def _later(self, step: Callable[[], None], pause_s: float = 0.0) -> None:
+        def run() -> None:
+            try:
+                if not self._stopping:
+                    step()
+            except (Exception, PowerCut) as exc:
+                self._failures.send_nowait(exc)
+
+        self._mount.run.world.after(pause_s + self._mount.delay_s(), self._mount.run.do, run)
+
+    def _store(self, batch: list[Write], released: list[int]) -> None:
+        try:
+            if durable := [write for write in batch if write.must_sync]:
+                self._storage.write(durable)
+        except StorageFullError as exc:
+            self._mount.run.world.counts["writes without room"] += 1
+            self._report_full(exc)
+            self._later(lambda: self._store(batch, released), FULL_RETRY_S)
+        else:
+            self._later(lambda: self._report(batch, released))
+
+    def _report(self, batch: list[Write], released: list[int]) -> None:
+        if batch:
+            self._written(batch)
+        if released:
+            self._storage.release(max(released))
+        self._busy = False
+        self._released(len(released))
+
+
+class Notes(LeaseNotes):
+    """The notes of leases, which last until the machine loses power."""
+
+    def __init__(self, mount: Mount, directory: Path, incarnation: str) -> None:
+        self._run = mount.run
+        self._noted = mount.volume.leases.setdefault((directory, incarnation), {})
+        self.former = tuple(self._noted)
+
+    def add(self, lease: int, granted: Collection[int]) -> None:  # noqa: ARG002
+        """As :meth:`LeaseNotes.add`."""
+        if not self._run.over:
+            self._noted[lease] = None
+
+    def discard(self, lease: int) -> None:
+        """As :meth:`LeaseNotes.discard`."""
+        if not self._run.over:
+            self._noted.pop(lease, None)
+
+    def _write(self) -> None:
+        pass
+
+
+def _difference(image: MemoryStorage, expected: MemoryStorage, snapshot_index: int) -> str | None:
+    """Return the first difference, or None."""
+    snapshot = image.snapshot()
+    if snapshot.index < snapshot_index:
+        return f"expected a snapshot at {snapshot_index}, found one at {snapshot.index}"
+    term, vote, _ = expected.hard_state
+    last_index = expected.last_index()
+    if snapshot.index > expected.snapshot().index:
+        if snapshot.index > last_index or expected.term(snapshot.index) != snapshot.term:
+            last_index = snapshot.index
+        if snapshot.term > term:
+            term, vote = snapshot.term, NO_NODE
+    if image.hard_state[:2] != (term, vote):
+        return f"expected term {term} and vote {vote!r}, found {image.hard_state[:2]}"
+    if image.last_index() != last_index:
+        return f"expected entries up to {last_index}, found them up to {image.last_index()}"
+    first = max(image.first_index(), expected.first_index())
+    for index in range(first, min(last_index, expected.last_index()) + 1):
+        if image.entries(index, index + 1) != expected.entries(index, index + 1):
+            return f"found another entry {index} than expected"
+    return None

@@ -1,0 +1,137 @@
+"""Connects the drivers of simulated processes to the oracle."""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import itertools
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, Concatenate, ParamSpec
+
+from replikv.machine.replica import Replica
+from replikv.peer.applier import Applier
+from replikv.peer.driver import Driver
+from replikv.peer.snapshots.taking import SnapshotTaker
+from replikv.raft.entries import Entry, SnapshotMetadata
+from replikv.raft.messages import Message
+from replikv.raft.reads import ReadState
+from replikv.storage.base import Storage
+from replikv.testing.simulator.disks import Mount
+from replikv.testing.simulator.oracle import Node, Oracle
+
+__all__ = ["ObservedApplier", "ObservedTaker", "Observer"]
+
+P = ParamSpec("P")
+
+
+def _check(method: Callable[Concatenate[Observer, P], None]) -> Callable[Concatenate[Observer, P], None]:
+    """Skip a check in a killed process, and let no peer handle its failure."""
+
+    @functools.wraps(method)
+    def checked(self: Observer, /, *arguments: P.args, **more: P.kwargs) -> None:
+        if not (self.run.over or self.oracle.closed):
+            try:
+                method(self, *arguments, **more)
+            except Exception as exc:
+                self.run.world.fail(exc)
+
+    return checked
+
+
+class Observer(Node):
+    """Observes one driver."""
+
+    def __init__(self, oracle: Oracle, mount: Mount, driver: Driver, storage: Storage) -> None:
+        super().__init__(mount, driver, storage)
+        self.oracle = oracle
+        self._line = ""
+        assert isinstance(driver.applier, ObservedApplier)
+        assert isinstance(driver.taker, ObservedTaker)
+        driver.applier.observer = driver.taker.observer = self
+        self._began()
+
+    @_check
+    def _began(self) -> None:
+        self.oracle.began(self)
+
+    @_check
+    def sending(self, message: Message) -> None:
+        """See the protocol."""
+        self.oracle.sending(self, message)
+
+    @_check
+    def read_begun(self, context: int) -> None:
+        """See the protocol."""
+        self.oracle.core.read_asked(self.node_id, context)
+
+    @_check
+    def read_confirmed(self, read: ReadState) -> None:
+        """See the protocol."""
+        self.oracle.observe(self)
+        if self.oracle.core.read_answered(self.node_id, read):
+            self.run.world.counts["reads confirmed"] += 1
+
+    @_check
+    def turned(self) -> None:
+        """See the protocol."""
+        if self.run.world.with_transcript:
+            raft = self.raft
+            line = (
+                f"{self.node_id} is {raft.role} of term {raft.term}, entries to {raft.log.last_index()}, committed"
+                f" {raft.log.committed}, applied {self.driver.applier.index}"
+            )
+            if line != self._line:
+                self._line = line
+                self.run.world.log(line)
+        self.oracle.after_turn(self)
+
+    @_check
+    def tell(self, check: Callable[..., None], *arguments: object) -> None:
+        """Call a method of the oracle about this node."""
+        check(self.oracle, self, *arguments)
+
+
+class ObservedApplier(Applier):
+    """Reports what is applied. It also pauses within entries, although they have few commands here."""
+
+    commands_per_look = 1
+    observer: Observer
+
+    def __init__(self, replica: Replica, index: int, term: int, on_results: Any, on_membership: Any) -> None:
+        def results(commands: Sequence[bytes], results: Sequence[bytes]) -> None:
+            self.observer.tell(Oracle.applied, commands, results)
+            on_results(commands, results)
+
+        def membership(entry: Entry) -> None:
+            on_membership(entry)
+            self.observer.tell(Oracle.observe)
+
+        super().__init__(replica, index, term, results, membership)
+
+    def add(self, entries: Sequence[Entry]) -> None:
+        """As :meth:`Applier.add`."""
+        self.observer.tell(Oracle.committed, entries, self._pending[-1].index if self._pending else self.index)
+        super().add(entries)
+
+    def apply(self, until: float, clock: Callable[[], float]) -> list[Entry]:
+        """As :meth:`Applier.apply`, by a clock that advances with each reading."""
+        return super().apply(until, itertools.count(clock(), self.observer.run.world.options.apply_look_s).__next__)
+
+
+class ObservedTaker(SnapshotTaker):
+    """Reports the digest of each snapshot."""
+
+    observer: Observer
+
+    def begin(self, metadata: SnapshotMetadata, chunks: Iterator[bytes]) -> None:
+        """As :meth:`SnapshotTaker.begin`."""
+
+        def hashed() -> Iterator[bytes]:
+            digest = hashlib.sha256()
+            for chunk in filter(None, chunks):
+                digest.update(len(chunk).to_bytes(8) + chunk)
+                yield chunk
+            self.observer.tell(Oracle.snapshot_seen, metadata, digest.digest())
+
+        self.observer.tell(Oracle.compare_machines)
+        super().begin(metadata, hashed())

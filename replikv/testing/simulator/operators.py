@@ -1,0 +1,146 @@
+"""The operator: starts spare machines, changes the members, and removes those whose disks are lost."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Awaitable, Callable
+
+from replikv.cluster import Cluster
+from replikv.errors import ConfigurationError, NotLeaderError, OutcomeUnknownError, StorageError, UnavailableError
+from replikv.raft import changer
+from replikv.raft.errors import ProposalDroppedError
+from replikv.raft.membership import ChangeKind, MemberChange, MembershipChange, Transition
+from replikv.testing.simulator.host import Site
+from replikv.testing.simulator.oracle import Node
+from replikv.testing.simulator.process import Process
+from replikv.testing.simulator.world import broken
+
+__all__ = ["Operator"]
+
+
+class Operator:
+    """Asks any member by the public calls. It also proposes to the leader's core, which has rules of its own."""
+
+    def __init__(self, site: Site) -> None:
+        self.site = site
+        self.world = site.world
+        self.random = self.world.random("operator")
+        self.world.after(1.0, self._look)
+
+    def ask(self, what: str, call: Callable[[Cluster], Awaitable[None]]) -> None:
+        """Make a call in some process."""
+
+        async def run(process: Process) -> None:
+            self.world.log(f"{process.name} is to {what}")
+            with contextlib.suppress(
+                ConfigurationError, NotLeaderError, OutcomeUnknownError, StorageError, UnavailableError
+            ):
+                await call(process.cluster)
+
+        if processes := self.site.processes():
+            self.random.choice(processes).spawn(run)
+
+    def change(self) -> None:
+        """Change something."""
+        site, random, leader = self.site, self.random, self.site.leader()
+        if leader is None:
+            return
+        membership = leader.raft.membership
+        ids = [host.node_id for host in site.hosts if host.node_id in membership.ids]
+        spares = [host for host in site.hosts if not host.wanted]
+        some = random.sample(ids, min(len(ids), random.choice((1, 1, 2, 3))))
+        if self.world.options.plain:
+            if len(ids) > 2:
+                self._propose(leader, [MemberChange(ChangeKind.REMOVE, some[0])], Transition.AUTO)
+        elif membership.joint:
+            # Leaving it here each time would hide a leader that does not leave it (etcd#12136).
+            if not membership.auto_leave:
+                self._propose(leader, [], Transition.AUTO)
+        elif spares and random.random() < 0.5:
+            host = random.choice(spares)
+            if random.random() < 0.3:
+                self.ask(f"add {host.node_id}", lambda cluster: cluster.add_member(host.node_id, host.address, True))
+            host.want()
+        elif random.random() < 0.4:
+            promote = [node_id for node_id in some if node_id in membership.learners]
+            self._request(promote, [node_id for node_id in some if node_id not in promote])
+        else:
+            kinds = (ChangeKind.REMOVE, ChangeKind.ADD_LEARNER, ChangeKind.ADD_LEARNER)
+            changes = [
+                MemberChange(ChangeKind.ADD_VOTER if node_id in membership.learners else random.choice(kinds), node_id)
+                for node_id in some
+            ]
+            self._propose(leader, changes, random.choice(list(Transition)))
+
+    def _look(self) -> None:
+        site, leader = self.site, self.site.leader()
+        if site.oracle.closed:
+            return
+        self.world.after(1.0, self._look)
+        if leader is None:
+            return
+        membership = leader.raft.membership
+        if membership.joint and not membership.auto_leave and self.world.calm:
+            self._propose(leader, [], Transition.AUTO)
+        for host in site.hosts:
+            record = membership.members.get(host.node_id)
+            if (
+                self.world.options.start == "members"
+                and host.emptied
+                and record
+                and record.incarnation in site.oracle.lost
+            ):
+                self._request([], [host.node_id])
+            # No protocol helps a removed peer whose addresses are all out of date. It must say so, and gets new ones.
+            reachable = {site.service, *(member.address for member in membership.members.values())}
+            if self.world.calm and not record and host.listed.isdisjoint(reachable) and host.complaints():
+                self.world.counts["removed peers that reach no member"] += 1
+                host.kill()
+
+    def _request(self, promote: list[str], remove: list[str]) -> None:
+        memberships = self.site.oracle.memberships
+
+        async def change(cluster: Cluster) -> None:
+            # A deposed leader may confirm what is in effect already.
+            since = min((node.raft.membership_index for node in self.site.oracle.running()), default=0)
+            await cluster.change_members(promote=promote, remove=remove)
+            since = max((index for index in memberships if index <= since), default=0)
+            seen = [membership for index, membership in memberships.items() if index >= since]
+            if not self.site.oracle.closed and not any(
+                one.ids.isdisjoint(remove) and one.voters.issuperset(promote) for one in seen
+            ):
+                broken(
+                    "changes take effect",
+                    f"promoting {promote} and removing {remove} is confirmed, but has not happened",
+                )
+            self.world.counts["membership changes confirmed"] += 1
+
+        if self._may_remove(remove):
+            self.ask(f"promote {promote} and remove {remove}", change)
+
+    def _may_remove(self, node_ids: list[str]) -> bool:
+        """Note the wish. The first member in memory stays, as its process has to: see ``Chaos``."""
+        if self.world.options.in_memory and self.site.hosts[0].node_id in node_ids:
+            return False
+        self.site.removals.update(node_ids)
+        return True
+
+    def _propose(self, leader: Node, changes: list[MemberChange], transition: Transition) -> None:
+        def propose() -> None:
+            change = MembershipChange(tuple(changes), transition)
+            with contextlib.suppress(ProposalDroppedError):
+                after = changer.apply_change(leader.raft.membership, change, 0)
+                if changes and (
+                    leader.driver.voter_manager.objection(after.voters) or not self.site.oracle.can_decide(after)
+                ):
+                    return
+                leader.driver.node.propose_membership(change)
+                leader.driver.wake()
+                described = " ".join(f"{one.kind} {one.node_id}" for one in changes) or "leave the joint configuration"
+                self.world.counts["membership changes proposed"] += 1
+                self.world.log(f"{leader.node_id} is to {described} ({transition})")
+
+        if not leader.run.stalled and self._may_remove(
+            [one.node_id for one in changes if one.kind is ChangeKind.REMOVE]
+        ):
+            leader.run.do(propose)

@@ -1,0 +1,61 @@
+"""Bugs of the first start, and of the identity of a cluster."""
+
+# ruff: noqa: ARG001, ARG005 - a replacement has the parameters of the original
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from replikv.peer import connections
+from replikv.peer.membership.admission import Admission
+from replikv.peer.membership.founders import founded_by
+from replikv.peer.membership.founding import Founding
+from replikv.peer.membership.gathering import Gathering
+from replikv.raft.membership import Membership
+from replikv.testing.simulator.patching import Patch
+from replikv.testing.simulator.planted.catalogue import SMALL, bug
+from replikv.transport.base import Hello
+
+__all__: list[str] = []
+
+
+@bug(SMALL, start="both", disaster="majority", chaos_s=1)
+def found_without_asking(patch: Patch) -> None:
+    """Peers without data elect a leader at once, although another member may have data."""
+    patch.set(Founding, "possible", property(lambda self: True))
+
+
+@bug(SMALL, start="both", disaster="majority", chaos_s=1)
+def found_without_a_missing_member(patch: Patch) -> None:
+    """With join=, too, a majority without data founds a cluster after some time."""
+    right: Any = patch.set(Founding, "__init__", lambda *arguments, asks: right(*arguments, asks=False))
+
+
+@bug(SMALL, start="expect", peers=2, spares=1, disaster="majority", chaos_s=1)
+def found_while_an_address_is_silent(patch: Patch) -> None:
+    """The expected number of processes founds a cluster, although a further one does not answer."""
+    right: Any = patch.set(Gathering, "_found", lambda self, hellos, silent: right(self, hellos, []))
+
+
+@bug(SMALL, start="expect", peers=2, spares=3, name_age_s=2, chaos_s=4)
+def found_with_any_that_are_enough(patch: Patch) -> None:
+    """Each process founds a cluster with the first ones that answer, without an agreement."""
+
+    def wrong(self: Gathering, hellos: Sequence[Hello], silent: Sequence[str]) -> Membership | None:
+        found = [*dict.fromkeys((one.node_id, one.address, one.incarnation) for one in (self.hello(), *hellos))]
+        return founded_by(found[: self._expect]) if len(found) >= self._expect else None
+
+    patch.set(Gathering, "_found", wrong)
+
+
+@bug(SMALL, disaster="neighbour", chaos_s=1)
+def take_equal_arguments_for_one_cluster(patch: Patch) -> None:
+    """A peer believes the peers of another cluster that was founded with the same node ids."""
+    patch.set(Admission, "recognizes", lambda self, hello: True)
+
+
+@bug(SMALL, disaster="copied", chaos_s=1)
+def let_a_copy_run(patch: Patch) -> None:
+    """A process on a copy of a directory takes part beside the original."""
+    patch.set(connections, "is_copy", lambda *arguments: False)

@@ -1,0 +1,101 @@
+"""Bugs of peers that join, return, move or are removed."""
+
+# ruff: noqa: ARG001, ARG005 - a replacement has the parameters of the original
+
+from __future__ import annotations
+
+from typing import Any
+
+from replikv.errors import RemovedError
+from replikv.peer.membership import lifecycle, voters
+from replikv.peer.membership.addresses import AddressBook
+from replikv.peer.membership.admission import Admission, Refused
+from replikv.peer.membership.changes import MembershipChanges
+from replikv.peer.membership.requests import Answer
+from replikv.peer.membership.setbacks import SetbackCheck
+from replikv.peer.runtime import Runtime
+from replikv.storage import disk
+from replikv.storage.meta import forget_incarnation
+from replikv.testing.simulator.patching import Patch
+from replikv.testing.simulator.planted.catalogue import SMALL, bug
+from replikv.transport.base import Hello
+
+__all__: list[str] = []
+
+
+@bug(SMALL, start="both", lost_disks=1, transfers=1)
+def admit_a_peer_that_has_lost_its_disk(patch: Patch) -> None:
+    """A member with an empty disk votes and acknowledges under its old node id."""
+
+    def wrong(self: Admission, hello: Hello) -> str | None:
+        reason: str | None = right(self, hello)
+        return None if reason and reason.startswith(Refused.INCARNATION) else reason
+
+    right = patch.set(Admission, "_refusal", wrong)
+    patch.set(Admission, "contradicted", lambda self, node_id: False)
+
+
+@bug(SMALL, spares=2, changes=1, cuts_in_writes=1, loss=0.1)
+def draw_an_incarnation_at_each_start(patch: Patch) -> None:
+    """A peer that has crashed while it joined is a stranger with the node id of a member."""
+
+    def wrong(self: disk.DiskStorage) -> str:
+        forget_incarnation(self._filesystem, self._directory)
+        drawn: str = right(self)
+        return drawn
+
+    right = patch.set(disk.DiskStorage, "draw_incarnation", wrong)
+
+
+@bug(SMALL, spares=2, changes=1)
+def send_a_newcomer_any_snapshot(patch: Patch) -> None:
+    """The first snapshot of a new member may be older than the entry that adds it."""
+    right: Any = patch.set(
+        Runtime, "send_first_snapshot", lambda self, channel, node_id, index: right(self, channel, node_id, 1)
+    )
+
+
+@bug(SMALL, disaster="moved", chaos_s=1)
+def dial_only_recorded_addresses(patch: Patch) -> None:
+    """Members that have all moved do not find each other by their arguments."""
+    patch.set(AddressBook, "answered", lambda self, hello: None)
+
+
+@bug(SMALL, old_disks=1)
+def overlook_an_old_disk(patch: Patch) -> None:
+    """A peer does not notice that it lacks entries that it has acknowledged."""
+    patch.set(SetbackCheck, "inspect", lambda self, message: None)
+
+
+@bug(SMALL, peers=5, absences=0.5, remove_after_s=1)
+def end_after_a_removal_for_silence(patch: Patch) -> None:
+    """A member that was only cut off ends, instead of joining again."""
+    patch.set(lifecycle, "judge_removal", lambda situation, sentence: RemovedError(sentence))
+
+
+@bug(SMALL, changes=1)
+def run_on_after_a_removal(patch: Patch) -> None:
+    """A removed peer neither ends nor joins again."""
+    patch.set(lifecycle, "judge_removal", lambda situation, sentence: None)
+
+
+@bug(SMALL, peers=5, absences=0.5)
+def remove_members_with_disks_unasked(patch: Patch) -> None:
+    """A silent member with a disk is removed, although the settings do not allow that."""
+    patch.set(voters, "removal_after_s", lambda settings, volatile: 2 * settings.election_timeout_s)
+
+
+@bug(SMALL, absences=0.5, remove_after_s=1)
+def remove_one_of_three_voters(patch: Patch) -> None:
+    """A silent voter with a disk is removed, although only two remain."""
+    patch.set(voters, "VOTERS_MIN", 1)
+
+
+@bug(SMALL, changes=2)
+def confirm_a_change_when_it_is_proposed(patch: Patch) -> None:
+    """A removal is confirmed before it is committed."""
+
+    async def wrong(self: MembershipChanges, index: int, term: int) -> Answer:
+        return self._accepted()
+
+    patch.set(MembershipChanges, "_wait_final", wrong)

@@ -1,0 +1,97 @@
+"""Users of the real recipes: locks, leaderships, a queue and a registry of services."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import trio
+
+from replikv.recipes import Queue, ServiceRegistry
+from replikv.store.store import Store
+from replikv.store.txn import Put
+from replikv.testing.simulator.actors import Actor
+from replikv.testing.simulator.holders import expected_errors
+from replikv.testing.simulator.host import Site
+from replikv.testing.simulator.process import Process
+from replikv.testing.simulator.tenures import BlockTenure
+from replikv.testing.simulator.world import broken
+
+__all__ = ["Ledger", "User"]
+
+_PATIENCE_S: Final = 3.0
+
+
+class Ledger:
+    """What the users know about the items of the queue."""
+
+    def __init__(self) -> None:
+        self.offered: set[str] = set()
+        self.put: set[str] = set()
+        self.delivered: set[str] = set()
+        self.acknowledged: set[str] = set()
+
+    def judge(self, store: Store) -> None:
+        """Check at the end that no item is lost or doubled, and that no service is left."""
+        found = Queue(store, "queue").statistics()
+        size = found.waiting + found.held + found.dead + found.delayed
+        least, most = len(self.put - self.delivered), len(self.offered - self.acknowledged)
+        if not least <= size <= most:
+            broken("queues", f"{size} items are left, but there must be {least} to {most}")
+        if left := ServiceRegistry(store).resolve("service"):
+            broken("services", f"{left[0].address} is registered after the end of its block and of all leases")
+
+
+class User(Actor):
+    """Uses one recipe after the other."""
+
+    ends_in_calm = True
+
+    def __init__(self, site: Site, name: str, ledger: Ledger) -> None:
+        super().__init__(site, name)
+        self._ledger = ledger
+        self._ttl_s = self.world.options.lease_ttl_s
+
+    async def work(self, process: Process) -> None:
+        """As :meth:`Actor.work`."""
+        with expected_errors(self.world), trio.move_on_after(_PATIENCE_S):
+            await self.random.choice((self._hold, self._hold, self._use_queue, self._register))(process)
+
+    async def _hold(self, process: Process) -> None:
+        cluster, tenures = process.cluster, self.oracle.tenures
+        name = self.random.choice(("lock", "leadership"))
+        async with (cluster.lock if name == "lock" else cluster.leading)(name, ttl_s=self._ttl_s) as claim:
+            tenure = BlockTenure(process, claim.lease)
+            try:
+                if tenure.believed():
+                    tenures.believed(tenure)
+                    tenures.acquired(name, tenure, claim.token)
+                    self.world.counts[f"blocks of a {name}"] += 1
+                await trio.sleep(self.random.expovariate(1 / self._ttl_s))
+                if written := await cluster.store.txn([claim.fence], [Put(f"f{name}", claim.token)]):
+                    tenures.wrote(name, claim.token, written.revision)
+            finally:
+                tenure.over = True
+
+    async def _use_queue(self, process: Process) -> None:
+        ledger, queue = self._ledger, Queue(process.cluster.store, "queue", visibility_s=self._ttl_s)
+        item = f"item {len(ledger.offered)}"
+        ledger.offered.add(item)
+        await queue.put(item)
+        ledger.put.add(item)
+        async with queue.receive() as delivery:
+            await trio.sleep(self.random.expovariate(3 / self._ttl_s))
+            ledger.delivered.add(delivery.item)
+            await delivery.acknowledge()
+            if delivery.item in ledger.acknowledged:
+                broken("queues", f"{delivery.item} is acknowledged twice")
+            ledger.acknowledged.add(delivery.item)
+            self.world.counts["items acknowledged"] += 1
+
+    async def _register(self, process: Process) -> None:
+        registry, began = ServiceRegistry(process.cluster.store, ttl_s=self._ttl_s), self.world.now
+        async with registry.register("service", self.name):
+            found = [endpoint.address for endpoint in registry.resolve("service")]
+            if self.name not in found and self.world.now < began + self._ttl_s / 2:
+                broken("services", f"{self.name} has registered, but finds only {found}")
+            self.world.counts["services registered"] += 1
+            await trio.sleep(self.random.expovariate(1 / self._ttl_s))

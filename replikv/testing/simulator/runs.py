@@ -1,0 +1,196 @@
+"""Many runs of trio in one thread, each with a simulated clock. Only this file uses private names of trio.
+
+A process is a guest run that gets its turns from the world. Trio allows one run in a thread, so its context is
+exchanged around each turn. A paused process gets its turns later.
+
+A killed process is ``over`` at once: from then on, network, disk and invariants ignore it. Its run is then cancelled
+and finished in no simulated time, only to free its memory and its file descriptors.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import signal
+import sys
+import threading
+from collections.abc import Awaitable, Callable, Iterator
+from typing import Any, ClassVar, Final
+
+import trio
+
+from replikv.errors import ConfigurationError
+from replikv.testing.simulator.patching import Patch
+from replikv.testing.simulator.world import Computer, World, broken
+
+__all__ = ["Run", "hosting"]
+
+_TRIO: Any = sys.modules.get("trio._core._run")
+_NEEDED: Final = ("GLOBAL_RUN_CONTEXT", "_ALLOW_DETERMINISTIC_SCHEDULING", "_r", "Runner.runq", "Runner.deadlines")
+_ROUNDS: Final = 8
+"""A turn has up to so many rounds of the event loop. Frames arrive between turns."""
+_LAST_ROUNDS: Final = 10_000
+_MOMENT_S: Final = 1e-7
+"""Time passes between turns, and rounding never wakes a process before its deadline."""
+
+
+@contextlib.contextmanager
+def hosting(world: World) -> Iterator[None]:
+    """Let the seed decide the order of tasks during a block. Raises ConfigurationError for an unknown trio."""
+    for name in _NEEDED:
+        owner, _, last = name.rpartition(".")
+        if not hasattr(getattr(_TRIO, owner, None) if owner else _TRIO, last):
+            raise ConfigurationError(
+                f"the simulator needs trio._core._run.{name}, which trio {trio.__version__} lacks: use 0.29 to 0.35"
+            )
+    with Patch() as patch, contextlib.ExitStack() as stack:
+        patch.set(_TRIO, "_ALLOW_DETERMINISTIC_SCHEDULING", True)
+        patch.set(_TRIO, "_r", world.random("tasks"))
+        stack.callback(sys.set_asyncgen_hooks, *sys.get_asyncgen_hooks())
+        takes_signals = threading.current_thread() is threading.main_thread()
+        if takes_signals and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+            # Otherwise the first process would receive Ctrl-C.
+            signal.signal(signal.SIGINT, lambda *_: world.fail(KeyboardInterrupt()))
+            stack.callback(signal.signal, signal.SIGINT, signal.default_int_handler)
+        yield
+
+
+class Run(trio.abc.Clock):
+    """One process, and the clock of its event loop."""
+
+    current: ClassVar[Run | None] = None
+    """The process that has its turn."""
+
+    def __init__(self, computer: Computer, name: str) -> None:
+        self.computer = computer
+        self.world = computer.world
+        self.name = name
+        self.over = False
+        self.stalled_until = 0.0
+        self.interruption: Callable[[], None] | None = None
+        """Called once, in the middle of the next turn, which it ends."""
+        self._scope = trio.CancelScope()
+        self._runner: Any = None
+        # The next round of the event loop; None when the run has finished.
+        self._round: Callable[[], object] | None = None
+        self._due = math.inf
+        self._skipped_s = 0.0
+
+    def start_clock(self) -> None:
+        """As :meth:`trio.abc.Clock.start_clock`."""
+
+    def current_time(self) -> float:
+        """As :meth:`trio.abc.Clock.current_time`."""
+        return self.computer.time() + self._skipped_s
+
+    def deadline_to_sleep_time(self, deadline: float) -> float:  # noqa: ARG002
+        """Trio never waits in real time."""
+        return 0.0
+
+    @property
+    def stalled(self) -> bool:
+        """Whether the process is paused."""
+        return self.stalled_until > self.world.now
+
+    def start(self, main: Callable[[], Awaitable[None]], ended: Callable[[BaseException | None], None]) -> None:
+        """Run ``main``. ``ended`` gets its exception or None, unless the process was killed."""
+
+        async def run() -> None:
+            error = None
+            try:
+                with self._scope:
+                    await main()
+            except BaseException as exc:
+                error = exc
+            if not self.over:
+                self.over = True
+                self.world.after(0.0, ended, error)
+
+        def later(round_: Callable[[], object]) -> None:
+            self._round = round_
+
+        def begin() -> None:
+            sys.set_asyncgen_hooks(None, None)
+            trio.lowlevel.start_guest_run(
+                run,
+                clock=self,
+                host_uses_signal_set_wakeup_fd=True,
+                done_callback=lambda outcome: outcome.unwrap(),
+                run_sync_soon_threadsafe=later,
+            )
+            sys.set_asyncgen_hooks(None, None)  # this run would finalize the generators of all others
+            self._runner = _TRIO.GLOBAL_RUN_CONTEXT.runner
+
+        self.do(begin)
+
+    def do(self, step: Callable[..., object], *arguments: Any) -> None:
+        """Call a function in the process, outside its tasks: now, after its pause, or never if it is over."""
+        if self.over:
+            return
+        if self.stalled_until > self.world.now:
+            self.world.at(self.stalled_until, self.do, step, *arguments)
+            return
+        self._inside(step, arguments)
+        self.schedule()
+
+    def schedule(self) -> None:
+        """Schedule the next turn. Also needed after a change of the clock."""
+        if self._round is None:
+            return
+        world, computer = self.world, self.computer
+        if self._runner.runq:
+            due = world.now + computer.random.random() * world.options.turn_s + _MOMENT_S
+        else:
+            due = (
+                max((self._runner.deadlines.next_deadline() - computer.offset_s) / computer.rate, world.now) + _MOMENT_S
+            )
+        if due < self._due:
+            self._due = due
+            world.at(due, self._wake, due)
+
+    def finish(self) -> None:
+        """Kill the process, if it still runs, and free it. Not within a turn."""
+        self.over = True
+        self._inside(self._last_turn, ())
+
+    def _inside(self, step: Callable[..., object], arguments: tuple[Any, ...]) -> None:
+        context = _TRIO.GLOBAL_RUN_CONTEXT.__dict__
+        outer, before = context.copy(), Run.current
+        context.clear()
+        if self._runner is not None:
+            context["runner"] = self._runner
+        Run.current = self
+        try:
+            step(*arguments)
+        finally:
+            Run.current = before
+            context.clear()
+            context.update(outer)
+
+    def _wake(self, due: float) -> None:
+        if due == self._due:
+            self._due = math.inf
+            self.do(self._turn)
+
+    def _turn(self) -> None:
+        for _ in range(1 + int(self.computer.random.random() * _ROUNDS)):
+            round_, self._round = self._round, None
+            assert round_ is not None
+            round_()
+            if self.over or not self._runner.runq:
+                return
+            if (interruption := self.interruption) is not None:
+                self.interruption = None
+                interruption()
+                return
+
+    def _last_turn(self) -> None:
+        self._scope.cancel()
+        for _ in range(_LAST_ROUNDS):
+            round_, self._round = self._round, None
+            if round_ is None:
+                return
+            if not self._runner.runq:
+                self._skipped_s += 1.0
+            round_()
+        broken("liveness", f"{self.name} does not end when it is cancelled")

@@ -1,0 +1,97 @@
+"""The time of one run: it advances from event to event, in the order of one heap."""
+
+from __future__ import annotations
+
+import collections
+import heapq
+import math
+from collections.abc import Callable
+from random import Random
+from typing import Any, NoReturn
+
+from replikv.testing.simulator.options import Options
+
+__all__ = ["BrokenInvariantError", "Computer", "World", "broken"]
+
+
+class BrokenInvariantError(Exception):
+    """An invariant is violated. The message begins with its name."""
+
+
+def broken(invariant: str, what: str) -> NoReturn:
+    """Raise BrokenInvariantError."""
+    raise BrokenInvariantError(f"{invariant}: {what}")
+
+
+class World:
+    """The events, the transcript and the counts of a run."""
+
+    def __init__(self, options: Options, *, transcript: bool = False, waiting_max: float = math.inf) -> None:
+        self.options = options
+        self._waiting_max = waiting_max
+        self.with_transcript = transcript
+        self.transcript: list[str] = []
+        self.counts: collections.Counter[str] = collections.Counter()
+        self.now = 0.0
+        self.events = 0
+        self.calm = False
+        """Whether the faults have ended."""
+        self._failure: BaseException | None = None
+        self._heap: list[tuple[float, int, Callable[..., object], tuple[Any, ...]]] = []
+
+    def random(self, purpose: str) -> Random:
+        """Return a generator that depends only on the seed and the purpose."""
+        return Random(f"{purpose} of {self.options.seed}")  # noqa: S311
+
+    def at(self, when: float, event: Callable[..., object], *arguments: Any) -> None:
+        """Schedule an event at a time."""
+        self.events += 1
+        heapq.heappush(self._heap, (when, self.events, event, arguments))
+
+    def after(self, seconds: float, event: Callable[..., object], *arguments: Any) -> None:
+        """Schedule an event after some seconds."""
+        self.at(self.now + seconds, event, *arguments)
+
+    def log(self, line: str) -> None:
+        """Add a line to the transcript."""
+        if self.with_transcript and self._failure is None:
+            self.transcript.append(f"{self.now:.6f} {line}")
+
+    def fail(self, failure: BaseException) -> None:
+        """End the run after the present event. An exception inside a process might be handled there."""
+        self._failure = self._failure or failure
+
+    def advance(self, seconds: float) -> None:
+        """Let time pass. Raises the first failure."""
+        heap, until = self._heap, self.now + seconds
+        while heap and heap[0][0] <= until and self._failure is None:
+            self.now, _, event, arguments = heapq.heappop(heap)
+            event(*arguments)
+            if len(heap) > self._waiting_max:
+                broken("bounded traffic", f"more than {self._waiting_max:,} frames and timers wait")
+        if self._failure is not None:
+            raise self._failure
+        self.now = until
+
+
+class Computer:
+    """A machine with a clock, for any number of processes."""
+
+    def __init__(self, world: World, name: str) -> None:
+        self.world = world
+        self.name = name
+        self.random = world.random(name)
+        self.on = True
+        """Without power it is silent: it neither closes connections nor refuses new ones."""
+        self.rate = self.random.uniform(1 - world.options.drift, 1 + world.options.drift)
+        """Seconds of its clock per simulated second."""
+        self.offset_s = 1000 + self.random.random() * 100
+
+    def time(self) -> float:
+        """Return the time of its clock."""
+        return self.offset_s + self.world.now * self.rate
+
+    def set_rate(self, rate: float) -> None:
+        """Change the rate of the clock."""
+        self.offset_s += self.world.now * (self.rate - rate)
+        self.rate = rate

@@ -1,0 +1,55 @@
+"""Writes to trio's sockets without SIGPIPE (``replikv/sigpipe.py`` has the reason)."""
+
+from __future__ import annotations
+
+import socket
+
+import trio
+
+from replikv.sigpipe import NO_SIGNAL
+
+__all__ = ["QuietStream"]
+
+
+class QuietStream(trio.abc.Stream):
+    """A ``trio.SocketStream`` whose writes raise no signal. It has the same errors."""
+
+    def __init__(self, stream: trio.SocketStream) -> None:
+        self._stream = stream
+        self.socket = stream.socket
+        self._sending = False
+
+    async def send_all(self, data: bytes | bytearray | memoryview) -> None:
+        """Send all the bytes."""
+        if self._sending:
+            raise trio.BusyResourceError("another task is sending on this stream")
+        self._sending = True
+        try:
+            sent = await self.socket.send(data, NO_SIGNAL)
+            while sent < len(data):
+                with memoryview(data)[sent:] as rest:
+                    sent += await self.socket.send(rest, NO_SIGNAL)
+        except OSError as exc:
+            if self.socket.fileno() < 0:
+                raise trio.ClosedResourceError("this socket was already closed") from None
+            raise trio.BrokenResourceError(f"socket connection broken: {exc}") from exc
+        finally:
+            self._sending = False
+
+    def send_nowait(self, data: bytes) -> int:
+        """Write as many bytes as the kernel accepts without waiting, and return their number. Raises OSError."""
+        # Trio has no public send that is no checkpoint, and ``os.write`` takes no flags.
+        plain: socket.socket = self.socket._sock  # type: ignore[attr-defined]
+        return plain.send(data, NO_SIGNAL)
+
+    async def wait_send_all_might_not_block(self) -> None:
+        """Wait until the kernel accepts more bytes."""
+        await self._stream.wait_send_all_might_not_block()
+
+    async def receive_some(self, max_bytes: int | None = None) -> bytes:
+        """The next bytes that arrive; empty at the end of the stream."""
+        return await self._stream.receive_some(max_bytes)
+
+    async def aclose(self) -> None:
+        """Close the socket."""
+        await self._stream.aclose()

@@ -1,0 +1,1 @@
+"""Several worker processes of one machine with the same arguments: ``workers=True``."""

@@ -1,0 +1,246 @@
+"""Peers of several worker processes on one machine that have the same arguments.
+
+Servers such as gunicorn start, replace and end workers as they like. During a reload, new workers start before the old
+ones end, and fewer workers may be wanted at any time. So no worker may own the disk and the vote of its machine. Each
+machine has two kinds of peers:
+
+-   One peer has the arguments as they are given: the node id, the address, the directory, and usually a vote. Any
+    worker can run it beside its own peer. The one with the lock of place 0 does. When that process ends, however it
+    ends, the system releases the lock, and another worker continues with the peer's directory.
+-   Each worker has a peer of its own, a learner in memory. Its place has a number from 1, which gives its node id and
+    its port. A place belongs to the process that holds its lock, so no two processes have the same place. A new worker
+    takes the first free place, which usually is that of the worker that it replaces. It revokes the leases that a
+    killed worker has held there (``storage/lease_notes.py``).
+
+A learner that does not come back would stay a member for ever. So the worker that runs the peer of the machine removes
+the members whose places are free. It holds the lock of the place meanwhile, so that no new worker takes it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import dataclasses
+import itertools
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final, Protocol
+
+import trio
+
+from replikv.errors import ClusterClosedError, ConfigurationError, ReplikvError
+from replikv.machine.base import StateMachine
+from replikv.peer.failures import sole_error
+from replikv.peer.status import Status
+from replikv.peer.system import SYSTEM
+from replikv.startup import Startup
+from replikv.storage.filesystem import File
+from replikv.storage.lease_notes import LeaseNotes
+from replikv.threads import run_in_thread
+from replikv.transport.addresses import Address, parse_address
+from replikv.transport.base import Transport
+
+__all__ = ["MachinePeer", "Workplace", "another_machine", "another_transport", "is_deserted", "open_lock", "take_place"]
+
+TAKEOVER_S: Final = 0.05
+"""How often a worker tries whether the peer of the machine needs a process, while it has no connection to that peer."""
+
+VACANT_S: Final = 10.0
+"""How often free places are looked for. A place that is free twice in a row loses its member, before ``doctor()`` would
+report it as missing. A worker that returns later joins again, as every new worker does."""
+
+SPARE_PORTS: Final = 200
+"""Ports for the workers of each member whose next ports belong to another member on the same host."""
+
+
+class MachinePeer(Protocol):
+    """The cluster object of the machine's peer."""
+
+    async def run(self) -> None:
+        """Run it until cancelled."""
+
+    def status(self) -> Status:
+        """Its status."""
+        ...
+
+    async def remove_member(self, node_id: str) -> None:
+        """Remove a member."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Workplace:
+    """Where the workers of a machine find their places: the arguments of a Cluster with ``workers=True``.
+
+    Raises ConfigurationError if an argument is missing.
+    """
+
+    node_id: str | None
+    members: Mapping[str, str] | None
+    address: str | None
+    listen: str | None
+    join: Sequence[str]
+    data_dir: Path | None
+    more: Mapping[str, Any]
+    """The other arguments of the Startup."""
+
+    def __post_init__(self) -> None:
+        if self.node_id is None or self.data_dir is None or not self._address:
+            raise ConfigurationError(
+                "workers=True needs a node_id, an address and a data_dir, which all workers of this machine share"
+            )
+        parse_address(self._address)
+
+    @property
+    def _address(self) -> str:
+        """The address of the machine's peer."""
+        return self.address or (self.members or {}).get(self.node_id or "", "")
+
+    @contextlib.asynccontextmanager
+    async def work(
+        self, number: int, machine_peer: MachinePeer, wait_disconnected: Callable[[str], Awaitable[None]]
+    ) -> AsyncGenerator[Startup]:
+        """Work at a place, and run the peer of the machine whenever no other process does.
+
+        The value is for the peer of this worker. The peer of the machine runs until the block has ended, although the
+        block is cancelled: it may be the leader that the other one needs for its last steps. If it fails, the block is
+        cancelled, and raises its error.
+        """
+        directory = self._directory()
+        try:
+            async with trio.open_nursery() as nursery:
+                hosting = trio.CancelScope(shield=True)
+                nursery.start_soon(self._host, machine_peer, wait_disconnected, hosting)
+                try:
+                    notes = await run_in_thread(SYSTEM.get().lease_notes, directory / str(number), "")
+                    yield self._startup(number, notes)
+                finally:
+                    hosting.cancel()
+        except BaseExceptionGroup as group:
+            raise sole_error(group) from None
+
+    def _directory(self) -> Path:
+        assert self.data_dir is not None
+        return self.data_dir.absolute() / "workers"
+
+    def _startup(self, number: int, notes: LeaseNotes) -> Startup:
+        """The arguments of the worker with this place."""
+        shift = self._shift(number)
+        return Startup(
+            node_id=f"{self.node_id}.{number}",
+            members=None,
+            address=_shifted(self._address, shift),
+            listen=None if self.listen is None else _shifted(self.listen, shift),
+            join=[*dict.fromkeys([self._address, *(self.members or {}).values(), *self.join])],
+            learner=True,
+            data_dir=None,
+            lease_notes=notes,
+            **{**self.more, "transport": another_transport(self.more["transport"])},
+        )
+
+    def _shift(self, number: int) -> int:
+        """By how much the port of a place is higher than that of the machine: by its number, where there is room."""
+        host, own = parse_address(self._address)
+        ports = sorted({own, *(port for at, port in map(parse_address, (self.members or {}).values()) if at == host)})
+        if not any(own < port <= own + number for port in ports):
+            return number
+        return ports[-1] + SPARE_PORTS * (ports.index(own) + 1) + number - own
+
+    # -- the peer of the machine ---------------------------------------------------------------------------------------
+
+    @trio.lowlevel.enable_ki_protection
+    async def _host(
+        self, machine_peer: MachinePeer, wait_disconnected: Callable[[str], Awaitable[None]], hosting: trio.CancelScope
+    ) -> None:
+        with hosting:
+            place = await run_in_thread(open_lock, self._directory() / "0")
+            try:
+                while not place.try_lock():
+                    await trio.sleep(TAKEOVER_S)
+                    await wait_disconnected(self.node_id or "")
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(self._remove_vacant, machine_peer)
+                    await machine_peer.run()
+            finally:
+                place.close()
+
+    async def _remove_vacant(self, machine_peer: MachinePeer) -> None:
+        """Remove the members whose places stay free."""
+        vacant: set[int] = set()
+        while True:
+            await trio.sleep(VACANT_S)
+            still_vacant = set()
+            for number in self._members(machine_peer):
+                place = await run_in_thread(open_lock, self._directory() / str(number))
+                try:
+                    if not place.try_lock():
+                        continue
+                    still_vacant.add(number)
+                    if number in vacant:
+                        with contextlib.suppress(ReplikvError):  # the next round tries again
+                            await machine_peer.remove_member(f"{self.node_id}.{number}")
+                finally:
+                    place.close()
+            vacant = still_vacant
+
+    def _members(self, machine_peer: MachinePeer) -> list[int]:
+        """The numbers of the workers of this machine that are members."""
+        try:
+            members = machine_peer.status().members
+        except ClusterClosedError:  # not open yet
+            return []
+        found = [node_id.rpartition(".") for node_id, member in members.items() if member.role == "learner"]
+        return [int(number) for machine, _, number in found if machine == self.node_id and number.isdecimal()]
+
+
+def another_transport(transport: Transport | None) -> Transport | None:
+    """A second transport with the same configuration. Raises ConfigurationError."""
+    if transport is not None and not hasattr(transport, "__copy__"):
+        raise ConfigurationError(
+            f"workers=True needs a second transport for the peer of this machine: give {type(transport).__name__} a"
+            " method __copy__, which returns a new one with the same configuration"
+        )
+    return copy.copy(transport)
+
+
+def another_machine(machine: StateMachine | None) -> StateMachine | None:
+    """A second machine in the same state. Raises ConfigurationError."""
+    try:
+        return copy.deepcopy(machine)
+    except TypeError as exc:
+        raise ConfigurationError(
+            f"workers=True needs a second {type(machine).__name__} for the peer of this machine, and copy.deepcopy has"
+            f" failed: {exc}; give the class a method __deepcopy__"
+        ) from exc
+
+
+def open_lock(place: Path) -> File:
+    """The lock file of a place."""
+    files = SYSTEM.get().filesystem()
+    files.make_directory(place)
+    return files.open(place / "lock", create=True)
+
+
+def take_place(data_dir: Path, held: contextlib.ExitStack) -> int:
+    """Lock the first free place, and return its number. ``held`` gets its lock."""
+    for number in itertools.count(1):
+        place = open_lock(data_dir / "workers" / str(number))
+        if place.try_lock():
+            held.callback(place.close)
+            return number
+        place.close()
+    raise AssertionError
+
+
+def is_deserted(data_dir: Path) -> bool:
+    """Whether no process has a place."""
+    for path in (data_dir / "workers").glob("[1-9]*"):
+        with contextlib.closing(open_lock(path)) as place:
+            if not place.try_lock():
+                return False
+    return True
+
+
+def _shifted(address: str, number: int) -> str:
+    """The address with a port that is higher by this number."""
+    host, port = parse_address(address, listening=True)
+    return str(Address(host, port + number))

@@ -1,0 +1,155 @@
+"""The start of a worker without a majority.
+
+The peer of a worker has no disk, and joins the cluster at each start, which needs a majority. Without one, it copies
+the replica of its machine's peer through the control socket, and the application reads that copy. Everything else waits
+until the worker has joined. Reads do not go back then: the copy has only committed commands, and the snapshot that a
+new member gets is of a later entry, which adds it.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import dataclasses
+import inspect
+import json
+import math
+from collections.abc import Awaitable, Callable
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, cast
+
+import trio
+
+from replikv.control.protocol import short_path
+from replikv.errors import ClusterClosedError, UnavailableError
+from replikv.peer.peer import Peer
+from replikv.peer.status import Member, Status
+from replikv.sigpipe import NO_SIGNAL
+
+__all__ = ["start_worker"]
+
+
+class WaitingPeer:
+    """Stands for a peer that has a copy of the state, and has not joined yet. Afterwards it hands everything over."""
+
+    def __init__(self, peer: Peer, nursery: trio.Nursery) -> None:
+        self._peer = peer
+        self._nursery = nursery
+        self.copying = trio.CancelScope()
+        self.copied: Status | None = None
+        """What the peer of the machine knew when it was copied."""
+        # Set when the peer has joined, or has ended.
+        self._settled = trio.Event()
+
+    @trio.lowlevel.enable_ki_protection
+    async def run(self) -> None:
+        """Run the peer."""
+        try:
+            async with trio.open_nursery() as nursery:
+                await nursery.start(self._peer.run)
+                self._settled.set()
+                self.copying.cancel()
+        finally:
+            self._settled.set()
+            self._peer.replica.keyspace.recent.clear()  # as Replicator.check_open asks
+
+    @property
+    def _waits(self) -> bool:
+        return not self._settled.is_set() and not (self._peer._thread is not None and self._peer._thread.forked)
+
+    def __getattr__(self, name: str) -> Any:
+        member = getattr(self._peer, name)
+        if self._waits and inspect.iscoroutinefunction(member):
+            unlimited = name in ("wait_leader", "wait_ready")
+            return partial(self._after_join, math.inf if unlimited else self._peer.settings.patience_s, member)
+        return member
+
+    def check_open(self) -> None:
+        """As :meth:`Replicator.check_open`."""
+        if not self._waits:
+            self._peer.check_open()
+
+    def propose(self, kind: int, payload: bytes, deadline: float | None = None) -> Awaitable[bytes]:
+        """As :meth:`Replicator.propose`."""
+        if not self._waits:
+            return self._peer.propose(kind, payload, deadline)
+        self._peer.check_thread()
+        deadline = min(deadline or math.inf, trio.current_time() + self._peer.settings.patience_s)
+        return self._after_join(deadline - trio.current_time(), self._peer.propose, kind, payload, deadline)
+
+    def start_soon(self, task: Callable[[], Awaitable[None]], name: str) -> None:
+        """As :meth:`Replicator.start_soon`."""
+        if self._waits:
+            self._peer.check_thread()
+            self._nursery.start_soon(task, name=name)
+        else:
+            self._peer.start_soon(task, name)
+
+    def status(self) -> Status:
+        """As :meth:`Cluster.status`."""
+        return self.copied if self._waits and self.copied is not None else self._peer.status()
+
+    async def _after_join(self, wait_s: float, function: Callable[..., Awaitable[Any]], *args: Any, **more: Any) -> Any:
+        self._peer.check_thread()
+        with trio.move_on_after(max(0.0, wait_s)):
+            await self._settled.wait()
+        if self._waits:
+            raise UnavailableError(
+                "; ".join([f"{self._peer.node_id} has found no majority since its start", *self._peer.doctor()])
+                + "; nothing was changed, so it is safe to try again"
+            )
+        return await function(*args, **more)
+
+
+ASK_S: Final = 0.25
+"""How often the peer of the machine is asked whether the majority is missing."""
+
+
+async def start_worker(nursery: trio.Nursery, peer: Peer, socket: Path) -> Peer:
+    """Run the peer in the nursery. Returns when it has joined, or has a copy from the peer at this control socket."""
+    waiting = WaitingPeer(peer, nursery)
+    nursery.start_soon(waiting.run)
+    with waiting.copying:
+        await trio.sleep(peer.settings.election_timeout_s)  # machines that start together find each other
+        while waiting.copied is None:
+            await trio.sleep(ASK_S)
+            with contextlib.suppress(OSError):  # that peer is starting, or moves to another process
+                waiting.copied = await _copy(peer, socket)
+        return cast("Peer", waiting)
+    return peer
+
+
+async def _copy(peer: Peer, path: Path) -> Status | None:
+    """Fill the replica, and return the status that belongs to it. None if there is no need, or no data."""
+    restorer, received = peer.replica.restorer(), b""
+    try:
+        with trio.socket.socket(trio.socket.AF_UNIX) as socket, short_path(path) as address:
+            await socket.connect(address)
+            await socket.send(b'{"id": 1, "call": "stranded_state", "arguments": {}}\n', NO_SIGNAL)
+            while data := await socket.recv(1 << 17):
+                *lines, received = (received + data).split(b"\n")
+                for answer in map(json.loads, lines):
+                    if "item" in answer:
+                        restorer.feed(base64.b64decode(answer["item"]))
+                    elif "id" in answer:
+                        if not answer.get("result") or _has_joined(peer):
+                            return None
+                        restorer.finish()
+                        return _status(peer.node_id, answer["result"])
+        return None
+    finally:
+        restorer.abandon()
+
+
+def _has_joined(peer: Peer) -> bool:
+    try:
+        return bool(peer.identity.cluster_id)
+    except ClusterClosedError:
+        return False
+
+
+def _status(node_id: str, fields: dict[str, Any]) -> Status:
+    members = {name: Member(**member) for name, member in fields["members"].items()}
+    status = Status(**{field.name: fields[field.name] for field in dataclasses.fields(Status)})
+    return dataclasses.replace(status, node_id=node_id, role="follower", members=members, progress={})

@@ -1,0 +1,94 @@
+"""Commands lose no text, and end with no traceback, in locales that do not have all characters."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from replikv.blocking import Cluster, Store
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="other systems have UTF-8 in every locale")
+
+ASCII = {"LC_ALL": "C"}
+TEXT = "Zoë 東京"
+
+
+def replikv(locale: dict[str, str], *words: str | bytes, given: str = "", code: int = 0) -> bytes:
+    """Run a command, and return all that it writes."""
+    done = subprocess.run(
+        [sys.executable, "-m", "replikv", *words],
+        env={**os.environ, "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0", "PYTHONIOENCODING": "", **locale},
+        input=given.encode(),
+        capture_output=True,
+        check=False,
+    )
+    assert (code, False) == (done.returncode, b"Traceback" in done.stderr), done.stderr
+    return done.stdout + done.stderr
+
+
+@pytest.fixture(scope="module")
+def latin(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
+    """The variables of a locale with Latin-1."""
+    directory = tmp_path_factory.mktemp("locales")
+    words = ["localedef", "-i", "de_DE", "-f", "ISO-8859-1", str(directory / "de_DE")]
+    if not shutil.which("localedef") or subprocess.run(words, capture_output=True, check=False).returncode:
+        pytest.skip("this machine cannot build locales")
+    return {"LOCPATH": str(directory), "LC_ALL": "de_DE"}
+
+
+@pytest.fixture
+def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Store]:
+    """The map of the peer that the commands talk to."""
+    monkeypatch.setenv("REPLIKV_DATA_DIR", str(tmp_path / "Zoë"))
+    with Cluster("a", data_dir=tmp_path / "Zoë") as cluster:
+        yield cluster.store
+
+
+def test_an_ascii_locale_is_taken_for_utf_8(store: Store, tmp_path: Path) -> None:
+    """That holds for keys, values, names of files, and the output."""
+    replikv(ASCII, "put", TEXT, TEXT)
+    assert {TEXT: TEXT} == dict(store.items())
+    assert TEXT in replikv(ASCII, "ls", "Zoë").decode()
+    file = tmp_path / "Zoë.json"
+    file.write_text(json.dumps({"name": TEXT}), "utf-8")
+    assert TEXT in replikv(ASCII, "import", "--dry-run", str(file)).decode()
+
+
+def test_output_has_escapes_for_what_its_encoding_lacks(store: Store) -> None:
+    """No character is left out, or replaced by a question mark."""
+    output = replikv({"PYTHONIOENCODING": "ascii"}, "import", "--dry-run", "-", given=json.dumps({"name": TEXT}))
+    assert rb"Zo\xeb \u6771\u4eac" in output
+
+
+@pytest.mark.slow
+def test_a_program_under_a_lock_gets_its_arguments_and_its_locale(store: Store) -> None:
+    """They are passed on byte for byte."""
+    words = ("lock", TEXT, "--", "sh", "-c", 'echo "$0 $LC_ALL $PYTHONUTF8"', b"\xeb\xc3\xab")
+    assert b"\xeb\xc3\xab C 0\n" == replikv(ASCII, *words)
+
+
+@pytest.mark.slow
+def test_words_are_in_the_locale_and_data_is_utf_8(store: Store, latin: dict[str, str]) -> None:
+    """So a value that goes through a pipe or a file stays whole."""
+    key = "Zoë".encode("latin-1")
+    replikv(latin, "put", key, "-", given=TEXT)
+    assert {"Zoë": TEXT} == dict(store.items())
+    assert f"{TEXT}\n" == replikv(latin, "get", key).decode()
+    assert TEXT == json.loads(replikv(latin, "get", key, "--json"))["value"]
+    assert key + rb" \u6771\u4eac" in replikv(latin, "import", "--dry-run", "-", given=json.dumps({"name": TEXT}))
+
+
+@pytest.mark.slow
+def test_bytes_that_are_no_text_are_refused(store: Store) -> None:
+    """Nothing is stored in their place."""
+    replikv(ASCII, "put", b"Zo\xeb", "1", code=1)
+    replikv(ASCII, "put", "name", b"Zo\xeb", code=1)
+    replikv(ASCII, "import", "--prefix", b"Zo\xeb/", "-", given='{"name": 1}', code=1)
+    assert {} == dict(store.items())

@@ -1,0 +1,1 @@
+"""How peers enter a cluster, stay in it, and leave it."""

@@ -1,0 +1,151 @@
+"""What fails is tried again ever more slowly, and the words name its cause."""
+
+from __future__ import annotations
+
+import errno
+import os
+import runpy
+import socket
+from collections.abc import Sequence
+from pathlib import Path
+
+import pytest
+import structlog.testing
+import trio
+from support.clusters import UnsyncedFile, UnsyncedFileSystem, peer_of, running
+
+from replikv import Cluster, ClusterClosedError, MemoryTransport, StorageError
+from replikv.storage.filesystem import refusal
+
+
+def failure(number: int, path: Path) -> StorageError:
+    return refusal("write to", path, OSError(number, os.strerror(number)))
+
+
+async def test_snapshots_to_a_member_with_a_full_disk_back_off(
+    autojump_clock: trio.abc.Clock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It is sent ever more rarely. Both sides say why, once. With room, the member catches up."""
+    attempts: set[Path] = set()
+    write = UnsyncedFile.pwrite
+
+    def pwrite(file: UnsyncedFile, data: bytes, offset: int) -> None:
+        if file.path.parent == tmp_path / "b" / "snapshots" and offset + len(data) > 100_000:
+            attempts.add(file.path)
+            raise failure(errno.ENOSPC, file.path)
+        write(file, data, offset)
+
+    async with running("a", disks=tmp_path, trailing_entries=1) as peers:
+        await peers.join("b", learner=True)
+        await peers.shutdown("b")
+        await trio.sleep(2)  # the leader keeps entries for a member that it has heard lately
+        for number in range(6):
+            await peers["a"].store.put(str(number), bytes(500_000))
+        await peers["a"].snapshot()
+        with monkeypatch.context() as patch, structlog.testing.capture_logs() as logs:
+            patch.setattr(UnsyncedFile, "pwrite", pwrite)
+            await peers.restart("b")
+            await trio.sleep(15)
+        assert 3 <= len(attempts) <= 7
+        warnings = [line["event"] for line in logs if line["log_level"] == "warning"]
+        assert ["disk full", "snapshot sending fails again"] == warnings
+        assert "the disk is full" in peers["a"].doctor()[0]
+        assert "No space left" in peers["b"].doctor()[0]
+        await peers.converge()
+        await trio.sleep(0.5)
+        assert [[], []] == [cluster.doctor() for cluster in peers.all]
+
+
+class HangingAddresses(MemoryTransport):
+    """One name has six addresses that never answer, and that of a member."""
+
+    async def resolve(self, address: str) -> Sequence[str]:
+        return [*(f"hung-{number}" for number in range(6)), "memory-a"] if address == "service" else [address]
+
+    async def call(self, address, hello, settings):
+        if address.startswith("hung"):
+            await trio.sleep(settings.connect_timeout_s)
+        return await super().call(address, hello, settings)
+
+
+@pytest.mark.parametrize("members", [None, {"b": "memory-b", "c": "memory-c"}])
+async def test_addresses_that_hang_delay_no_join(
+    autojump_clock: trio.abc.Clock, members: dict[str, str] | None
+) -> None:
+    """Neither that of a new peer, nor that of one that would otherwise found a cluster."""
+    async with running("a") as peers:
+        await peers["a"].store.put("key", 1)
+        begun, transport = trio.current_time(), HangingAddresses(peers.network)
+        async with Cluster("b", members=members, address="memory-b", join=["service"], transport=transport) as new:
+            assert 1 == await new.store.get("key")
+            assert trio.current_time() < begun + 2
+
+
+@pytest.mark.parametrize("breaks", [False, True])
+async def test_the_doctor_names_a_link_that_loses_large_frames(
+    autojump_clock: trio.abc.Clock, monkeypatch: pytest.MonkeyPatch, breaks: bool
+) -> None:
+    """The leader's doctor names it, whether such a frame is dropped or ends the connection."""
+    async with running("a") as peers:
+        await (await peers.join("b", learner=True)).wait_ready()
+        transport = peer_of(peers["a"])._transport
+        send = transport.send
+
+        def send_small(node_id: str, frame: bytes) -> bool:
+            if len(frame) > 1400 and breaks:
+                peer_of(peers["b"])._transport._hang_up("a")
+            return len(frame) > 1400 or send(node_id, frame)
+
+        monkeypatch.setattr(transport, "send", send_small)
+        await peers["a"].store.put("key", bytes(2000))
+        await trio.sleep(7)
+        (sentence,) = peers["a"].doctor()
+        assert "no large" in sentence
+        assert breaks == ("its connection has ended" in sentence)
+
+
+async def test_a_listed_non_member_is_logged_once(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
+    """One log line says that the list adds nobody."""
+    async with running("a", disks=tmp_path) as peers:
+        await peers["a"].store.put("key", 1)
+        await peers.shutdown("a")
+        with structlog.testing.capture_logs() as logs:
+            await peers.start("a", members={**peers.members, "x": "memory-x"})
+            await trio.sleep(5)
+        (warning,) = [line for line in logs if line["log_level"] == "warning"]
+        assert warning["reason"].startswith("members= names x, but")
+
+
+@pytest.mark.parametrize(
+    ("number", "words"), [(errno.EROFS, "mounted read-only"), (errno.EACCES, "write .*snapshots: change its perm")]
+)
+async def test_a_snapshot_write_error_ends_the_peer(
+    autojump_clock: trio.abc.Clock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int, words: str
+) -> None:
+    """The caller of ``snapshot()`` gets the cause, and the peer ends with it."""
+
+    def refuse(_: object, path: Path, *, create: bool = False) -> None:
+        raise failure(number, path)
+
+    async def run(task_status: trio.TaskStatus[None]) -> None:
+        with pytest.raises(StorageError, match=words):
+            await cluster.run(task_status=task_status)
+
+    async with running("a", absent="a", disks=tmp_path) as peers, trio.open_nursery() as nursery:
+        cluster = peers.make("a")
+        await nursery.start(run)
+        await cluster.store.put("key", 1)
+        monkeypatch.setattr(UnsyncedFileSystem, "open", refuse)
+        with pytest.raises(ClusterClosedError, match=words):
+            await cluster.snapshot()
+
+
+def test_only_a_leading_at_of_the_notify_socket_is_special(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The paths of systemd's template units have one in the middle."""
+    service = runpy.run_path(str(Path(__file__).parents[3] / "examples" / "service.py"))
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("NOTIFY_SOCKET", "replikv@a")
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as supervisor:
+        supervisor.bind("replikv@a")
+        service["tell_ready"]()
+        assert b"READY=1" == supervisor.recv(100)

@@ -1,0 +1,124 @@
+"""Members that are gone are removed, and can join again."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import structlog.testing
+import trio
+from support.clusters import running
+
+from replikv import MemoryNetwork
+
+
+async def test_peers_in_memory_are_removed_within_a_minute(autojump_clock: trio.abc.Clock) -> None:
+    """A killed voter and a learner that has ended. Both return with the arguments that they had."""
+    async with running() as peers:
+        await (await peers.join("d", learner=True)).wait_ready()
+        await peers.shutdown("d")
+        await peers.kill("a")
+        await peers.roles("bc", within_s=60)
+        assert [[], []] == [cluster.doctor() for cluster in peers.all]
+        await peers.start("a")
+        await peers.join("d", via="b", learner=True)
+        await peers.roles("abc", "d")
+
+
+@pytest.mark.parametrize("durable", [False, True])
+@pytest.mark.parametrize("hears", [False, True])
+async def test_a_peer_that_was_only_cut_off_joins_again(
+    autojump_clock: trio.abc.Clock, tmp_path: Path, durable: bool, hears: bool
+) -> None:
+    """Its block goes on, also if it has heard the leader all the time."""
+    disks = tmp_path if durable else None
+    async with running("a", disks=disks, memory_member_remove_after_s=6, member_remove_after_s=6) as peers:
+        away = await peers.join("b", learner=True)
+        await away.wait_ready()
+        peers.network.cut("b", "a")
+        if not hears:
+            peers.network.cut("a", "b")
+        await trio.sleep(8)
+        assert ["a"] == list(peers["a"].status().members)
+        await peers["a"].store.put("key", 1)
+        peers.network.heal()
+        assert 1 == await away.store.get("key")
+        await peers.roles("a", "b")
+
+
+async def test_three_voters_with_disks_remain(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
+    """Of five, two are removed, but not a third. One that was removed returns with its directory alone."""
+    async with running("abcde", disks=tmp_path, member_remove_after_s=5) as peers:
+        await peers["a"].wait_ready()
+        await trio.sleep(1)
+        for node_id in "de":
+            await peers.kill(node_id)
+        await peers.roles("abc", within_s=15)
+        await peers.kill("c")
+        await trio.sleep(10)
+        await peers.roles("abc")
+        await peers.restart("c")
+        await peers.restart("d")
+        await peers.roles("abcd")
+
+
+async def test_the_silence_of_a_new_member_begins_when_it_is_added(autojump_clock: trio.abc.Clock) -> None:
+    """Not when the leader was elected."""
+    async with running("a", member_remove_after_s=5) as peers:
+        await trio.sleep(10)
+        await peers["a"].add_member("b", "memory-b", learner=True)
+        await trio.sleep(4)
+        assert "b" in peers["a"].status().members
+        await peers.roles("a")
+
+
+async def test_a_peer_is_not_removed_while_it_receives_a_large_state(autojump_clock: trio.abc.Clock) -> None:
+    """It would never get in."""
+    async with running("a", memory_member_remove_after_s=5, snapshot_send_bytes_per_s=50_000) as peers:
+        await peers["a"].store.update({str(number): bytes(50_000) for number in range(12)})
+        begun = trio.current_time()
+        await peers.join("b")
+        assert trio.current_time() > begun + 8
+        assert "b" in peers["a"].status().members
+
+
+async def test_missing_learners_are_dialed_rarely_and_named_once(
+    autojump_clock: trio.abc.Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """They share one sentence of the doctor. One that comes is connected at once."""
+    dials: list[float] = []
+    reach = MemoryNetwork._reach
+
+    def count(network, hello, address):
+        if address == "memory-b":
+            dials.append(trio.current_time())
+        return reach(network, hello, address)
+
+    monkeypatch.setattr(MemoryNetwork, "_reach", count)
+    async with running("a", heartbeat_interval_s=0.5) as peers:
+        with structlog.testing.capture_logs() as logs:
+            for node_id in "bcdefgh":
+                await peers["a"].add_member(node_id, f"memory-{node_id}", learner=True)
+            await trio.sleep(300)
+        assert 1 <= sum(at > trio.current_time() - 120 for at in dials) <= 4
+        assert 7 == sum(line["event"] == "not connected to peer" for line in logs)
+        (sentence,) = peers["a"].doctor()
+        assert sentence.startswith("a cannot reach 7 learners")
+        with trio.fail_after(2):
+            await (await peers.join("b")).store.put("key", 1)
+
+
+async def test_a_peer_rejoins_when_the_cause_of_its_removal_is_forgotten(
+    autojump_clock: trio.abc.Clock, tmp_path: Path
+) -> None:
+    """The others have compacted their logs, and were restarted."""
+    async with running("a", disks=tmp_path, member_remove_after_s=5, trailing_entries=1) as peers:
+        await (await peers.join("b", learner=True)).wait_ready()
+        await peers.kill("b")
+        await peers.roles("a", within_s=15)
+        for value in range(5):
+            await peers["a"].store.put("key", value)
+        await peers["a"].snapshot()
+        await peers.shutdown("a")
+        await peers.restart("a")
+        assert 4 == await (await peers.join("b", learner=True)).store.get("key")

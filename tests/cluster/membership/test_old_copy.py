@@ -1,0 +1,44 @@
+"""A copy of a disk that a second process uses."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+import trio
+from support.clusters import running
+
+from replikv import WrongClusterError
+
+
+@pytest.mark.parametrize("together", [False, True])
+async def test_a_second_process_on_a_copy_ends(autojump_clock: trio.abc.Clock, tmp_path: Path, together: bool) -> None:
+    """It ends before it votes, also if both processes start at the same time. The original continues."""
+    async with running(disks=tmp_path) as peers:
+        await peers["a"].store.put("key", 1)
+        await peers.converge()
+        await peers.shutdown("b")
+        shutil.copytree(tmp_path / "b", tmp_path / "copy")
+        await peers.restart("b")
+        await peers["a"].store.put("key", 2)
+        copy = peers.make(None, data_dir=tmp_path / "copy", address="memory-copy")
+        with pytest.raises(WrongClusterError, match="at memory-copy runs on a copy of the data_dir of 'b', which"):
+            await copy.run()
+        await peers["b"].store.put("key", 3)
+        await peers.converge()
+        assert "memory-b" == peers["a"].status().members["b"].address
+
+
+async def test_a_peer_that_has_moved_is_no_copy(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
+    """No process answers at its former address, or another member does."""
+    async with running(disks=tmp_path) as peers:
+        await peers["a"].store.put("key", 1)
+        for node_id in "bc":
+            await peers.shutdown(node_id)
+        await peers.restart("b", address="memory-c")
+        await peers.restart("c", address="memory-b")
+        await trio.sleep(10)
+        for cluster in peers.all:
+            await cluster.store.put("key", 2)
+            assert "memory-c" == cluster.status().members["b"].address

@@ -1,0 +1,145 @@
+"""Starts whose order matters, with simulated processes."""
+
+from __future__ import annotations
+
+import contextlib
+
+import pytest
+
+from replikv.testing.simulator import Options, Simulation
+from replikv.testing.simulator.chaos import between
+
+
+@contextlib.contextmanager
+def machines(**options):
+    simulation = Simulation(
+        Options(**{"seed": 1, "start": "both", "spares": 0, "clients": 0, "holders": 0, "watchers": 0} | options)
+    )
+    with simulation.running():
+        yield simulation, simulation.site.hosts
+
+
+def test_founders_with_different_addresses_in_their_lists_agree():
+    """One member has moved before its first start, and the list of another still has the old address."""
+    with machines() as (simulation, (first, second, third)):
+        second.want()
+        third.move()
+        first.want()
+        third.want()
+        assert simulation.recover()
+        assert {third.address} == {node.raft.membership.members["n3"].address for node in simulation.oracle.running()}
+
+
+def test_members_in_memory_that_have_met_the_last_old_process_found_anew():
+    """They wait while it has the data, and not after its end."""
+    with machines(in_memory=True) as (simulation, hosts):
+        for host in hosts:
+            host.want()
+        assert simulation.recover()
+        simulation.oracle.closed = True
+        for host in hosts[1:]:
+            host.kill()
+            host.start()
+        simulation.advance(10.0)
+        assert all("joining for" in host.complaints()[0] for host in hosts[1:])
+        hosts[0].kill()
+        simulation.advance(15.0)
+        assert 3 == sum(process.cluster.ready() for process in simulation.site.processes())
+
+
+@pytest.mark.parametrize("delay_s", [0.008, 0.01, 0.013])
+def test_a_member_in_memory_that_has_only_the_hellos_of_old_processes_founds_anew(delay_s):
+    """They end before their refusals arrive, and their successors have other incarnations."""
+    with machines(in_memory=True) as (simulation, hosts):
+        for host in hosts:
+            host.want()
+        assert simulation.recover()
+        simulation.oracle.closed = True
+        hosts[0].kill()
+        hosts[0].start()
+        simulation.advance(delay_s)
+        for host in hosts[1:]:
+            host.cut_power()
+            host.start()
+        simulation.advance(20.0)
+        assert 3 == sum(process.cluster.ready() for process in simulation.site.processes())
+
+
+def test_an_empty_peer_that_is_killed_while_it_joins_again_goes_on():
+    """The cluster has committed its next incarnation, and its directory still has the first."""
+    with machines(start="members") as (simulation, (first, second, third)):
+        first.want()
+        second.want()
+        assert simulation.recover()
+        first.processes[0].spawn(lambda process: process.cluster.remove_member("n3"))
+        simulation.advance(5.0)
+        assert "n3" not in simulation.oracle.membership.ids
+        third.want()
+        while "n3" not in simulation.oracle.membership.ids:
+            simulation.advance(0.0005)
+        third.kill()
+        assert simulation.recover()
+
+
+def test_a_peer_that_is_killed_before_its_first_snapshot_raises_no_alarm():
+    """It returns empty, with its new incarnation. The leader does not expect the entries of the former one."""
+    with machines() as (simulation, hosts):
+        for host in hosts:
+            host.want()
+        assert simulation.recover()
+        host = next(host for host in hosts if host.node is not simulation.site.leader())
+        host.lose_disk()
+        while not host.volume.incarnation:
+            simulation.advance(0.0005)
+        while host.volume.incarnation:
+            simulation.advance(0.0005)
+        simulation.advance(0.01)
+        host.kill()
+        assert simulation.recover()
+        assert not simulation.counts["old disks noticed"]
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_peer_that_applies_an_old_address_of_its_leader_catches_up(seed):
+    """The others have moved twice while it was down, and many entries lie between the two moves."""
+
+    async def put(process):
+        for number in range(20):
+            await process.cluster.store.put("key", number)
+
+    small = {"message_bytes_max": 100, "inflight_messages_max": 2, "snapshot_log_entries": 1000}
+    with machines(seed=seed, **small) as (simulation, (first, second, third)):
+        for host in (first, second, third):
+            host.want()
+        assert simulation.recover()
+        third.wanted = False
+        third.kill()
+        for _ in range(2):
+            for host in (first, second):
+                host.kill()
+                host.move()
+            simulation.site.publish()
+            assert simulation.recover()
+            first.processes[0].spawn(put)
+            simulation.advance(2.0)
+        third.want()
+        assert simulation.recover()
+
+
+def test_a_learner_without_a_leader_is_not_ready_and_says_why():
+    with machines(spares=1, voters_max=3) as (simulation, (*voters, learner)):
+        for host in (*voters, learner):
+            host.want()
+        assert simulation.recover()
+        simulation.advance(5.0)
+        cluster = learner.processes[0].cluster
+        assert {"n4"} == simulation.oracle.membership.learners
+        assert cluster.ready()
+        simulation.site.network.part(between([learner], voters), 8.0, "cut")
+        simulation.advance(2.5)
+        assert not cluster.ready()
+        simulation.advance(5.0)
+        assert "no leader" in learner.complaints()[0]
+        assert simulation.recover()
+        simulation.advance(1.0)
+        assert cluster.ready()

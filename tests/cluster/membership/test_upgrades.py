@@ -1,0 +1,344 @@
+"""Rolling upgrades: new commands take effect when every member knows them. A replica that does not know them stops
+before them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+import pytest
+import trio
+from support.clusters import HEALED_S, Peers, id_of, peer_of, running
+
+from replikv import (
+    Cluster,
+    OutcomeUnknownError,
+    Settings,
+    StateMachine,
+    UnavailableError,
+    UpgradeRequiredError,
+)
+from replikv.machine.cluster_settings import USUAL_VERSION
+from replikv.machine.envelope import CommandKind
+from replikv.peer.membership.admission import COMMANDS
+
+SMALL = Settings(snapshot_log_entries=20, trailing_entries=5)
+
+
+class One(StateMachine):
+    """Adds numbers. Its result for an unknown command is "unknown"."""
+
+    version = 1
+
+    def __init__(self) -> None:
+        self.total = 0
+        self.active = 1
+
+    def activate(self, version: int) -> None:
+        self.active = version
+
+    def apply(self, position: int, command: bytes) -> bytes:
+        if command == b"add":
+            self.total += 1
+        elif command == b"double" and self.active >= 2:
+            self.total *= 2
+        else:
+            return b"unknown"
+        return b"%d" % self.total
+
+    def snapshot(self) -> Iterator[bytes]:
+        return iter([b"%d" % self.total])
+
+    def restore(self, chunks: Iterable[bytes]) -> None:
+        self.total = int(b"".join(chunks))
+
+
+class Two(One):
+    """The machine of the next program, which can also double."""
+
+    version = 2
+
+
+async def start_all(peers: Peers, machine: type[One], node_ids: str = "abc") -> None:
+    for node_id in node_ids:
+        await peers.start(node_id, machine=machine())
+
+
+async def replace(peers: Peers, node_id: str, machine: type[One]) -> Cluster:
+    """Restart a peer with another program."""
+    await peers.shutdown(node_id)
+    cluster = await peers.restart(node_id, machine=machine())
+    await cluster.store.put(node_id, machine.version)
+    return cluster
+
+
+async def reach(peers: Peers, version: int) -> None:
+    with trio.fail_after(HEALED_S):
+        while {version} != {cluster.machine_version for cluster in peers.all}:  # noqa: ASYNC110  # nothing to wait on
+            await trio.sleep(0.05)
+
+
+async def all_told(peers: Peers) -> None:
+    """Wait until the versions of all members are recorded on every peer."""
+    with trio.fail_after(HEALED_S):
+        while not all(  # noqa: ASYNC110  # nothing to wait on
+            COMMANDS in member.attributes
+            for cluster in peers.all
+            for member in peer_of(cluster)._alive.admission.membership.members.values()
+        ):
+            await trio.sleep(0.05)
+
+
+async def stops(cluster: Cluster) -> str:
+    """Check that the peer ends because of an unknown version, and return its error."""
+    with trio.fail_after(HEALED_S), pytest.raises(UpgradeRequiredError) as caught:
+        await cluster.run()
+    return str(caught.value)
+
+
+async def test_a_new_command_waits_for_the_end_of_a_rolling_upgrade(
+    autojump_clock: trio.abc.Clock, tmp_path: Path
+) -> None:
+    """The new command has no effect on any replica until the last member runs the new program."""
+    async with running(absent="abc", disks=tmp_path) as peers:
+        await start_all(peers, One)
+        assert b"1" == await peers["a"].propose(b"add")
+        await reach(peers, 1)
+        for node_id in "ab":
+            upgraded = await replace(peers, node_id, Two)
+            await trio.sleep(5)
+            assert b"unknown" == await upgraded.propose(b"double")
+            assert 1 == upgraded.machine_version == upgraded.status().machine_version
+            assert [
+                f"{other} blocks newer commands that {node_id} knows: it has a StateMachine of version 1:"
+                " restart it with the newer program"
+                for other in ("bc" if node_id == "a" else "c")
+            ] == upgraded.doctor()
+            await peers.converge()
+        await replace(peers, "c", Two)
+        await reach(peers, 2)
+        assert [b"2", b"4"] == [await cluster.propose(b"double") for cluster in peers.all[:2]]
+        assert [[], [], []] == [cluster.doctor() for cluster in peers.all]
+        await peers.converge()
+        await peers["b"].snapshot()
+        await replace(peers, "b", Two)  # from its snapshot
+        await replace(peers, "a", Two)  # from its log, with the old commands in it
+        assert b"8" == await peers["b"].propose(b"double")
+        await peers.converge()
+
+
+@pytest.mark.sampled(every=3)
+@pytest.mark.parametrize("source", ["its log", "its snapshot", "the log of the others", "their snapshot"])
+async def test_an_old_program_that_comes_back_stops(
+    autojump_clock: trio.abc.Clock, tmp_path: Path, source: str
+) -> None:
+    """It stops before it applies an unknown command, from the log or a snapshot. With the new program, it continues."""
+    async with running(absent="abcd", node_ids="abcd", disks=tmp_path, settings=SMALL) as peers:
+        await start_all(peers, Two, "abc")  # d, a founding member, has never come
+        if source.startswith("its"):
+            await peers.start("d", machine=Two())
+        await reach(peers, 2)
+        await peers["a"].propose(b"add")
+        if source == "its snapshot":
+            await peers.converge()
+            await peers["d"].snapshot()
+        if source.startswith("its"):
+            await peers["d"].propose(b"double")
+            await peers.shutdown("d")
+        for number in range(100 if source == "their snapshot" else 1):
+            await peers["a"].store.put("k", number)
+        await trio.sleep(1)
+
+        words = await stops(peers.make("d", machine=One()))
+        assert "version 2 of its StateMachine, and this peer has 1" in words
+        assert "its data on disk is undamaged" in words
+        assert ("the snapshot is of a cluster" in words) == ("snapshot" in source)
+        again = await stops(peers.make("d", machine=One()))
+        assert "version 2 of its StateMachine" in again
+
+        await peers.start("d", machine=Two())
+        await peers["d"].propose(b"double")
+        await peers.converge()
+
+
+async def test_a_late_founder_with_a_sufficient_version_takes_part(autojump_clock: trio.abc.Clock) -> None:
+    """The cluster worked without it, and it takes part normally."""
+    async with running(absent="abc") as peers:
+        await start_all(peers, Two, "ab")
+        await reach(peers, 2)
+        assert b"1" == await peers["a"].propose(b"add")
+        await peers.start("c", machine=Two())
+        assert b"2" == await peers["c"].propose(b"double")
+        await peers.converge()
+
+
+@pytest.mark.parametrize("machine", [One(), None])
+async def test_a_newcomer_that_is_too_old_is_refused(
+    autojump_clock: trio.abc.Clock, machine: StateMachine | None
+) -> None:
+    """It is rejected before it becomes a member, because it would block later upgrades, and stop at once."""
+    async with running(absent="abc") as peers:
+        await start_all(peers, Two)
+        await peers["a"].propose(b"add")
+        await reach(peers, 2)
+        words = await stops(peers.make_joining("d", machine=machine))
+        assert "memory-a refused d: the cluster uses version 2 of its StateMachine" in words
+        assert {"a", "b", "c"} == set(peers["a"].status().members)
+        newer = await peers.join("d", machine=Two())
+        await newer.store.put("key", 1)
+        await peers.converge()
+
+
+async def test_a_lost_member_blocks_an_upgrade_until_it_is_removed(
+    autojump_clock: trio.abc.Clock, tmp_path: Path
+) -> None:
+    """It blocks the upgrade, and the doctors of the others explain what to do."""
+    async with running(absent="abc", disks=tmp_path) as peers:
+        await start_all(peers, One)
+        await peers["c"].propose(b"add")
+        await reach(peers, 1)
+        await all_told(peers)
+        await peers.shutdown("c")
+        for node_id in "ab":
+            await replace(peers, node_id, Two)
+        await trio.sleep(5)
+        assert {1} == {cluster.machine_version for cluster in peers.all}
+        assert any(
+            "c blocks newer commands that a knows: it has a StateMachine of version 1" in words
+            for words in peers["a"].doctor()
+        )
+        await peers["a"].remove_member("c")
+        await reach(peers, 2)
+        assert [] == peers["a"].doctor()
+
+
+async def test_an_upgrade_outlives_the_leader_that_proposed_it(autojump_clock: trio.abc.Clock, tmp_path: Path) -> None:
+    """If the command is lost with the leader, the next one proposes it. This also holds if a replica of an older
+    version leads meanwhile."""
+    async with running(absent="abc", disks=tmp_path) as peers:
+        await start_all(peers, One)
+        await peers["a"].propose(b"add")
+        for node_id in "abc":
+            await peers.kill(node_id)
+            await peers.restart(node_id, machine=Two())
+        leader = await peers.leader()
+        peers.network.isolate(id_of(leader))
+        rest = [id_of(cluster) for cluster in peers.without(leader)]
+        await peers[rest[0]].propose(b"add")
+        peers.network.heal()
+        await reach(peers, 2)
+        assert b"4" == await peers["a"].propose(b"double")
+        await peers.converge()
+
+
+async def test_a_machine_can_be_added_by_a_rolling_restart(autojump_clock, tmp_path):
+    """No member skips a command of the machine: they take effect only after the last member has it."""
+    async with running(disks=tmp_path, request_timeout_s=2.0) as peers:
+        await all_told(peers)
+        for node_id, without in (("a", "bc"), ("b", "c")):
+            await peers.shutdown(node_id)
+            upgraded = await peers.restart(node_id, machine=One())
+            await upgraded.store.put(node_id, 1)
+            with pytest.raises(UnavailableError) as caught:
+                await upgraded.propose(b"add")
+            for other in without:
+                assert f"{other} has no StateMachine: start it with the machine= of the others" in str(caught.value)
+            assert 0 == upgraded.machine_version
+            await peers.converge()
+        await peers.shutdown("c")
+        await peers.restart("c", machine=One())
+        assert [b"1", b"2", b"3"] == [await cluster.propose(b"add") for cluster in peers.all]
+        await peers.converge()
+
+
+async def test_a_premature_command_of_an_older_peer_is_dropped(autojump_clock, tmp_path):
+    """An older peer does not wait for the others to have the machine. The leader drops such a command, and keeps the
+    other commands."""
+    async with running(disks=tmp_path, request_timeout_s=2.0) as peers:
+        await all_told(peers)
+        leader = await peers.leader()
+        follower = id_of(peers.without(leader)[0])
+        await peers.shutdown(follower)
+        early = await peers.restart(follower, machine=One())
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(early.store.put, "beside", 1)
+            with pytest.raises(OutcomeUnknownError):
+                await peer_of(early).propose(CommandKind.CUSTOM, b"add")
+        assert 1 == await leader.store.get("beside")
+        await peers.converge()
+
+
+@pytest.mark.parametrize("disks", [True, False])
+async def test_a_member_that_comes_back_without_the_machine_stops(autojump_clock, tmp_path, disks):
+    """This happens at each such start, before it skips a command. With the machine, it continues."""
+    async with running(absent="abc", disks=tmp_path if disks else None) as peers:
+        await start_all(peers, One)
+        await peers["c"].propose(b"add")
+        await reach(peers, 1)
+        await all_told(peers)
+        await peers.shutdown("c")
+        for _ in range(2):
+            words = await stops(peers.make("c"))
+            assert "version 1 of its StateMachine, and" in words
+            assert "machine= of the others" in words
+        await peers.start("c", machine=One())
+        assert b"2" == await peers["c"].propose(b"add")
+        await peers.converge()
+
+
+async def test_a_tool_without_the_machine_is_refused_the_directory(tmp_path):
+    """Otherwise, a short program without ``machine=`` could write a state that lacks the results of the machine."""
+    settings = Settings(trailing_entries=1, snapshots_kept=1)
+    async with Cluster("a", data_dir=tmp_path, settings=settings, machine=One()) as cluster:
+        await cluster.propose(b"add")
+    assert "start this peer with the machine= of the others" in await stops(Cluster(data_dir=tmp_path))
+    async with Cluster(data_dir=tmp_path, settings=settings, machine=One()) as cluster:
+        assert b"2" == await cluster.propose(b"add")
+
+
+@pytest.mark.interpreted
+async def test_commands_of_replikv_itself_wait_for_the_last_member(
+    autojump_clock: trio.abc.Clock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """While a member runs an older replikv, there is no UPGRADE, and no limits. After its restart, there are."""
+    async with running(absent="abc", disks=tmp_path, keys_max=3) as peers:
+        monkeypatch.setattr("replikv.machine.replica.KNOWN_VERSION", 0)
+        await peers.start("c")
+        monkeypatch.undo()
+        for node_id in "ab":
+            await peers.start(node_id)
+        await trio.sleep(5)
+        for number in range(5):
+            await peers["a"].store.put(f"k{number}", number)
+        assert {0} == {cluster.status().commands_version for cluster in peers.all}
+        await peers.converge()
+        await peers.shutdown("c")
+        await peers.restart("c")
+        with trio.fail_after(HEALED_S):
+            while {USUAL_VERSION} != {cluster.status().commands_version for cluster in peers.all}:  # noqa: ASYNC110  # as above
+                await trio.sleep(0.05)
+        await peers["a"].store.put("k0", 1)
+        await peers.converge()
+
+
+@pytest.mark.interpreted
+async def test_chosen_lease_ids_need_support_from_every_member(
+    autojump_clock: trio.abc.Clock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Until then, nothing is proposed, and the error names the member. All other calls work."""
+    async with running(absent="abc", disks=tmp_path, request_timeout_s=2.0) as peers:
+        monkeypatch.setattr("replikv.machine.replica.KNOWN_VERSION", 1)
+        await peers.start("c")
+        monkeypatch.undo()
+        for node_id in "ab":
+            await peers.start(node_id)
+        await all_told(peers)
+        store = peers["a"].store
+        with pytest.raises(UnavailableError, match="c knows commands of version 1 only"):
+            await store.grant_lease(10, id=77)
+        granted = await store.grant_lease(10)
+        await peers.shutdown("c")
+        await peers.restart("c")
+        assert 77 == await store.grant_lease(10, id=77)
+        await peers.converge()
+        assert [[granted, 77]] * 3 == [cluster.store.leases() for cluster in peers.all]

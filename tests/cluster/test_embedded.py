@@ -1,0 +1,107 @@
+"""A dead leader is replaced at once, a busy one hands over, and a quiet cluster rests."""
+
+import pytest
+import trio
+from support.clusters import id_of, peer_of, running
+
+from replikv import Settings, UnavailableError
+
+
+def compute(cluster, when=lambda cluster: True):
+    """Give the peer a clock of processor time that runs while the condition holds."""
+    used_s, looked_at = 0.0, trio.current_time()
+
+    def cpu_s():
+        nonlocal used_s, looked_at
+        used_s += (trio.current_time() - looked_at) * when(cluster)
+        looked_at = trio.current_time()
+        return used_s
+
+    peer_of(cluster)._driver.placement.cpu_s = cpu_s
+
+
+async def test_a_put_waits_for_no_timeout_after_a_kill_of_the_leader(autojump_clock):
+    """The followers were at rest, and the lease of one of them stays."""
+    async with running() as peers:
+        leader = await peers.leader()
+        store = peers.without(leader)[0].store
+        async with store.lease(3) as lease:
+            await trio.sleep(10)
+            await peers.kill(id_of(leader))
+            with trio.fail_after(0.05):
+                await store.put("key", 1, lease=lease)
+            await trio.sleep(10)
+            assert 1 == await store.get("key")
+
+
+@pytest.mark.parametrize("rested_s", [10.0, 10.33, 11.57, 12.9])
+async def test_followers_at_rest_count_the_whole_silence_of_their_leader(autojump_clock, rested_s):
+    """All frames are lost, as with a dead machine. Time limits hold as well."""
+    async with running() as peers:
+        follower = (await peers.followers())[0]
+        await trio.sleep(rested_s)
+        peers.network.set_faults(loss=1.0)
+        await trio.sleep(0.95)
+        assert 9 <= peer_of(follower)._driver.node.raft.leader_silence <= 11
+        await trio.sleep(1.05)
+        assert follower.status().leader is None
+        with trio.fail_after(10.01), pytest.raises(UnavailableError):
+            await follower.store.get("key")
+
+
+async def test_a_quiet_cluster_has_few_turns_and_wakes_at_once(autojump_clock):
+    """A follower has one for each heartbeat, and a learner gets few heartbeats. The doctors find nothing."""
+    async with running() as peers:
+        leader = await peers.leader()
+        follower = peers.without(leader)[0]
+        learner = await peers.join("d", learner=True)
+        await trio.sleep(10)
+        counters = [peer_of(cluster)._driver.placement for cluster in (follower, learner)]
+        before = [counter.turns for counter in counters]
+        for _ in range(30):
+            await trio.sleep(1)
+            assert [[]] * 4 == [cluster.doctor() for cluster in peers.all]
+        turns = [(counter.turns - count) / 30 for counter, count in zip(counters, before, strict=True)]
+        assert turns[0] < 7
+        assert turns[1] < 2
+        with trio.fail_after(0.01):
+            async with learner.store.watch() as changes:
+                await follower.store.put("key", 1)
+                assert 1 == (await anext(changes)).value
+
+
+async def test_leadership_moves_to_the_voter_that_has_time(autojump_clock):
+    """And it stays there."""
+    async with running() as peers:
+        leader = await peers.leader()
+        (busy, idle), term = peers.without(leader), leader.status().term
+        compute(leader)
+        compute(busy)
+        for seconds in (5, 60):
+            await trio.sleep(seconds)
+            assert (True, term + 1) == (idle.is_leader, idle.status().term)
+
+
+@pytest.mark.parametrize("reason", ["all are busy", "chosen by the user", "turned off"])
+async def test_a_busy_leader_stays(autojump_clock, reason):
+    """No term passes in a minute."""
+    async with running(settings=Settings(move_busy_leader=reason != "turned off")) as peers:
+        leader = await peers.leader()
+        if reason == "chosen by the user":
+            leader, asking = peers.without(leader)
+            await asking.transfer_leadership(id_of(leader))
+        term = leader.status().term
+        for cluster in peers.all if reason == "all are busy" else [leader]:
+            compute(cluster)
+        await trio.sleep(60)
+        assert term == leader.status().term
+
+
+async def test_leadership_moves_ever_less_often_if_the_load_follows_it(autojump_clock):
+    """The application computes wherever ``is_leader`` is true."""
+    async with running() as peers:
+        term = (await peers.leader()).status().term
+        for cluster in peers.all:
+            compute(cluster, lambda cluster: cluster.is_leader)
+        await trio.sleep(120)
+        assert 3 <= (await peers.leader()).status().term - term <= 9

@@ -1,0 +1,73 @@
+"""A killed process leaves locks and leases. Its next start revokes them at once."""
+
+from __future__ import annotations
+
+import shutil
+import signal
+import subprocess
+import sys
+import textwrap
+from pathlib import Path
+
+import pytest
+import trio
+
+from replikv import Cluster
+from replikv.recipes import Lock
+
+TTL_S = 60.0
+
+HOLDER = textwrap.dedent("""
+    import os, signal, sys, trio
+    from replikv import Cluster
+    from replikv.recipes import Lock
+
+    async def main(directory, ttl_s):
+        async with Cluster("a", data_dir=directory) as cluster:
+            await cluster.store.put("kept", 1, lease=await cluster.store.grant_lease(ttl_s))
+            async with Lock(cluster.store, "job", ttl_s=ttl_s), cluster.leading("job", ttl_s=ttl_s):
+                print("holds", flush=True)
+                await trio.sleep_forever()
+
+    trio.run(main, sys.argv[1], float(sys.argv[2]))
+""")
+
+
+def hold(directory: Path) -> subprocess.Popen[bytes]:
+    """A process that holds a lock and a leadership with this directory."""
+    holder = subprocess.Popen([sys.executable, "-c", HOLDER, str(directory), str(TTL_S)], stdout=subprocess.PIPE)
+    assert holder.stdout is not None
+    assert b"holds\n" == holder.stdout.readline()
+    return holder
+
+
+def end(holder: subprocess.Popen[bytes]) -> None:
+    holder.send_signal(signal.SIGKILL)
+    holder.wait()
+    assert holder.stdout is not None
+    holder.stdout.close()
+
+
+async def test_a_restart_revokes_the_leases_of_a_killed_process(tmp_path: Path) -> None:
+    """This holds after each of several kills. A lease of ``grant_lease`` belongs to the application, and stays."""
+    for _ in range(2):
+        end(hold(tmp_path))
+    with trio.fail_after(TTL_S / 3):
+        async with Cluster(data_dir=tmp_path) as cluster:
+            async with Lock(cluster.store, "job"), cluster.leading("job"):
+                pass
+            assert 1 == cluster.store["kept"]
+
+
+async def test_a_copied_directory_revokes_no_leases(tmp_path: Path) -> None:
+    """The process whose directory was copied may still run."""
+    holder = hold(tmp_path / "state")
+    try:
+        shutil.copytree(tmp_path / "state", tmp_path / "copy", ignore=shutil.ignore_patterns("*.sock"))
+        async with Cluster(data_dir=tmp_path / "copy") as cluster:
+            await cluster.wait_leader()
+            with pytest.raises(trio.TooSlowError), trio.fail_after(1.0):
+                async with Lock(cluster.store, "job"):
+                    pass
+    finally:
+        end(holder)

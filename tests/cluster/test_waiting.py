@@ -1,0 +1,40 @@
+"""A peer that waits for others reports that in its log, without any configuration."""
+
+from __future__ import annotations
+
+import pytest
+import structlog.testing
+import trio
+from support.clusters import running
+from support.tiers import slow
+
+
+@pytest.mark.parametrize("alone_s", [30, slow(600)])
+async def test_a_lone_peer_logs_the_missing_members_once(autojump_clock: trio.abc.Clock, alone_s: int) -> None:
+    """There is one line some seconds after the start, and another one when there is a leader."""
+    async with running("abc", absent="abc") as peers:
+        with structlog.testing.capture_logs() as logs:
+            await peers.start("a")
+            await trio.sleep(3)
+            early = [line for line in logs if line["log_level"] == "warning"]
+            await trio.sleep(alone_s)
+            await peers.start("b")
+            await peers["a"].wait_leader()
+            await trio.sleep(1)
+        assert [] == early
+        waiting, over = [line for line in logs if line["log_level"] == "warning"]
+        assert ("waiting for a leader", "a") == (waiting["event"], waiting["node"])
+        assert "2 of 3 voters unreachable" in waiting["reason"]
+        assert "b, c" in waiting["reason"]
+        assert ("leader found", "a") == (over["event"], over["node"])
+        assert 3 <= over["waited_s"] - alone_s < 10
+
+
+async def test_a_change_of_leaders_warns_of_nothing(autojump_clock: trio.abc.Clock) -> None:
+    """Elections are normal in a healthy cluster."""
+    async with running("abc") as peers:
+        with structlog.testing.capture_logs() as logs:
+            leader = await peers["a"].wait_leader()
+            await peers[leader].transfer_leadership("b" if leader != "b" else "c")
+            await trio.sleep(30)
+        assert [] == [line for line in logs if line["log_level"] == "warning"]

@@ -1,0 +1,203 @@
+"""Several peers on a machine with the same arguments: ``workers=True``."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+from support.clusters import QuickDisk, call_at_once
+
+from replikv import (
+    Cluster,
+    ConfigurationError,
+    CorruptionError,
+    MemoryNetwork,
+    MemoryTransport,
+    Settings,
+    StateMachine,
+    TcpTransport,
+)
+from replikv.workers.places import VACANT_S
+
+MEMBERS = {"a": "a:7000", "b": "b:7000", "c": "c:7000"}
+
+Start = Callable[..., Awaitable[Cluster]]
+
+
+@pytest.fixture
+def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, nursery: trio.Nursery) -> Start:
+    """Starts a worker on a machine. A machine whose name is not in MEMBERS has a cluster of its own."""
+    monkeypatch.setattr("replikv.startup.DiskStorage", QuickDisk)
+    monkeypatch.setattr(trio.to_thread, "run_sync", call_at_once)
+    network = MemoryNetwork()
+
+    async def worker(name: str, **more: Any) -> Cluster:
+        cluster = Cluster(
+            name,
+            members=MEMBERS if name in MEMBERS else None,
+            address=f"{name}:7000",
+            data_dir=tmp_path / name,
+            workers=True,
+            transport=MemoryTransport(network),
+            **more,
+        )
+        await nursery.start(cluster.run)
+        return cluster
+
+    return worker
+
+
+def roles(cluster: Cluster) -> dict[str, str]:
+    return {node_id: member.role for node_id, member in cluster.status().members.items()}
+
+
+async def test_workers_of_one_machine_share_a_map(autojump_clock: trio.abc.Clock, start: Start) -> None:
+    """The machine has one vote, and each worker has a place of its own."""
+    first, second = await start("one"), await start("one")
+    await first.store.put("key", 1)
+    assert 1 == await second.store.get("key")
+    assert {"one": "voter", "one.1": "learner", "one.2": "learner"} == roles(first)
+    assert ["one.1", "one.2"] == [cluster.status().node_id for cluster in (first, second)]
+    assert [True, False] == [first.is_leader, second.is_leader]
+    assert [[], []] == [first.doctor(), second.doctor()]
+
+
+async def test_another_worker_continues_with_the_peer_of_the_machine(
+    autojump_clock: trio.abc.Clock, start: Start
+) -> None:
+    """During a reload of gunicorn, new workers start before the old ones end. No data is lost, and the next worker
+    takes the place that is free."""
+    old, new = await start("one"), await start("one")
+    await old.store.put("key", 1)
+    await old.shutdown()
+    await new.store.put("other", 2)
+    assert new.is_leader
+    newest = await start("one")
+    assert "one.1" == newest.status().node_id
+    assert {"key": 1, "other": 2} == dict(newest.store.items())
+
+
+async def test_data_is_kept_when_all_workers_have_ended(autojump_clock: trio.abc.Clock, start: Start) -> None:
+    """It does not matter which worker ended last, or how many start again."""
+    workers = [await start("one") for _ in range(3)]
+    await workers[2].store.put("key", 1)
+    for worker in workers:
+        await worker.shutdown()
+    assert 1 == (await start("one")).store["key"]
+
+
+async def test_three_machines_start_all_workers_at_once(autojump_clock: trio.abc.Clock, start: Start) -> None:
+    """Each machine has one vote. The cluster goes on without one of them, which may then be removed."""
+    workers: dict[str, Cluster] = {}
+
+    async def work(machine: str) -> None:
+        cluster = await start(machine)
+        await cluster.store.increment("started")
+        workers[cluster.status().node_id] = cluster
+
+    async with trio.open_nursery() as starting:
+        for machine in "aaabbbccc":
+            starting.start_soon(work, machine)
+    assert {f"{machine}.{number}" for machine in "abc" for number in (1, 2, 3)} == workers.keys()
+    assert set("abc") == {node_id for node_id, role in roles(workers["a.1"]).items() if role == "voter"}
+    async with trio.open_nursery() as ending:
+        for number in (1, 2, 3):
+            ending.start_soon(workers[f"c.{number}"].shutdown)
+    assert 10 == await workers["a.1"].store.increment("started")
+    await workers["a.1"].change_members(remove=["c", "c.1", "c.2", "c.3"])
+    assert {"a", "b"} == {node_id.partition(".")[0] for node_id in roles(workers["a.1"])}
+
+
+async def test_a_worker_that_does_not_return_is_removed(autojump_clock: trio.abc.Clock, start: Start) -> None:
+    """Its place is free for a while before that, so that a worker may be replaced."""
+    first, second, third = [await start("one") for _ in range(3)]
+    await second.shutdown()
+    await third.shutdown()
+    await trio.sleep(VACANT_S / 2)
+    assert {"one", "one.1", "one.2", "one.3"} == roles(first).keys()
+    await start("one")
+    await trio.sleep(Settings().voter_replace_after_s)
+    assert {"one", "one.1", "one.2"} == roles(first).keys()
+    assert [] == first.doctor()
+
+
+async def test_a_failure_of_the_peer_of_the_machine_ends_its_worker(
+    autojump_clock: trio.abc.Clock, start: Start, tmp_path: Path
+) -> None:
+    """The worker does not go on without its disk: the block raises the error."""
+    (tmp_path / "one").mkdir()
+    (tmp_path / "one" / "meta").write_bytes(b"nothing that a peer has written")
+    with pytest.raises(CorruptionError, match="meta"):
+        await start("one")
+
+
+class Total(StateMachine):
+    """Adds numbers."""
+
+    def __init__(self) -> None:
+        self.total = 0
+
+    def apply(self, position: int, command: bytes) -> bytes:
+        self.total += int(command)
+        return b""
+
+    def snapshot(self) -> Iterator[bytes]:
+        yield str(self.total).encode()
+
+    def restore(self, chunks: Any) -> None:
+        self.total = int(b"".join(chunks))
+
+
+async def test_a_state_machine_is_copied_for_the_peer_of_the_machine(
+    autojump_clock: trio.abc.Clock, start: Start
+) -> None:
+    """The application reads its own one."""
+    machine = Total()
+    cluster = await start("one", machine=machine)
+    await cluster.propose(b"2")
+    await cluster.propose(b"3")
+    assert 5 == machine.total
+
+
+@pytest.mark.parametrize("missing", ["node_id", "address", "data_dir"])
+def test_missing_shared_arguments_of_workers_are_refused(missing: str) -> None:
+    """The error says so."""
+    arguments: dict[str, Any] = {"node_id": "a", "address": "127.0.0.1:7001", "data_dir": "state"}
+    with pytest.raises(ConfigurationError, match="workers=True needs"):
+        Cluster(**{**arguments, missing: None}, workers=True)
+
+
+def test_transports_and_machines_that_cannot_be_copied_are_refused() -> None:
+    """A worker may run two peers, and each needs its own."""
+
+    class Own(TcpTransport):
+        __copy__ = property()  # type: ignore[assignment]  # as if it were missing
+
+    class Locked(Total):
+        def __init__(self) -> None:
+            self.lock = trio.lowlevel.current_trio_token
+
+        def __deepcopy__(self, memo: object) -> Locked:
+            raise TypeError("cannot pickle '_thread.lock' object")
+
+    for wrong in ({"transport": Own()}, {"machine": Locked()}):
+        with pytest.raises(ConfigurationError, match="workers=True needs a second"):
+            Cluster("a", address="127.0.0.1:7001", data_dir="state", workers=True, **wrong)  # type: ignore[arg-type]
+
+
+async def test_workers_leave_out_the_ports_of_members_on_their_host(tmp_path: Path, nursery: trio.Nursery) -> None:
+    """Three machines are tried out on one host, with ports in a row."""
+    network, members = MemoryNetwork(), {"a": "host:7001", "b": "host:7002", "c": "host:7003"}
+    clusters = [
+        Cluster(name, members=members, data_dir=tmp_path / name, workers=True, transport=MemoryTransport(network))
+        for name in members
+    ]
+    async with trio.open_nursery() as starts:
+        for cluster in clusters:
+            starts.start_soon(nursery.start, cluster.run)
+    await clusters[0].store.barrier()
+    found = clusters[0].status().members
+    assert ["host:7204", "host:7404", "host:7004"] == [found[f"{name}.1"].address for name in members]

@@ -1,0 +1,41 @@
+"""The examples end by themselves, and print the expected lines."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from concurrent.futures import Future, ThreadPoolExecutor
+
+import pytest
+from support.examples import EXAMPLES, EXPECTED
+from support.programs import run_program
+from support.tiers import slow
+
+AT_ONCE = 4
+"""Examples that are run at the same time: most of what they do is wait."""
+
+
+@pytest.fixture(scope="module")
+def outputs(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Mapping[str, Future[str]]]:
+    """The output or the error of each requested example."""
+    own = [item for item in request.session.items if item.path == request.path and "outputs" in item.fixturenames]
+    names = [item.callspec.params["name"] for item in own]
+    with ThreadPoolExecutor(AT_ONCE) as pool:
+        yield {
+            name: pool.submit(run_program, (EXAMPLES / name).read_text("utf-8"), tmp_path_factory.mktemp("example"))
+            for name in names
+        }
+
+
+@pytest.mark.parametrize("name", [name if name == "quickstart.py" else slow(name) for name in sorted(EXPECTED)])
+def test_an_example_prints_its_expected_lines(name: str, outputs: Mapping[str, Future[str]]) -> None:
+    """It ends by itself, with exit code 0, leaves no file, and has printed the expected lines."""
+    output = outputs[name].result()
+    assert [] == [line for line in EXPECTED[name] if re.search(line, output, re.MULTILINE) is None], output
+
+
+def test_every_example_is_run() -> None:
+    """Each example is listed above, or is run by tests/processes/test_service.py."""
+    assert sorted([*EXPECTED, "service.py"]) == sorted(path.name for path in EXAMPLES.glob("*.py"))

@@ -1,0 +1,58 @@
+"""The code and the links in the README and the docs are right."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+README = (ROOT / "README.md").read_text("utf-8")
+
+
+def blocks(language: str, text: str = README) -> list[str]:
+    """The blocks of code in a language."""
+    return re.findall(rf"^```{language}\n(.*?)^```$", text, flags=re.MULTILINE | re.DOTALL)
+
+
+def test_the_readme_is_short() -> None:
+    """tests/processes/test_shop.py runs its programs."""
+    assert len(README.splitlines()) <= 120
+
+
+def test_the_quickstart_is_the_example() -> None:
+    """The program on the page is equal to the file."""
+    page = (ROOT / "docs" / "start.md").read_text("utf-8")
+    assert (ROOT / "examples" / "quickstart.py").read_text("utf-8") == blocks("python", page)[0]
+
+
+def test_the_readme_has_one_setup_and_one_test_command() -> None:
+    """There are two command lines, which .ci/run and other programs read."""
+    assert [
+        "python -m venv .venv && .venv/bin/pip install -e . && .venv/bin/replikv demo",
+        ".venv/bin/pip install -e '.[test]' && .venv/bin/pytest",
+    ] == [line for block in blocks("sh") for line in block.splitlines()]
+
+
+def anchors(page: Path) -> set[str]:
+    """The anchors of a page: its headings, as GitHub writes them."""
+    headings = re.findall(r"^#+ (.+)$", page.read_text("utf-8"), flags=re.MULTILINE)
+    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
+@pytest.mark.parametrize(
+    "page",
+    [
+        "README.md",
+        "CONTRIBUTING.md",
+        "CHANGELOG.md",
+        *sorted(page.relative_to(ROOT).as_posix() for page in (ROOT / "docs").rglob("*.md")),
+    ],
+)
+def test_link_targets_exist(page: str) -> None:
+    """The file of every relative link exists, and has the linked heading."""
+    links = re.findall(r"\]\(([^)#:]*)(?:#([^)]+))?\)", (ROOT / page).read_text("utf-8"))
+    targets = [((ROOT / page).parent / link if link else ROOT / page, anchor) for link, anchor in links]
+    assert [] == [str(file) for file, _ in targets if not file.exists()]
+    assert [] == [f"{file}#{anchor}" for file, anchor in targets if anchor and anchor not in anchors(file)]

@@ -1,0 +1,103 @@
+"""``sys.exit()`` in a callback does what it does in any task or thread of the program, and is logged."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import queue
+from typing import Any
+
+import pytest
+import trio
+
+from replikv import Cluster, aio, blocking
+
+pytestmark = pytest.mark.parametrize("where", ["callback", "on_error"])
+
+
+class Abort(BaseException):
+    """Of an application."""
+
+
+def subscribe(store: Any, where: str, error: BaseException, tell: Any = lambda _: None) -> None:
+    """Raise the error for the key "bad". Tell the other keys, and the causes of the errors that ``on_error`` gets."""
+
+    def callback(change: Any) -> None:
+        if change.key == "bad":
+            raise error if where == "callback" else ValueError() from None
+        tell(change.key)
+
+    def on_error(failure: Exception) -> None:
+        tell(failure.__cause__)
+        if where == "on_error":
+            raise error
+
+    store.subscribe(callback, on_error=on_error)
+
+
+@pytest.mark.parametrize("kind", [SystemExit, KeyboardInterrupt, Abort])
+def test_on_trio_an_exit_leaves_the_block(
+    where: str, kind: type[BaseException], caplog: pytest.LogCaptureFixture
+) -> None:
+    """The exception is not wrapped, so the process has its exit code."""
+
+    async def main() -> None:
+        async with Cluster("a") as cluster:
+            subscribe(cluster.store, where, kind(3))
+            await cluster.store.put("bad", 1)
+            await trio.sleep_forever()
+
+    with pytest.raises(kind, match="3"):
+        trio.run(main)
+    assert f"callback ends the program error={kind.__name__}(3)" in caplog.text
+
+
+@pytest.mark.parametrize("kind", [SystemExit, KeyboardInterrupt])
+def test_on_asyncio_an_exit_ends_the_loop(
+    where: str, kind: type[BaseException], caplog: pytest.LogCaptureFixture
+) -> None:
+    """The cluster is closed, and asyncio reports no lost exception."""
+    cluster = aio.Cluster("a")
+
+    async def main() -> None:
+        async with cluster:
+            subscribe(cluster.store, where, kind(3))
+            await cluster.store.put("bad", 1)
+            await asyncio.Event().wait()
+
+    with pytest.raises(kind, match="3"):
+        asyncio.run(main())
+    gc.collect()
+    assert not cluster.healthy()
+    assert f"callback ends the program error={kind.__name__}(3)" in caplog.text
+    assert "never retrieved" not in caplog.text
+
+
+def test_on_asyncio_other_exceptions_end_one_call(where: str, caplog: pytest.LogCaptureFixture) -> None:
+    """The next change is delivered."""
+    error = Abort()
+
+    async def main() -> list[object]:
+        told: asyncio.Queue[object] = asyncio.Queue()
+        async with aio.Cluster("a") as cluster:
+            subscribe(cluster.store, where, error, told.put_nowait)
+            await cluster.store.update({"bad": 1, "next": 2})
+            return [await told.get(), await told.get()]
+
+    assert [error if where == "callback" else None, "next"] == asyncio.run(main())
+    assert "a callback has raised Abort" in caplog.text
+
+
+@pytest.mark.parametrize("kind", [SystemExit, KeyboardInterrupt, GeneratorExit, asyncio.CancelledError, Abort])
+def test_on_threads_an_exit_ends_one_call(
+    where: str, kind: type[BaseException], caplog: pytest.LogCaptureFixture
+) -> None:
+    """The peer and the subscription continue, and the log says how to end a program."""
+    error = kind()
+    told: queue.Queue[object] = queue.Queue()
+    with blocking.Cluster("a") as cluster:
+        subscribe(cluster.store, where, error, told.put)
+        cluster.store.update({"bad": 1, "next": 2})
+        assert [error if where == "callback" else None, "next"] == [told.get(timeout=60), told.get(timeout=60)]
+        assert 2 == cluster.store.put("after", 3)
+    assert f"a callback has raised {kind.__name__}, which ends only this call of it: to end the program" in caplog.text

@@ -1,0 +1,196 @@
+"""A block may end in another thread, task or loop than it began in."""
+
+import asyncio
+import contextlib
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from asyncio_runs import run, until
+from fastapi import Depends, FastAPI
+from httpx import ASGITransport, AsyncClient
+from support.programs import run_program
+
+from replikv import aio, blocking
+from replikv.aio import recipes as aio_recipes
+from replikv.blocking.recipes import Lock, Semaphore
+
+
+@pytest.fixture
+def store():
+    with blocking.Cluster("a") as cluster:
+        yield cluster.store
+
+
+def holding(block):
+    with block as claim:
+        yield claim
+
+
+def stacking(block):
+    with contextlib.ExitStack() as stack:
+        yield stack.enter_context(block)
+
+
+@pytest.mark.parametrize("hold", [holding, stacking])
+def test_each_exit_releases_its_own_claim(store, hold):
+    """One thread enters a shared semaphore three times, and another one leaves in another order."""
+    semaphore = Semaphore(store, "job", 3)
+    generators = [hold(semaphore) for _ in range(3)]
+    keys = {generator: next(generator).key for generator in generators}
+    with ThreadPoolExecutor(1) as pool:
+        for index in (1, 2, 0):
+            pool.submit(next, generators[index], None).result()
+            del keys[generators[index]]
+            assert list(keys.values()) == list(store)
+
+
+def test_a_shared_lock_works_in_a_plain_dependency_of_fastapi(store):
+    """Its pool uses the thread that has entered the lock for other requests."""
+    lock, app = Lock(store, "orders"), FastAPI()
+
+    def exclusive():
+        with lock as claim:
+            yield claim
+
+    @app.get("/")
+    def order(claim=Depends(exclusive)):  # noqa: B008
+        assert store.txn([claim.fence], []).succeeded
+        return claim.token
+
+    async def main():
+        async with AsyncClient(transport=ASGITransport(app), base_url="http://127.0.0.1") as client:
+
+            async def orders():
+                return [(await client.get("/")).json() for _ in range(6)]
+
+            return await asyncio.gather(*(orders() for _ in range(4)))
+
+    assert 24 == len({token for tokens in asyncio.run(main()) for token in tokens})
+    assert [] == store.leases()
+
+
+def test_a_body_inside_a_wrapped_lock_cannot_enter_it_again(store):
+    """It would wait for itself."""
+    lock = Lock(store, "job")
+    with contextlib.contextmanager(holding)(lock), pytest.raises(RuntimeError, match="holds locks/job already"), lock:
+        pass
+
+
+def test_a_thread_cannot_wait_for_a_lock_that_its_helper_or_generator_holds(store):
+    """Jobs of an executor may, although they share a thread."""
+    lock, semaphore = Lock(store, "job"), Semaphore(store, "job", 2)
+
+    def take(stack):
+        stack.enter_context(lock)
+
+    with contextlib.ExitStack() as stack:
+        take(stack)
+        with pytest.raises(RuntimeError, match="already"):
+            take(stack)
+    for _ in holding(lock):
+        with pytest.raises(RuntimeError, match="already"), lock:
+            pass
+    with ThreadPoolExecutor(1) as pool:
+        claims = [pool.submit(semaphore.__enter__).result() for _ in range(2)]
+    semaphore.__exit__(None, None, None)  # nothing shows which one is meant, so the released one is told
+    assert [claim.key for claim in claims if not claim.lost.is_set()] == list(store)
+    semaphore.__exit__(None, None, None)
+
+
+def test_a_suspended_async_generator_does_not_disturb_the_end_of_the_cluster():
+    """The task that has entered its lock is not cancelled."""
+
+    async def main():
+        async def rows():
+            async with cluster.lock("job"):
+                yield 1
+
+        async with aio.Cluster("a") as cluster:
+            generator = rows()
+            await anext(generator)
+        await generator.aclose()
+
+    run(main)
+
+
+def test_a_block_of_a_thread_may_end_in_an_event_loop(store):
+    """The exit does not wait there."""
+    generator = holding(Lock(store, "job", ttl_s=600))
+    next(generator)
+
+    async def close():
+        generator.close()
+
+    asyncio.run(close())
+    while store.leases():
+        time.sleep(0.01)
+
+
+def test_an_async_generator_that_is_left_early_releases_its_lock():
+    """The same task can enter the lock again at once."""
+
+    async def main():
+        async with aio.Cluster("a") as cluster:
+            lock = aio_recipes.Lock(cluster.store, "job", ttl_s=600)
+
+            async def rows():
+                async with lock:
+                    yield 1
+
+            async for _ in rows():
+                break
+            async with lock as claim:
+                assert [claim.key] == list(cluster.store)
+            await until(lambda: len(asyncio.all_tasks()) == 1)
+
+    run(main)
+
+
+def test_a_block_of_asyncio_may_end_in_another_loop():
+    """Fixtures enter in one task, and leave in another."""
+
+    async def main():
+        cluster = aio.Cluster("a")
+        await asyncio.create_task(cluster.__aenter__())
+        lock = aio_recipes.Lock(cluster.store, "job")
+        await asyncio.create_task(lock.__aenter__())
+        await asyncio.to_thread(asyncio.run, lock.__aexit__(None, None, None))
+        assert [] == cluster.store.leases()
+        await asyncio.create_task(cluster.__aexit__(None, None, None))
+
+    run(main)
+
+
+ON_TRIO = """
+import contextlib, os, trio
+from replikv import Cluster
+from replikv.recipes import Lock
+
+async def main():
+    async with Cluster("a") as cluster, trio.open_nursery() as nursery:
+        async def rows():
+            async with Lock(cluster.store, "job"):
+                yield
+
+        async def enter(task_status):
+            task_status.started()
+            await anext(generator)
+            entered.set()
+            await trio.sleep_forever()
+
+        generator, entered = rows(), trio.Event()
+        await nursery.start(enter)
+        await entered.wait()
+        with contextlib.suppress(RuntimeError):
+            await generator.aclose()
+        print(cluster.store.leases(), flush=True)
+        os._exit(0)
+
+trio.run(main)
+"""
+
+
+def test_an_exit_that_trio_refuses_ends_the_lease(tmp_path):
+    """Trio does not let another task leave a cancel scope."""
+    assert "[]\n" == run_program(ON_TRIO, tmp_path)

@@ -1,0 +1,199 @@
+"""The promises of both faces hold while the peers' thread does not run."""
+
+import asyncio
+import contextlib
+import ctypes
+import os
+import threading
+import time
+
+import pytest
+from asyncio_runs import run, until
+
+from replikv import LeaseExpiredError, OutcomeUnknownError, Settings, UnavailableError, aio, blocking
+from replikv.aio import recipes as aio_recipes
+from replikv.blocking import recipes
+
+TTL_S = 1.5
+STALL = rf"event loop of a in this process \(pid {os.getpid()}\) (has been|was) stalled"
+SETTINGS = Settings(heartbeat_interval_s=0.05, election_timeout_s=0.5, request_timeout_s=2.0)
+
+
+@contextlib.contextmanager
+def stallable(cluster):
+    """The value stops the peers' thread until the end of the block."""
+    stopped, released = threading.Event(), threading.Event()
+
+    def stall():
+        cluster._caller.peers.call_soon(lambda: (stopped.set(), released.wait()))
+        stopped.wait()
+
+    try:
+        yield stall
+    finally:
+        released.set()
+
+
+def wait_until(condition):
+    while not condition():
+        time.sleep(0.01)
+
+
+def blocks_of(cluster, recipes):
+    """One block of each kind that holds a lease."""
+    store = cluster.store
+    return [
+        store.lease(TTL_S),
+        cluster.leading("job", ttl_s=TTL_S),
+        recipes.Lock(store, "job", ttl_s=TTL_S),
+        recipes.Semaphore(store, "job", 2, ttl_s=TTL_S),
+        recipes.ReadWriteLock(store, "job", ttl_s=TTL_S).write(),
+        recipes.Election(store, "job", ttl_s=TTL_S).campaign(),
+        recipes.Queue(store, "job", visibility_s=TTL_S).receive(),
+    ]
+
+
+def test_a_thread_sees_the_loss_of_each_kind_of_block():
+    """``lost`` is set when the time of the lease is up, the block raises, and an unfinished item stays in its queue."""
+    with blocking.Cluster("a") as cluster:
+        queue = recipes.Queue(cluster.store, "job")
+        queue.put("item")
+        with stallable(cluster) as stall:
+            blocks = blocks_of(cluster, recipes)
+            held = [block.__enter__() for block in blocks]
+            stall()
+            assert held[0].lost.wait()
+            wait_until(lambda: not held[1].remaining_s)
+            assert held[1].lost.is_set()
+            for block, value in zip(blocks, held, strict=True):
+                assert value.lost.wait(TTL_S)
+                with pytest.raises(LeaseExpiredError, match=STALL):
+                    block.__exit__(None, None, None)
+        with queue.take() as item:
+            assert "item" == item
+        wait_until(lambda: not cluster.store.leases())
+
+
+def test_the_body_of_each_kind_of_block_is_cancelled_on_asyncio():
+    """The block raises, and names the stalled process."""
+
+    async def main():
+        inside = []
+
+        async def hold(block):
+            with pytest.raises(LeaseExpiredError, match=STALL):  # noqa: PT012
+                async with block:
+                    inside.append(block)
+                    await asyncio.Event().wait()
+
+        async with aio.Cluster("a") as cluster:
+            await aio_recipes.Queue(cluster.store, "job").put("item")
+            with stallable(cluster) as stall:
+                async with asyncio.TaskGroup() as group:
+                    tasks = [group.create_task(hold(block)) for block in blocks_of(cluster, aio_recipes)]
+                    await until(lambda: len(inside) == len(tasks))
+                    stall()
+
+    run(main)
+
+
+def test_scheduled_jobs_notice_a_lost_lease():
+    """An async one is cancelled, and a plain one sees ``lost``."""
+    cluster, begun, ended = aio.Cluster("a"), set(), set()
+    schedule = aio_recipes.Schedule(cluster, ttl_s=TTL_S)
+
+    @schedule.every(hours=1)
+    def plain(run):
+        begun.add("plain")
+        run.lost.wait()
+        ended.add("plain")
+
+    @schedule.every(hours=1)
+    async def awaiting():
+        begun.add("async")
+        try:
+            await asyncio.Event().wait()
+        finally:
+            ended.add("async")
+
+    async def main():
+        async with cluster:
+            await until(lambda: len(begun) == 2)
+            with stallable(cluster) as stall:
+                stall()
+                await until(lambda: ended == begun)
+
+    run(main)
+
+
+def check_probes(cluster):
+    """The first question after a long stall gets the truth, and local reads work."""
+    assert (False, False, False) == (cluster.healthy(), cluster.ready(), cluster.is_leader)
+    with pytest.raises(UnavailableError, match=STALL):
+        cluster.status()
+    assert "has been stalled" in cluster.doctor()[0]
+    assert {"key": 1} == dict(cluster.store.items())
+
+
+def test_time_limits_and_probes_hold_on_threads():
+    """A call that was refused as not applied is never applied, and a watch loses nothing."""
+    with blocking.Cluster("a", settings=SETTINGS) as cluster:
+        store = cluster.store
+        with store.watch("key", timeout_s=0.5) as changes:
+            store["key"] = 1
+            with stallable(cluster) as stall:
+                stall()
+                for call in (
+                    lambda: store.put("late", 1, timeout_s=0.01),
+                    lambda: next(changes),
+                    recipes.Lock(store, "job", timeout_s=0.01).__enter__,
+                    lambda: blocking.Cluster("b").start(timeout_s=0.01),
+                ):
+                    with pytest.raises(TimeoutError, match=STALL):
+                        call()
+                with pytest.raises(UnavailableError, match=STALL):
+                    store["refused"] = 1
+                check_probes(cluster)
+            wait_until(cluster.ready)
+            assert 1 == next(changes).value
+        assert (None, [], True) == (store.get("refused"), store.leases(), cluster.healthy())
+
+
+def test_time_limits_and_probes_hold_on_asyncio():
+    """``asyncio.timeout`` ends a call, and so does ``request_timeout_s``."""
+
+    async def main():
+        async with aio.Cluster("a", settings=SETTINGS) as cluster:
+            store = cluster.store
+            await store.put("key", 1)
+            with stallable(cluster) as stall:
+                stall()
+                for call in (store.put("late", 1), aio_recipes.Lock(store, "job").__aenter__()):
+                    with pytest.raises(TimeoutError):
+                        await asyncio.wait_for(call, 0.01)
+                with pytest.raises(UnavailableError, match=STALL):
+                    await store.put("refused", 1)
+                check_probes(cluster)
+            assert (None, []) == (await store.get("refused"), store.leases())
+
+    run(main)
+
+
+def test_a_call_that_has_begun_has_an_unknown_outcome():
+    """Its own function holds the peers' thread."""
+    released = threading.Event()
+    with blocking.Cluster("a", settings=Settings(request_timeout_s=1.0)) as cluster:
+        try:
+            with pytest.raises(OutcomeUnknownError, match=STALL):
+                cluster.store.transact(lambda tx: released.wait())
+        finally:
+            released.set()
+
+
+def test_a_function_that_keeps_the_interpreter_lock_is_named():
+    """The first look at ``lost`` after it is right."""
+    with blocking.Cluster("a") as cluster:
+        with pytest.raises(LeaseExpiredError, match=STALL), cluster.leading("job", ttl_s=TTL_S) as leadership:  # noqa: PT012
+            ctypes.PyDLL(None).usleep(int(TTL_S * 1e6))
+            assert leadership.lost.is_set()
+        assert any("of a stood still" in line and "interpreter lock" in line for line in cluster.doctor())

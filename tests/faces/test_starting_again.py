@@ -1,0 +1,156 @@
+"""One Cluster object is started many times, and entered while it runs. Errors of a start name their remedy."""
+
+import asyncio
+import pickle
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import trio
+from asyncio_runs import run
+from structlog.testing import capture_logs
+
+import replikv
+from replikv import AddressError, ClusterClosedError, DataDirInUseError, Settings, StateMachine, aio, blocking
+from replikv.demo.ports import HOST, free_ports
+
+SMALL = Settings(wal_segment_bytes=1 << 16)
+
+
+class Tally(StateMachine):
+    def __init__(self):
+        self.marks = b""
+
+    def apply(self, position, command):
+        self.marks += command
+        return self.marks
+
+    def snapshot(self):
+        return iter([self.marks])
+
+    def restore(self, chunks):
+        self.marks = b"".join(chunks)
+
+
+@pytest.mark.parametrize("workers", [False, True])
+def test_each_start_continues_with_the_data(tmp_path, workers):
+    """The commands of a StateMachine are not applied twice."""
+    address = f"{HOST}:{free_ports(2)[0]}"
+    cluster = blocking.Cluster(
+        "a", address=address, data_dir=tmp_path, workers=workers, machine=Tally(), settings=SMALL
+    )
+    for count in (1, 2, 3):
+        with cluster:
+            assert (count, b"|" * count) == (cluster.store.increment("starts"), cluster.propose(b"|"))
+        assert not cluster.healthy()
+
+
+def test_a_block_does_not_end_a_cluster_that_was_started():
+    """As a command of Django that a view calls. A second start does nothing."""
+    cluster = blocking.Cluster("a")
+    cluster.start()
+    cluster.start()
+    with cluster:
+        cluster.store["key"] = 1
+    assert 1 == cluster.store.get("key")
+    cluster.close()
+    assert not cluster.healthy()
+
+
+def test_threads_enter_and_leave_at_any_time(tmp_path):
+    """The peer runs as long as any of them is inside."""
+    cluster = blocking.Cluster("a", data_dir=tmp_path, settings=SMALL)
+
+    def use(_):
+        with cluster:
+            return cluster.store.increment("uses")
+
+    with ThreadPoolExecutor(3) as pool:
+        assert list(range(1, 31)) == sorted(pool.map(use, range(30)))
+    assert not cluster.healthy()
+
+
+def test_a_cluster_of_asyncio_serves_several_loops(tmp_path):
+    """One after the other, and at the same time."""
+    cluster, counts = aio.Cluster("a", data_dir=tmp_path, settings=SMALL), []
+
+    async def use():
+        async with cluster:
+            counts.append(await cluster.store.increment("uses"))
+
+    async def main():
+        await cluster.start()
+        await asyncio.to_thread(asyncio.run, use())
+        await use()
+        await cluster.shutdown()
+
+    for program in (use, main, main):
+        run(program)
+    assert [1, 2, 3, 4, 5] == counts
+
+
+@pytest.mark.parametrize("error", [DataDirInUseError, AddressError])
+def test_the_error_in_a_notebook_explains_how_to_end_the_earlier_cluster(tmp_path, error):
+    """The error also names the remedy for several workers."""
+    arguments = {"data_dir": tmp_path} if error is DataDirInUseError else {"address": f"{HOST}:{free_ports(1)[0]}"}
+
+    async def main():
+        await aio.Cluster("a", settings=SMALL, **arguments).start()
+        cluster = aio.Cluster("a", settings=SMALL, **arguments)
+        with pytest.raises(error, match=r"workers=True.*`await Cluster.shutdown_all\(\)`"):
+            await cluster.start()
+        await aio.Cluster.shutdown_all()
+        async with cluster:
+            assert 1 == await cluster.store.put("key", 1)
+
+    run(main)
+
+
+def test_a_start_has_a_time_limit():
+    """Nothing of it remains, so it can be tried again."""
+    own, nobody = (f"{HOST}:{port}" for port in free_ports(2))
+    cluster = blocking.Cluster("a", address=own, join=[nobody])
+    for _ in range(2):
+        with pytest.raises(TimeoutError):
+            cluster.start(timeout_s=0.1)
+
+
+def test_a_relative_directory_is_that_of_the_time_of_construction(tmp_path, monkeypatch):
+    """Data at the place that it means at the start is used if there is no other, with a warning."""
+
+    def count(made_in, started_in):
+        for name in (made_in, started_in):
+            (tmp_path / name).mkdir(exist_ok=True)
+        monkeypatch.chdir(tmp_path / made_in)
+        cluster = blocking.Cluster("a", data_dir="state", settings=SMALL)
+        monkeypatch.chdir(tmp_path / started_in)
+        with capture_logs() as lines, cluster:
+            return cluster.store.increment("starts"), "relative data_dir is ambiguous" in str(lines)
+
+    assert [(1, False), (2, True)] == [count("one", "two"), count("three", "one")]
+    assert [tmp_path / "one" / "state"] == list(tmp_path.glob("*/state"))
+    assert [(1, False), (2, True)] == [count("two", "two"), count("two", "one")]
+
+
+@pytest.mark.parametrize("face", [replikv, aio, blocking])
+def test_a_cluster_that_was_never_started_raises_with_advice(face):
+    """The error names the hook that Celery's thread pool calls."""
+    with pytest.raises(ClusterClosedError, match=r"never started.*cluster.start\(\).*worker_init"):
+        _ = face.Cluster("a").store
+
+
+def test_pickling_names_the_remedy_on_every_face():
+    """For the cluster, the map, and what refers to them."""
+
+    def check(cluster, *more):
+        for thing in (cluster, cluster.store, cluster.store.local, cluster.store.subscribe(print), *more):
+            with pytest.raises(TypeError, match=r"cannot be pickled.*dict\(store.items\(\)\)"):
+                pickle.dumps(thing)
+
+    async def main(face):
+        async with face.Cluster("a") as cluster, cluster.leading("job") as held, cluster.store.watch() as watch:
+            check(cluster, held, watch)
+
+    trio.run(main, replikv)
+    asyncio.run(main(aio))
+    with blocking.Cluster("a") as cluster, cluster.leading("job") as held, cluster.store.watch() as watch:
+        check(cluster, held, watch)

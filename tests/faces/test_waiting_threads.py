@@ -1,0 +1,84 @@
+"""A program on threads ends when it should, and only then."""
+
+import signal
+import threading
+
+from support.programs import run_program
+
+from replikv.blocking import Cluster, stop_on_signal
+
+PROGRAM = """
+import threading, time
+from concurrent.futures import ThreadPoolExecutor
+from replikv.blocking import Cluster
+from replikv.blocking.recipes import Election
+
+cluster = Cluster("a")
+cluster.start()
+
+def watch():
+    for change in cluster.store.watch("key", since=0):
+        print(change.value)
+        seen.set()
+
+def lead():
+    with cluster.leading("job") as leadership:
+        leadership.lost.wait()
+
+def work():
+    time.sleep(1.0)  # longer than waiting threads outlive the main thread by themselves
+    cluster.store["key"] = "put after the end of the main thread"
+    seen.wait()
+
+seen = threading.Event()
+for target in (watch, lead, work, cluster.lost.wait, lambda: list(Election(cluster.store, "job").observe())):
+    threading.Thread(target=target).start()
+ThreadPoolExecutor().submit(cluster.lost.wait)
+"""
+
+
+def test_threads_that_only_wait_end_after_the_last_one_that_works(tmp_path):
+    """None of them is a daemon, and the cluster is never closed."""
+    assert "put after the end of the main thread\n" == run_program(PROGRAM, tmp_path)
+
+
+AT_EXIT = """
+import atexit
+atexit.register(lambda: print(claim.lost.is_set()))
+from replikv.blocking import Cluster
+
+cluster = Cluster("a")
+cluster.start()
+claim = cluster.lock("job").__enter__()
+"""
+
+
+def test_a_lock_that_the_end_of_the_program_releases_is_lost(tmp_path):
+    """A daemon thread may still work under it."""
+    assert "True\n" == run_program(AT_EXIT, tmp_path)
+
+
+def test_a_clean_end_releases_the_threads_that_wait_for_a_failure():
+    """A daemon waits on: it would end the process as after a failure."""
+    with Cluster("a") as cluster:
+        daemon, other = (threading.Thread(target=cluster.lost.wait, daemon=daemon) for daemon in (True, False))
+        daemon.start()
+        other.start()
+    other.join()
+    assert (False, False, True) == (cluster.lost.wait(), cluster.lost.is_set(), daemon.is_alive())
+    cluster.lost.set()
+    daemon.join()
+
+
+def test_a_signal_passes_a_loop_that_lets_only_exits_through():
+    """The loop of waitress is such a one."""
+    caught = []
+    with stop_on_signal():
+        try:
+            signal.raise_signal(signal.SIGTERM)
+        except (KeyboardInterrupt, SystemExit):
+            raise
+        except BaseException as exc:
+            caught.append(exc)
+        caught.append("went on")
+    assert [] == caught

@@ -1,0 +1,120 @@
+"""replikv with a Python that lacks the functions that are missing on Windows and macOS.
+
+``other_systems/`` has what Python on Linux is made to lack. It runs at the start of each process here, and of those
+that these start.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+TESTS = Path(__file__).parents[1]
+
+PEERS = """
+import sys
+
+import structlog
+import trio
+
+from replikv import Cluster, Settings
+from replikv.demo.ports import free_ports
+
+
+async def run(directory):
+    ports = dict(zip("abc", free_ports(3)))
+    members = {name: f"127.0.0.1:{port}" for name, port in ports.items()}
+    settings = Settings(wal_segment_bytes=16 * 1024, trailing_entries=1)
+    clusters = [Cluster(name, members=members, data_dir=f"{directory}/{name}", settings=settings) for name in members]
+    async with trio.open_nursery() as nursery:
+        opened = [trio.Event() for _ in clusters]
+        for cluster, event in zip(clusters, opened):
+            nursery.start_soon(stay, cluster, event)
+        for event in opened:
+            await event.wait()
+        store = clusters[0].store
+        for number in range(30):
+            await store.put(f"key/{number}", bytes(1000))
+            if number % 10 == 0:
+                await clusters[0].snapshot()
+        print(len(store), await clusters[1].store.get("key/0") == bytes(1000))
+        await clusters[0].backup(f"{directory}/backup")
+        nursery.cancel_scope.cancel()
+
+
+async def stay(cluster, event):
+    async with cluster:
+        event.set()
+        await trio.sleep_forever()
+
+
+structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
+trio.run(run, sys.argv[1])
+"""
+"""Three peers over TCP, each with a disk: segments are cut and released, snapshots replace older ones."""
+
+
+def run(system: str, *command: str | Path, timeout_s: float = 60.0) -> str:
+    """Run a Python program on such a system, and return its output. It must end with exit code 0."""
+    path = os.pathsep.join([str(TESTS / "package" / "other_systems" / system), str(TESTS.parent)])
+    done = subprocess.run(
+        [sys.executable, *command],
+        env={**os.environ, "PYTHONPATH": path},
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        timeout=timeout_s,
+        check=False,
+        cwd=TESTS.parent,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+systems = pytest.mark.parametrize("system", ["windows", "macos"])
+
+
+@pytest.mark.sampled(every=2)
+@systems
+def test_peers_share_a_map_and_keep_it(system: str, tmp_path: Path) -> None:
+    """They use TCP and disks, and the commands for directories and backups work, too."""
+    program = tmp_path / "peers.py"
+    program.write_text(PEERS, "utf-8")
+    assert "30 True\n" == run(system, program, tmp_path)
+    assert run(system, "-m", "replikv", "verify", tmp_path / "b").endswith("Sound.\n")
+    assert "RECOVERED" in run(system, "-m", "replikv", "recover", tmp_path / "b", "--members", "b", "--yes")
+    restored = tmp_path / "restored"
+    said = run(system, "-m", "replikv", "restore", tmp_path / "backup", "--data-dir", restored, "--node-id", "x")
+    assert "RESTORED" in said
+    assert 30 == run(system, "-m", "replikv", "export", restored).count("key/")
+
+
+@pytest.mark.slow
+def test_the_demo_runs() -> None:
+    """Its processes are started, killed and started again."""
+    assert "all three replicas are equal" in run("windows", "-m", "replikv", "demo")
+
+
+@pytest.mark.slow
+@systems
+def test_the_simulator_runs(system: str) -> None:
+    """It uses processes that are not forked."""
+    assert "2 seeds, 0 failed" in run(system, "-m", "replikv.testing", "simulate", "--seeds", "1..2", "--jobs", "1")
+
+
+@pytest.mark.slow
+@systems
+def test_the_storage_suite_passes(system: str) -> None:
+    """This is the public suite for storages, without crashes that leave a file open, which cannot happen there."""
+    suite = TESTS / "storage" / "test_storage_suite.py"
+    run(system, "-m", "pytest", "-q", "-n0", "-p", "no:cacheprovider", "-k", "OfTinySegments and not half_a", suite)
+
+
+def test_snapshot_that_is_read_is_removed_later() -> None:
+    """Windows does not delete an open file. A later snapshot deletes it."""
+    suite = TESTS / "storage" / "test_snapshotter.py"
+    run("windows", "-m", "pytest", "-q", "-n0", "-p", "no:cacheprovider", suite)

@@ -1,0 +1,202 @@
+"""The public names, and the layers of the package."""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import re
+import subprocess
+import sys
+import tomllib
+import types
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import replikv
+from replikv import errors, etcd, recipes
+
+PACKAGE = Path(replikv.__file__).parent
+CONTRACTS: list[dict[str, Any]] = tomllib.loads((PACKAGE.parent / "pyproject.toml").read_text("utf-8"))["tool"][
+    "importlinter"
+]["contracts"]
+
+
+# -- names -------------------------------------------------------------------------------------------------------------
+
+
+def test_the_package_exports_exactly_its_public_names() -> None:
+    """``__all__`` has all names of the package except its modules. Ruff sorts it."""
+    present = [
+        name
+        for name in dir(replikv)
+        if not name.startswith("_") and not isinstance(getattr(replikv, name), types.ModuleType)
+    ]
+    assert present == sorted(replikv.__all__)
+
+
+def test_an_unknown_name_raises_attribute_error() -> None:
+    """As in a module that imports its names at once."""
+    with pytest.raises(AttributeError, match="module 'replikv' has no attribute 'Clustr'"):
+        replikv.Clustr  # noqa: B018
+
+
+def test_the_recipes_export_exactly_their_public_names() -> None:
+    """The same holds for the recipes."""
+    present = {
+        name
+        for name, value in vars(recipes).items()
+        if not name.startswith("_") and not isinstance(value, types.ModuleType)
+    }
+    assert sorted(present) == recipes.__all__
+
+
+def test_every_error_is_public() -> None:
+    """Every error that is raised on purpose has a public name, and ReplikvError as its root."""
+    assert set(errors.__all__) <= set(replikv.__all__)
+    for name in errors.__all__:
+        assert issubclass(getattr(replikv, name), replikv.ReplikvError)
+
+
+def own_members(value: object) -> dict[str, object]:
+    """The public methods and properties of a class, also inherited ones, except those of Exception."""
+    if not inspect.isclass(value) or issubclass(value, Exception):
+        return {}
+    members = {name: inspect.getattr_static(value, name) for name in dir(value) if not name.startswith("_")}
+    return {
+        name: member
+        for name, member in members.items()
+        if callable(member) or isinstance(member, property | classmethod | staticmethod)
+    }
+
+
+@pytest.mark.parametrize(
+    ("package", "name"), [(package, name) for package in (replikv, recipes, etcd) for name in package.__all__]
+)
+def test_a_public_name_is_documented(package: types.ModuleType, name: str) -> None:
+    """Every public class and constant has a docstring, and so do the methods and properties."""
+    value = getattr(package, name)
+    assert inspect.getdoc(value)
+    assert [] == [member for member, found in own_members(value).items() if not inspect.getdoc(found)]
+
+
+def test_the_library_imports_without_extras() -> None:
+    """Without any extra, all three faces, the recipes, the tools for tests and the command line can be imported."""
+    extras = tomllib.loads((PACKAGE.parent / "pyproject.toml").read_text("utf-8"))["project"]["optional-dependencies"]
+    packages = {
+        re.split(r"[^\w-]", requirement)[0].replace("-", "_")
+        for name, requirements in extras.items()
+        if name not in {"check", "test"}
+        for requirement in requirements
+    }
+    assert "h2" in packages
+    program = f"""
+import sys
+sys.modules |= dict.fromkeys({sorted(packages)})
+import replikv.aio.recipes, replikv.blocking.recipes, replikv.cli, replikv.recipes, replikv.testing
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)
+
+
+# -- layers ------------------------------------------------------------------------------------------------------------
+
+
+def imports_of(path: Path) -> set[str]:
+    """The full names of the modules that a module imports at run time, anywhere in its code."""
+    found: set[str] = set()
+    pending: list[ast.AST] = [ast.parse(path.read_text("utf-8"))]
+    while pending:
+        node = pending.pop()
+        if isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING":
+            pending += node.orelse
+            continue
+        if isinstance(node, ast.Import):
+            found |= {alias.name for alias in node.names}
+        elif isinstance(node, ast.ImportFrom):
+            assert node.level == 0, f"{path}: a relative import"
+            assert node.module is not None
+            found |= {node.module, *(f"{node.module}.{alias.name}" for alias in node.names)}
+        pending += ast.iter_child_nodes(node)
+    return found
+
+
+MODULES = {path.relative_to(PACKAGE).as_posix(): imports_of(path) for path in sorted(PACKAGE.rglob("*.py"))}
+"""Module, as a path in the package -> what it imports."""
+
+
+def layers() -> dict[str, int]:
+    """Package or module -> the number of its layer in pyproject.toml, from below."""
+    contract = next(contract for contract in CONTRACTS if contract["type"] == "layers")
+    return {
+        part.strip(" ()"): number
+        for number, layer in enumerate(reversed(contract["layers"]))
+        for part in layer.split("|")
+    }
+
+
+def forwarders() -> set[str]:
+    """Modules that only forward documented imports, as listed in pyproject.toml."""
+    contract = next(contract for contract in CONTRACTS if contract["type"] == "layers")
+    importers = {line.split(" -> ")[0] for line in contract["ignore_imports"]}
+    return {importer.removeprefix("replikv.").replace(".", "/") + ".py" for importer in importers}
+
+
+@pytest.mark.parametrize("module", sorted(MODULES.keys() - {"__init__.py"} - forwarders()))
+def test_a_module_imports_only_from_lower_layers(module: str) -> None:
+    """It may also import from its own package. ``lint-imports`` checks the same and more."""
+    layer_of = layers()
+    own = module.split("/", maxsplit=1)[0].removesuffix(".py")
+    parts = {name.split(".")[1] for name in MODULES[module] if name.startswith("replikv.")} & set(layer_of)
+    assert set() == {other for other in parts - {own} if layer_of[other] >= layer_of[own]}
+    assert "replikv" not in MODULES[module] or layer_of[own] > layer_of["cluster"], "the public names are above it"
+
+
+@pytest.mark.parametrize("module", [module for module in MODULES if module.startswith("recipes/")])
+def test_recipes_import_only_public_names(module: str) -> None:
+    """Recipes import only public names of ``replikv`` and other recipes, except for the logger and an event that know
+    nothing of peers. So applications can write their own."""
+    own = {name for name in MODULES[module] if name.split(".")[0] == "replikv"}
+    own -= {"replikv.logs", "replikv.logs.get_logger", "replikv.expiring", "replikv.expiring.ExpiringEvent"}
+    assert set() == {name for name in own if not name.startswith("replikv.recipes.") and name != "replikv"} - {
+        f"replikv.{name}" for name in replikv.__all__
+    }
+
+
+@pytest.mark.parametrize("module", MODULES)
+def test_52_input_is_never_executed(module: str) -> None:
+    """No module unpickles or compiles text, so data from a disk or the network is never executed. Of PyYAML's loaders,
+    only the safe ones are used. Of ctypes, only a function of the C library is used, by two constant numbers."""
+    dangerous = {
+        "pickle",
+        "_pickle",
+        "cPickle",
+        "cloudpickle",
+        "dill",
+        "marshal",
+        "shelve",
+        "jsonpickle",
+        "yaml",
+        "ctypes",
+    }
+    imported = MODULES[module]
+    if module == "cli/importing/yaml_files.py":
+        assert {"SafeLoader", "CSafeLoader"} == {name[5:] for name in imported if name.endswith("Loader")}
+        assert "import yaml" not in (PACKAGE / module).read_text("utf-8")
+        imported = {name for name in imported if name.split(".")[0] != "yaml"}
+    if module == "storage/uring.py":
+        text = (PACKAGE / module).read_text("utf-8")
+        assert ["CDLL(None, use_errno=True).syscall"] == re.findall(r"ctypes\.(CDLL.*|.*DLL.*|pythonapi.*)", text)
+        assert {"_SETUP", "_ENTER"} == set(re.findall(r"self\._call\((\w+)", text))
+        imported = imported - {"ctypes"}
+    if module == "bridge/switching.py":
+        text = (PACKAGE / module).read_text("utf-8")
+        assert ["CDLL(None).prctl(PR_SET_TIMERSLACK", "c_ulong"] == re.findall(r"ctypes\.([^,\n]+)", text)
+        imported = imported - {"ctypes"}
+    assert set() == {name.split(".")[0] for name in imported} & dangerous
+    called = {
+        node.func.id if isinstance(node.func, ast.Name) else ast.unparse(node.func)
+        for node in ast.walk(ast.parse((PACKAGE / module).read_text("utf-8")))
+        if isinstance(node, ast.Call)
+    }
+    assert set() == called & {"eval", "exec", "compile", "__import__", "builtins.eval", "builtins.exec"}

@@ -1,0 +1,50 @@
+"""Programs with bound settings and jobs pass ``mypy --strict``."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+PROGRAM = """
+from typing import assert_type
+
+from openfeature import api
+from pydantic import Field
+from pydantic_settings import BaseSettings
+
+from replikv.openfeature import ReplikvProvider
+from FACE import Cluster
+from FACE.recipes import Run, Schedule
+
+class Settings(BaseSettings):
+    discount: int = Field(default=0, ge=0, le=90)
+
+cluster = Cluster("a")
+assert_type(cluster.bind("settings/", Settings()), Settings)
+api.set_provider(ReplikvProvider(cluster))
+schedule = Schedule(cluster)
+
+@schedule.every(minutes=5)
+async def refresh() -> None: ...
+
+@schedule.cron("0 3 * * *", zone="Europe/Berlin", missed="all")
+def report(run: Run) -> int:
+    return assert_type(report(run), int) + run.token
+
+@schedule.every(minutes=5)  # type: ignore[type-var]
+def wrong(text: str) -> None: ...
+"""
+
+
+@pytest.mark.slow
+def test_objects_and_functions_keep_their_types(tmp_path):
+    """On all three faces. A function that cannot be a job is an error."""
+    pytest.importorskip("mypy")
+    files = {face: tmp_path / f"on_{face[-3:]}.py" for face in ("replikv", "replikv.aio", "replikv.blocking")}
+    for face, file in files.items():
+        file.write_text(PROGRAM.replace("FACE", face))
+    options = ["--strict", "--follow-imports=silent", f"--cache-dir={tmp_path / 'cache'}"]
+    command = [sys.executable, "-m", "mypy", *options, *files.values()]
+    done = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True, check=False)
+    assert 0 == done.returncode, done.stdout

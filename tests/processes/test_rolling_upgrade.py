@@ -1,0 +1,152 @@
+"""Processes of each released commit are replaced one by one, under load."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import subprocess
+import sys
+import threading
+import time
+import zipfile
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import replikv
+from replikv.demo.ports import free_ports
+
+RELEASES = ("2ebc7ca", "ff5da4e")
+CURRENT = Path(replikv.__file__).parents[1]
+
+
+def check_out(commit: str, directory: Path) -> Path:
+    command = ["git", "archive", f"--output={directory}.zip", commit, "replikv"]
+    try:
+        subprocess.run(command, cwd=Path(__file__).parents[2], check=True, capture_output=True)
+    except (OSError, subprocess.CalledProcessError):
+        pytest.skip("this needs git, and the history of the repository")
+    with zipfile.ZipFile(f"{directory}.zip") as archive:
+        archive.extractall(directory)
+    return directory
+
+
+class Process:
+    """Runs ``upgraded.py`` with the package in ``source``."""
+
+    def __init__(self, source: Path, name: str, **arguments: object) -> None:
+        self.source = source
+        self.puts: list[str] = []
+        self.facts: dict[str, Any] = {}
+        self.child = subprocess.Popen(
+            [sys.executable, Path(__file__).with_name("upgraded.py"), name, json.dumps(arguments)],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            env={**os.environ, "PYTHONPATH": str(source)},
+        )
+        self._reader = threading.Thread(target=self._read)
+        self._reader.start()
+
+    def _read(self) -> None:
+        for line in self.child.stdout:
+            facts = json.loads(line) if line.startswith(b"{") else {}
+            self.facts.update(facts)
+            if "put" in facts:
+                self.puts.append(facts["put"])
+
+    def wait(self, condition: Callable[[Process], object]) -> None:
+        while not condition(self):
+            assert self.child.poll() is None
+            time.sleep(0.02)
+
+    def wait_puts(self) -> None:
+        count = len(self.puts)
+        self.wait(lambda _: len(self.puts) >= count + 20)
+        assert Path(self.facts["package"]).is_relative_to(self.source)
+
+    def read_keys(self) -> set[str]:
+        os.write(self.child.stdin.fileno(), b"\n")
+        self.wait(lambda _: "keys" in self.facts)
+        return set(self.facts.pop("keys"))
+
+    def stop(self) -> None:
+        self.child.stdin.close()
+        assert 0 == self.child.wait()
+
+    def close(self) -> None:
+        with self.child:
+            self.child.kill()
+            self._reader.join()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("commit", RELEASES)
+def test_two_clusters_from_one_manifest_are_upgraded(tmp_path: Path, commit: str) -> None:
+    """No acknowledged put is lost. Afterwards they stay apart when an address moves from one to the other."""
+    released = check_out(commit, tmp_path / "released")
+    ports = iter(free_ports(6))
+    members = {name: {node: f"127.0.0.1:{next(ports)}" for node in "abc"} for name in ("production", "staging")}
+    now: dict[tuple[str, str], Process] = {}
+    ever: dict[str, list[Process]] = {name: [] for name in members}
+
+    def start(source: Path, name: str, node: str) -> None:
+        process = Process(source, name, node_id=node, members=members[name], data_dir=str(tmp_path / name / node))
+        now[name, node] = stack.enter_context(contextlib.closing(process))
+        ever[name].append(process)
+
+    with contextlib.ExitStack() as stack:
+        for source, nodes in ((released, "abc"), (CURRENT, "a"), (CURRENT, "b"), (CURRENT, "c")):
+            assert not any(process.facts["origin"] for process in now.values())
+            places = [(name, node) for name in members for node in nodes]
+            for place in places:
+                if place in now:
+                    now[place].stop()
+                start(source, *place)
+            for place in places:
+                now[place].wait_puts()
+        for process in now.values():
+            process.wait(lambda each: each.facts["origin"])
+        origins = {(name, process.facts["origin"]) for (name, _), process in now.items()}
+        assert 2 == len(origins) == len({origin for _, origin in origins})
+
+        for name in members:
+            now.pop((name, "b")).stop()
+        members["production"]["b"] = members["staging"]["b"]
+        start(CURRENT, "production", "b")
+        now["staging", "a"].wait(lambda each: "founded with the same arguments" in str(each.facts["doctor"]))
+        for (name, _), process in now.items():
+            process.wait_puts()
+            acknowledged = {key for each in ever[name] for key in list(each.puts)}
+            keys = process.read_keys()
+            assert acknowledged <= keys
+            assert {name} == {key.partition("/")[0] for key in keys}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("commit", RELEASES)
+@pytest.mark.parametrize("upgraded", ["a", "ab"])
+def test_a_mixed_cluster_survives_the_kill_of_each_member(tmp_path: Path, commit: str, upgraded: str) -> None:
+    """One of them leads when it is killed. Only the upgraded peers campaign when its connections close."""
+    released = check_out(commit, tmp_path / "released")
+    members = {node: f"127.0.0.1:{port}" for node, port in zip("abc", free_ports(3), strict=True)}
+    ever: list[Process] = []
+
+    def start(node: str) -> Process:
+        source = CURRENT if node in upgraded else released
+        ever.append(Process(source, "mixed", node_id=node, members=members, data_dir=str(tmp_path / node)))
+        return stack.enter_context(contextlib.closing(ever[-1]))
+
+    with contextlib.ExitStack() as stack:
+        now = {node: start(node) for node in members}
+        for node in "cba":
+            for process in now.values():
+                process.wait_puts()
+            now.pop(node).close()
+            for process in now.values():
+                process.wait_puts()
+            now[node] = start(node)
+        now["a"].wait_puts()
+        assert {key for each in ever for key in list(each.puts)} <= now["a"].read_keys()

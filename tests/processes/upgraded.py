@@ -1,0 +1,40 @@
+"""A peer for every released version. It puts all the time, prints what happens, and ends when its input is closed."""
+
+import contextlib
+import json
+import sys
+import uuid
+
+import trio
+
+import replikv
+from replikv import Cluster, OutcomeUnknownError, Settings, UnavailableError
+
+
+def tell(**facts: object) -> None:
+    sys.stdout.write(json.dumps(facts) + "\n")
+    sys.stdout.flush()
+
+
+async def write(cluster: Cluster, name: str) -> None:
+    while True:
+        key = f"{name}/{uuid.uuid4().hex}"
+        with contextlib.suppress(UnavailableError, OutcomeUnknownError):
+            await cluster.store.put(key, 1)
+            tell(put=key, origin=getattr(cluster.status(), "origin", ""), doctor=cluster.doctor())
+        await trio.sleep(0.02)
+
+
+async def main(name: str, arguments: str) -> None:
+    tell(package=replikv.__file__)
+    settings = Settings(wal_segment_bytes=1 << 20, snapshot_log_entries=200, trailing_entries=20)
+    async with Cluster(**json.loads(arguments), settings=settings) as cluster, trio.open_nursery() as nursery:
+        nursery.start_soon(write, cluster, name)
+        while await trio.to_thread.run_sync(sys.stdin.readline, abandon_on_cancel=True):
+            await cluster.store.barrier()
+            tell(keys=list(cluster.store))
+        nursery.cancel_scope.cancel()
+
+
+if __name__ == "__main__":
+    trio.run(main, *sys.argv[1:])

@@ -1,0 +1,78 @@
+"""An election without the timeout, after a report that the process of the leader has ended."""
+
+import itertools
+
+import pytest
+from network import net
+
+from replikv.raft.roles import Role
+
+
+def led_by_1(count=3, **config):
+    network = net(*[{}] * count, pre_vote=True, check_quorum=True, **config)
+    for peer in network:
+        peer.raft.leader_silence = 10  # no promise of an earlier run
+    network.campaign("1")
+    network.beat("1")
+    return network
+
+
+def report(network, node_ids):
+    for node_id in node_ids:
+        network[node_id].node.report_gone("1")
+        network.settle()
+
+
+def successors(network):
+    return [(peer.raft.id, peer.raft.term) for peer in network if peer.raft.role is Role.LEADER][1:]
+
+
+@pytest.mark.parametrize("order", ["23", "32", *map("".join, itertools.permutations("2345"))])
+def test_the_first_voter_is_elected_without_a_tick(order):
+    """In whichever order the voters get their reports."""
+    network = led_by_1(len(order) + 1)
+    network.isolate("1")
+    report(network, order)
+    assert [("2", 2)] == successors(network)
+
+
+@pytest.mark.parametrize("order", ["23", "32"])
+def test_the_voter_with_the_longer_log_is_elected_without_a_tick(order):
+    """It campaigns when it has rejected the first one."""
+    network = led_by_1()
+    network.cut("1", "2")
+    network.propose("1", b"last")
+    network.isolate("1")
+    report(network, order)
+    assert [("3", 2)] == successors(network)
+
+
+def test_the_second_voter_campaigns_after_two_ticks_if_the_first_is_down():
+    """The others wait for their turns."""
+    network = led_by_1(5)
+    network.isolate("1")
+    network.isolate("2")
+    report(network, "345")
+    for _ in range(2):
+        network.settle(*(message for node_id in "543" for message in network[node_id].tick()))
+    assert [("3", 2)] == successors(network)
+
+
+@pytest.mark.parametrize(("count", "flapping"), [(3, "2"), (3, "3"), (5, "23")])
+def test_reports_of_a_minority_depose_no_leader(count, flapping):
+    """No term changes, and the next heartbeat undoes each report."""
+    network = led_by_1(count)
+    for _ in range(30):
+        report(network, flapping)
+        network.settle(*(message for peer in [*network][1:] for message in peer.tick()))
+        network.settle(*network["1"].tick())
+    assert {("1", 1)} == {(peer.raft.leader, peer.raft.term) for peer in network}
+
+
+def test_reports_do_not_break_the_promise_of_a_read_lease():
+    """The old leader may still serve reads."""
+    network = led_by_1(read_lease=True)
+    network.isolate("1")
+    report(network, "23")
+    network.settle(*network["2"].tick(9), *network["3"].tick(9))
+    assert [] == successors(network)

@@ -1,0 +1,342 @@
+"""A due run begins once, in one process, whatever happens to the others."""
+
+import asyncio
+import datetime
+import queue
+import random
+import sys
+import threading
+import zoneinfo
+
+import pytest
+import trio
+from support.clusters import id_of, running
+
+from replikv import Cluster, ConfigurationError, Put, aio, blocking
+from replikv.aio import recipes as aio_recipes
+from replikv.blocking import recipes as blocking_recipes
+from replikv.control.jobs import describe_jobs, steer_job
+from replikv.recipes import Schedule
+from replikv.recipes.job_state import JobKeys, JobState, time_of_day
+from replikv.recipes.timetables import Cron
+
+
+class Work:
+    """A job that notes its runs."""
+
+    def __init__(self, *clusters, takes_s=0.0, **options):
+        self.takes_s, self.options = takes_s, options
+        self.runs, self.nodes = [], []
+        self.active = self.active_max = 0
+        for cluster in clusters:
+            self.declare(cluster)
+
+    def declare(self, cluster):
+        @Schedule(cluster).every(**self.options)
+        async def work(run):
+            self.runs.append(run)
+            self.nodes.append(id_of(cluster))
+            self.active += 1
+            self.active_max = max(self.active, self.active_max)
+            try:
+                if self.takes_s:
+                    await trio.sleep(self.takes_s)
+            finally:
+                self.active -= 1
+
+    @property
+    def dues(self):
+        """Seconds after the first run."""
+        return [round((run.due - self.runs[0].due).total_seconds()) for run in self.runs]
+
+    async def begun(self, count, within_s=60):
+        with trio.fail_after(within_s):
+            while len(self.runs) < count:  # noqa: ASYNC110
+                await trio.sleep(0.05)
+
+
+async def job_of(cluster):
+    (job,) = await describe_jobs(cluster.store)
+    return job
+
+
+@pytest.mark.parametrize(("end", "within_s"), [("shutdown", 1), ("kill", 10)])
+@pytest.mark.parametrize(("cut_off", "dues"), [("skip", [0, 20]), ("repeat", [0, 0, 20])])
+async def test_another_process_takes_over(end, within_s, cut_off, dues, autojump_clock):
+    """The run that was under way is cut off, and repeated only by choice. The next one is on time."""
+    async with running() as peers:
+        work = Work(*peers.all, takes_s=5, seconds=20, cut_off=cut_off)
+        await work.begun(1)
+        await getattr(peers, end)(work.nodes[0])
+        if cut_off == "repeat":
+            await work.begun(2, within_s)
+        else:
+            await trio.sleep(within_s)
+            assert "cut off" == (await job_of(peers.all[0]))["last"]["outcome"]
+        await work.begun(len(dues))
+        assert dues == work.dues
+
+
+@pytest.mark.parametrize("turns", range(0, 24, 2))
+async def test_a_stop_while_a_run_is_claimed_loses_no_run(turns, autojump_clock):
+    """A run that was claimed and has not begun goes to the next process."""
+    async with running() as peers:
+        work = Work(*peers.all, seconds=2, missed="all")
+        await work.begun(1)
+        await trio.sleep((await job_of(peers[work.nodes[0]]))["next"] - time_of_day())
+        for _ in range(turns):
+            await trio.lowlevel.checkpoint()
+        await peers.shutdown(work.nodes[0])
+        await work.begun(3)
+        assert [0, 2, 4] == work.dues[:3]
+
+
+async def test_a_process_without_a_majority_ends_its_run_first(autojump_clock):
+    """Its fence fails from then on. When it is back, it is a candidate again."""
+    async with running() as peers:
+        work = Work(*peers.all, takes_s=100, seconds=1)
+        await work.begun(1)
+        await trio.sleep(10)
+        assert 1 == len(work.runs)
+        peers.network.isolate(work.nodes[0])
+        await work.begun(2)
+        peers.network.heal()
+        await trio.sleep(15)
+        old, new = work.runs
+        assert [False, True] == [bool(await peers["a"].store.txn([run.fence], [Put("x", 1)])) for run in work.runs]
+        assert (1, 0, True) == (work.active_max, old.remaining_s, old.token < new.token)
+        job = await job_of(peers["a"])
+        assert (3, "running") == (job["processes"], job["last"]["outcome"])
+
+
+@pytest.mark.parametrize("kills", [3, pytest.param(100, marks=pytest.mark.slow)])
+async def test_no_run_begins_twice_in_many_kills(kills, autojump_clock, tmp_path):
+    """The process that runs the job is killed at any moment, and started again."""
+    chance = random.Random(kills)
+    async with running(disks=tmp_path) as peers:
+        work = Work(*peers.all, takes_s=0.5, seconds=1, missed="all")
+        for _ in range(kills):
+            await work.begun(len(work.runs) + 1)
+            await trio.sleep(chance.random())
+            await peers.kill(victim := work.nodes[-1])
+            work.declare(await peers.restart(victim))
+    assert (sorted(set(work.dues)), 1) == (work.dues, work.active_max)
+
+
+@pytest.mark.parametrize(("missed", "dues"), [("once", [0]), ("all", [0, 3600, 7200]), ("skip", [])])
+async def test_a_job_chooses_what_happens_to_missed_runs(missed, dues, autojump_clock):
+    """No process has run for two and a half hours."""
+    async with Cluster("a") as cluster:
+        await cluster.store.put(JobKeys("work").state, {"when": "every 1 h", "next": time_of_day() - 9000})
+        work = Work(cluster, hours=1, missed=missed)
+        await trio.sleep(5)
+        assert dues == work.dues
+        assert 1700 < (await job_of(cluster))["next"] - time_of_day() < 3600
+
+
+async def test_another_timetable_counts_from_the_last_run(autojump_clock):
+    """A new release does not wait for the time that the old one has planned."""
+    async with Cluster("a") as cluster:
+        now = time_of_day()
+        await cluster.store.put(JobKeys("work").state, JobState("every 1 d", now + 80_000, due=now - 50).stored())
+        work = Work(cluster, minutes=1)
+        await work.begun(1)
+        assert 10 == round(time_of_day() - now)
+
+
+@pytest.mark.parametrize("error", [ValueError("no rates"), SystemExit("no rates")], ids=["error", "exit"])
+async def test_a_failed_job_is_logged_and_keeps_its_leadership(error, autojump_clock, caplog):
+    """It is logged and shown, and the process keeps its leadership."""
+    cluster, seen = Cluster("a"), []
+
+    @Schedule(cluster).every(seconds=2)
+    async def fail():
+        seen.append(list(cluster.store.keys("_replikv/leading/")))
+        await trio.sleep(0.5)
+        raise error
+
+    async with cluster:
+        await cluster.wait_leader()
+        await trio.sleep(5)
+        last = (await job_of(cluster))["last"]
+    assert [seen[0]] * 3 == seen
+    assert ("failed", "a", pytest.approx(0.5)) == (last["outcome"], last["node"], last["duration_s"])
+    assert last["error"].startswith(f"{type(error).__name__}: no rates")
+    assert [error] == [record.exc_info[1] for record in caplog.records if record.exc_info]
+
+
+async def test_a_job_is_paused_run_and_resumed(autojump_clock):
+    """A paused job runs on request. The runs of the pause are not made up for."""
+    async with Cluster("a") as cluster:
+        work = Work(cluster, seconds=5, missed="all")
+        await work.begun(1)
+        for action in ("pause", "run", "resume"):
+            await steer_job(cluster.store, "work", action)
+            await trio.sleep(12)
+        assert [0, 12, 29, 34] == work.dues
+        with pytest.raises(ConfigurationError, match="the nearest is 'work'"):
+            await steer_job(cluster.store, "wrok", "run")
+
+
+async def test_a_cron_job_runs_at_its_times(autojump_clock):
+    """It does not run when it is declared."""
+    async with Cluster("a") as cluster:
+        send, dues = trio.open_memory_channel(2)
+
+        @Schedule(cluster).cron("* * * * *")
+        async def minutely(run):
+            await send.send(run)
+
+        first, second = [(await dues.receive()).due.timestamp() for _ in range(2)]
+        assert (0, 60, 0) == (first % 60, second - first, round(time_of_day() - second))
+
+
+@pytest.mark.parametrize(
+    ("start", "expected"),
+    [
+        ("2026-03-28T12:00+01:00", ["29 03:00+0200", "30 02:30+0200"]),
+        ("2026-10-24T12:00+02:00", ["25 02:30+0200", "26 02:30+0100"]),
+        ("2026-10-25T02:10+01:00", ["26 02:30+0100", "27 02:30+0100"]),
+    ],
+)
+def test_a_daily_job_runs_once_when_the_clock_changes(start, expected):
+    """Its time does not exist in spring, and comes twice in autumn."""
+    cron, zone = Cron("30 2 * * *", "Europe/Berlin"), zoneinfo.ZoneInfo("Europe/Berlin")
+    first = cron.first(datetime.datetime.fromisoformat(start).timestamp(), 0)
+    times = (first, cron.after(first, first))
+    assert expected == [f"{datetime.datetime.fromtimestamp(each, zone):%d %H:%M%z}" for each in times]
+
+
+@pytest.mark.parametrize(
+    ("declare", "words"),
+    [
+        (lambda schedule: schedule.cron("61 * * * *"), "bad minute"),
+        (lambda schedule: schedule.cron("0 0 31 2 *"), "no cron line"),
+        (lambda schedule: schedule.cron("* * *"), "number of fields"),
+        (lambda schedule: schedule.cron("@daily", zone="Europe/Berln"), "no time zone"),
+        (lambda schedule: schedule.cron("@daily", zone="Europe"), "no time zone"),
+        (lambda schedule: schedule.every(), "needs a time"),
+        (lambda schedule: schedule.every(hours=-1), "hours must be"),
+        (lambda schedule: schedule.every(hours=1, missed="never"), "missed must be"),
+        (lambda schedule: schedule.every(hours=1, cut_off=True), "cut_off must be"),
+        (lambda schedule: schedule.every(hours=1, name="a/b")(print), "name="),
+        (lambda schedule: schedule.every(hours=1)(lambda a, b: None), "takes nothing or the run"),
+        (lambda schedule: [schedule.every(hours=1)(print) for _ in "ab"], "job 'print' already"),
+        (lambda schedule: Schedule(aio.Cluster("a")), "replikv.aio.recipes"),
+    ],
+)
+def test_a_wrong_job_fails_where_it_is_declared(declare, words):
+    """The cluster need not run for that."""
+    with pytest.raises(ConfigurationError, match=words):
+        declare(Schedule(Cluster("a")))
+
+
+def test_a_cron_line_names_its_extra(monkeypatch):
+    """The library is missing."""
+    monkeypatch.setitem(sys.modules, "cronsim", None)
+    with pytest.raises(ConfigurationError, match=r"replikv\[cron\]"):
+        Schedule(Cluster("a")).cron("@daily")
+
+
+# -- where functions run -----------------------------------------------------------------------------------------------
+
+
+async def test_a_plain_job_runs_in_a_thread_on_trio():
+    """It reaches the store as any thread of trio does."""
+    async with Cluster("a") as cluster, cluster.store.watch("x") as changes:
+        Schedule(cluster).every(hours=1)(lambda: trio.from_thread.run(cluster.store.put, "x", 1))
+        assert 1 == (await anext(changes)).value
+
+
+def test_jobs_on_asyncio():
+    """Async ones run in the application's loop, also behind a plain wrapper, and the stop cancels them."""
+    cluster, ended = aio.Cluster("a"), []
+    schedule, begun = aio_recipes.Schedule(cluster, ttl_s=60), asyncio.Queue()
+
+    @schedule.every(hours=1)
+    async def work(run):
+        begun.put_nowait(bool(await cluster.store.txn([run.fence], [Put("x", run.token)])))
+        try:
+            await asyncio.Event().wait()
+        finally:
+            ended.append(run.name)
+
+    async def main():
+        async with cluster:
+            schedule.every(hours=1, name="wrapped")(lambda run: work(run))
+            assert [True, True] == [await begun.get(), await begun.get()]
+        assert ["work", "wrapped"] == sorted(ended)
+
+    asyncio.run(main())
+
+
+def test_jobs_on_threads():
+    """The stop tells a plain function and cancels an async one. The run holds its lease until it has returned."""
+    cluster, seen = blocking.Cluster("a", settings=blocking.Settings(shutdown_timeout_s=60)), queue.Queue()
+    schedule = blocking_recipes.Schedule(cluster, ttl_s=60)
+
+    @schedule.every(hours=1)
+    def plain(run):
+        seen.put("begun")
+        run.lost.wait()
+        seen.put(bool(cluster.store.txn([run.fence], [Put("x", 1)])))
+
+    with cluster:
+
+        @schedule.every(hours=1)
+        async def waiting():
+            seen.put("begun")
+            try:
+                await asyncio.Event().wait()
+            finally:
+                seen.put("cancelled")
+
+        assert ["begun", "begun"] == [seen.get(), seen.get()]
+    assert {True, "cancelled"} == set(seen.queue)
+
+
+def test_a_thread_that_does_not_end_keeps_its_lease(tmp_path):
+    """The stop neither waits for ever, nor lets another run begin beside it."""
+    begun, free, network = threading.Event(), threading.Event(), blocking.MemoryNetwork()
+    settings = blocking.Settings(shutdown_timeout_s=0.3)
+
+    def peer(name, **more):
+        transport = blocking.MemoryTransport(network)
+        return blocking.Cluster(name, address=name, transport=transport, settings=settings, **more)
+
+    with peer("a") as staying:
+        try:
+            with peer("b", join=["a"], learner=True) as leaving:
+                blocking_recipes.Schedule(leaving, ttl_s=60).every(hours=1, name="j")(
+                    lambda: begun.set() or free.wait()
+                )
+                begun.wait()
+            assert staying.store.get(JobKeys("j").running)
+        finally:
+            free.set()
+
+
+async def test_a_plain_job_that_raises_a_cancellation_ends_nothing():
+    """As ``asyncio.run`` does if it awaits a cancelled task. Nobody cancels a thread, so it is an error of the job."""
+
+    def work():
+        raise asyncio.CancelledError
+
+    async with Cluster("a") as cluster, cluster.store.watch(JobKeys("work").state) as changes:
+        Schedule(cluster).every(hours=1)(work)
+        while not (error := (await anext(changes)).value["error"]):
+            pass
+        assert "CancelledError" in error
+
+
+@pytest.mark.parametrize(
+    ("days", "missed", "dues"), [(365, "once", [0, 2]), (365, "skip", [0, 2]), (365, "all", []), (1, "once", [])]
+)
+async def test_a_job_goes_on_after_a_clock_was_far_ahead(days, missed, dues, autojump_clock):
+    """The plan of a clock that is up to a day ahead holds, so that no run begins twice."""
+    async with Cluster("a") as cluster:
+        then = time_of_day() + days * 86_400
+        await cluster.store.put(JobKeys("work").state, JobState("every 2 s", then + 2, due=then).stored())
+        work = Work(cluster, seconds=2, missed=missed)
+        await trio.sleep(5)
+        assert dues == work.dues

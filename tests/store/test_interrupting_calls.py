@@ -1,0 +1,73 @@
+"""The calls that work in any thread also work in a signal handler or finalizer that interrupts the peer."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import sys
+from typing import Any
+
+import pytest
+import trio
+import trio.testing
+from support.interrupting import at_each_line
+
+from replikv import Cluster, ConfigurationError, aio, blocking
+
+
+@pytest.mark.usefixtures("autojump_clock")
+async def test_a_subscription_is_cancelled_at_each_line_of_a_delivery() -> None:
+    """The ``__del__`` of an application's object may do that. The peer continues, and the watch is closed."""
+    async with Cluster("a") as cluster:
+
+        async def cancel_at(line: int) -> bool:
+            subscription = cluster.store.subscribe(lambda _: None)
+            await trio.sleep(0.001)
+            lines = itertools.count()
+            with at_each_line(("replikv.store.watches",), lambda: next(lines) == line and subscription.cancel()):
+                await cluster.store.put("key", line)
+                await trio.sleep(0.001)
+            await trio.testing.wait_all_tasks_blocked()
+            return next(lines) > line
+
+        line = 0
+        while await cancel_at(line):
+            assert 0 == cluster.metrics().watches
+            line += 1
+        assert line > 50
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("autojump_clock")
+async def test_a_peer_is_asked_at_each_line_of_its_work() -> None:
+    """A handler of SIGUSR1 may print the status."""
+    async with Cluster("a") as cluster:
+        seen: set[str] = set()
+
+        def ask() -> None:
+            seen.add(cluster.status().node_id)
+            for question in (cluster.metrics, cluster.doctor, cluster.ready, cluster.healthy, cluster.store.leases):
+                question()
+
+        with at_each_line(("replikv.raft", "replikv.machine", "replikv.peer", "replikv.storage"), ask):
+            async with cluster.store.lease(ttl_s=10) as lease:
+                await cluster.store.put("key", 1, lease=lease)
+            await cluster.snapshot()
+        assert {"a"} == seen
+
+
+def test_no_cluster_starts_without_the_interpreter_lock(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The error says how a free-threaded Python gets it, on each face."""
+    monkeypatch.setattr(sys, "_is_gil_enabled", lambda: False, raising=False)
+
+    async def enter(cluster: Any) -> None:
+        async with cluster:
+            pass
+
+    for start in (
+        lambda: trio.run(enter, Cluster("a")),
+        lambda: asyncio.run(enter(aio.Cluster("a"))),
+        lambda: blocking.Cluster("a").start(),
+    ):
+        with pytest.raises(ConfigurationError, match="PYTHON_GIL=1"):
+            start()

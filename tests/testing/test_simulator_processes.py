@@ -1,0 +1,149 @@
+"""Simulated processes, their network and their disks fail as real ones do."""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import graphlib
+import os
+import sys
+from pathlib import Path
+
+import pytest
+import trio
+
+from replikv import ConfigurationError
+from replikv.testing import simulator
+from replikv.testing.simulator import Options, Simulation, run
+from replikv.testing.simulator.network import Network
+from replikv.testing.simulator.runs import Run, hosting
+from replikv.testing.simulator.transport import SimulatedTransport
+from replikv.testing.simulator.world import Computer, World
+from replikv.testing.transport_suite import TransportSuite
+
+QUIET = {"seed": 1, "spares": 0, "clients": 1, "holders": 0, "watchers": 0, "chaos_s": 1.0}
+
+
+class TestSimulatedTransport(TransportSuite):
+    """The simulated network keeps the contract of transports."""
+
+    def run_loop(self, test):
+        world = World(Options(seed=1))
+        self.network, self.process, self.ports = Network(world), Run(Computer(world, "host"), "test"), 0
+        self.network.computers["host"] = self.process.computer
+        ended = []
+        with hosting(world):
+            self.process.start(test, ended.append)
+            while not ended:
+                world.advance(1.0)
+            self.process.finish()
+        if ended[0] is not None:
+            raise ended[0]
+
+    def make_transport(self, node_id):
+        return SimulatedTransport(self.network, self.process)
+
+    def listen_address(self, node_id):
+        self.ports += 1
+        return f"host:{self.ports}"
+
+
+@contextlib.contextmanager
+def started(**options):
+    simulation = Simulation(Options(**QUIET | options))
+    with simulation.running():
+        for host in simulation.site.hosts:
+            host.want()
+        assert simulation.recover()
+        yield simulation
+
+
+@pytest.mark.parametrize(("fault", "noticed"), [("kill", True), ("cut_power", False)])
+def test_a_killed_process_closes_its_connections_and_a_dead_machine_is_silent(fault, noticed):
+    """So the others replace a killed leader at once, and a dead one after the election timeout."""
+    with started() as simulation:
+        host = simulation.site.leader().run.computer
+        host.wanted = False
+        getattr(host, fault)()
+        simulation.advance(0.6)
+        assert noticed == all(end.other.run.computer is not host for end in simulation.site.network.ends)
+        assert noticed == (simulation.site.leader() is not None)
+        simulation.advance(6.0)
+        assert all(end.other.run.computer is not host for end in simulation.site.network.ends)
+        assert simulation.site.leader() is not None
+
+
+def test_a_reset_connection_causes_no_election():
+    """It is dialed again."""
+    with started() as simulation:
+        ends = list(simulation.site.network.ends)
+        for end in ends:
+            end.reset()
+            simulation.advance(0.2)
+        assert len(ends) == len(simulation.site.network.ends.keys() - set(ends))
+        assert 1 == simulation.site.leader().raft.term
+
+
+def test_nothing_writes_after_a_power_cut_in_a_call():
+    """The clean-up of the cancelled tasks does not reach the disk."""
+    with started(think_s=0.05, snapshot_log_entries=8) as simulation:
+        host = simulation.site.hosts[0]
+        host.wanted = False
+        host.volume.disk.stop("fsync", "*.snap*")
+        simulation.advance(3.0)
+        assert not host.processes
+        assert "fsync" == host.volume.disk.calls[-1][0]
+
+
+def test_each_process_has_its_own_time():
+    """A fast clock ends a sleep early, and a pause ends it late."""
+    world, woken = World(Options(seed=1, turn_s=0.0)), {}
+    fast, paused = runs = [Run(Computer(world, name), name) for name in ("fast", "paused")]
+    fast.computer.set_rate(2.0)
+    with hosting(world):
+        for one in runs:
+            one.start(lambda: trio.sleep(4), lambda _, one=one: woken.update({one.name: world.now}))  # noqa: ASYNC105
+        world.advance(1.0)
+        paused.stalled_until = 7.0
+        world.advance(9.0)
+        for one in runs:
+            one.finish()
+    assert pytest.approx({"fast": 2.0, "paused": 7.0}, abs=0.001) == woken
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="counts file descriptors in /proc")
+async def test_a_run_leaves_nothing():
+    """Killed processes free their file descriptors, and an event loop around the run goes on."""
+    before = len(os.listdir("/proc/self/fd")), sys.get_asyncgen_hooks()
+    report = run(Options(**QUIET, crashes=5.0))
+    await trio.lowlevel.checkpoint()
+    assert report.failure is None
+    assert report.counts["crashes"]
+    assert before[0] >= len(os.listdir("/proc/self/fd"))
+    assert before[1] == sys.get_asyncgen_hooks()
+
+
+def test_a_trio_without_the_private_name_is_refused(monkeypatch):
+    """The error names what is missing."""
+    monkeypatch.delattr("trio._core._run.GLOBAL_RUN_CONTEXT")
+    with pytest.raises(ConfigurationError, match=r"needs trio\._core\._run\.GLOBAL_RUN_CONTEXT"):
+        Simulation(Options(seed=1)).run()
+
+
+@pytest.mark.sampled(every=3)
+@pytest.mark.parametrize("disaster", ["moved", "copied", "majority", "together", "rolled", "neighbour"])
+def test_a_cluster_passes_each_disaster(disaster):
+    """The disaster takes place."""
+    report = run(Options(**QUIET, start="both", in_memory=disaster == "together", disaster=disaster))
+    assert (None, 1) == (report.failure, report.counts[f"disasters: {disaster}"])
+
+
+def test_the_modules_import_each_other_in_no_circle():
+    """Imports for type checkers count, too."""
+    graph = {
+        f"{simulator.__name__}.{path.stem}": {
+            node.module for node in ast.walk(ast.parse(path.read_text("utf-8"))) if isinstance(node, ast.ImportFrom)
+        }
+        for path in Path(simulator.__file__).parent.glob("*.py")
+    }
+    assert set(graph) <= set(graphlib.TopologicalSorter(graph).static_order())
