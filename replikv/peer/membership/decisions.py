@@ -101,6 +101,7 @@ class Decisions:
             volatile=volatile,
             addressed=bool(self._start.addresses),
             replaces=self._start.replaces,
+            gathers=bool(self._start.expect),
             expires=settings.member_remove_after_s is not None,
             removed_before=self._removed_before,
             unused=runtime.unused,
@@ -146,8 +147,7 @@ class Decisions:
 
     def met_emptied_member(self) -> None:
         """This peer has refused a member for its incarnation."""
-        if not self._start.expect:  # those founders cannot found again
-            self._decide(lifecycle.judge_emptied_member(self._situation()))
+        self._decide(lifecycle.judge_emptied_member(self._situation()))
 
     @property
     def ends_by_removal(self) -> bool:

@@ -8,7 +8,8 @@ it was removed for its silence              joins again
 it was removed on request                   joins again if this start asks for that; else ends with RemovedError
 it was removed, and nobody remembers why    with ``expires``, a start with addresses joins again; else as on request
 its node id is bound to other data          in memory: joins again. With an empty disk: joins again if ``replaces``.
-                                            Started on an earlier disk: joins again. Else ends with WrongClusterError
+                                            Started on an earlier disk, or after an interrupted attempt to join: joins
+                                            again. Else ends with WrongClusterError
 it lacks entries that it has acknowledged   joins again; as one of two voters, stays and causes an election
 it lacks the StateMachine                   ends with UpgradeRequiredError
 before the founding, it meets a cluster     joins that one, if it has the same name
@@ -58,6 +59,8 @@ class Situation:
     """Its arguments name other members."""
     replaces: bool = False
     """It has ``members=`` and ``join=``: these arguments ask it to continue or to join, as needed."""
+    gathers: bool = False
+    """It has ``expect=``: the founders were fixed when they met, and cannot found a second time."""
     expires: bool = False
     """By its settings, silent members with disks are removed."""
     removed_before: bool = False
@@ -123,12 +126,14 @@ def judge_refusal(situation: Situation, reason: str, sentence: str, *, recognize
         return UpgradeRequiredError(sentence)
     if not reason.startswith(Refused.INCARNATION):
         return None
-    # After an attempt to join that was cut short, the other data may be this peer's next incarnation.
     if situation.volatile or (situation.unused and (situation.replaces or situation.removed_before)):
         return Rejoin("the cluster knows this peer from the time before it lost its state")
     # A peer that has followed was replaced while it ran: it must not take the node id back.
     if recognized and not situation.unused and not situation.has_followed:
         return Rejoin("its disk went back in time: the cluster knows it with a later data directory", outdated=True)
+    # After an attempt to join that was cut short, the other data may be this peer's next incarnation.
+    if situation.removed_before and situation.may_join and not situation.has_followed:
+        return Rejoin("an earlier run has ended while this peer joined again")
     return WrongClusterError(sentence)
 
 
@@ -150,7 +155,8 @@ def judge_emptied_member(situation: Situation) -> Rejoin | None:
     If all members in memory have started again, this peer knows the former incarnation only from a hello of the old
     process, and would prevent the founding for ever. So it forgets that, and first looks for a peer with data.
     """
-    if situation.volatile and situation.unused and situation.replaces and situation.leaderless:
+    may_found = situation.replaces and not situation.gathers
+    if may_found and situation.volatile and situation.unused and situation.leaderless:
         return Rejoin("another member has lost its state, and this peer has none")
     return None
 

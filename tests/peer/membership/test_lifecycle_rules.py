@@ -35,6 +35,7 @@ REFUSALS = [
     (Refused.INCARNATION, "unused replaces", "joins"),
     (Refused.INCARNATION, "unused removed_before", "joins"),
     (Refused.INCARNATION, "recognized -unused -has_followed", "heals"),
+    (Refused.INCARNATION, "removed_before addressed -has_followed", "joins"),
     (Refused.INCARNATION, "", WrongClusterError),
     (None, "", "stays"),
 ]
@@ -82,7 +83,8 @@ def test_only_a_founder_changes_its_cluster_and_only_to_a_given_one() -> None:
 def test_only_an_empty_peer_in_memory_forgets_a_member() -> None:
     """And only with ``join=`` and without a leader: then it asks for a cluster before it founds one."""
     for each in SITUATIONS:
-        expected = "joins" if each.volatile and each.unused and each.replaces and each.leaderless else "stays"
+        forgets = each.volatile and each.unused and each.replaces and each.leaderless and not each.gathers
+        expected = "joins" if forgets else "stays"
         assert expected == outcome(lifecycle.judge_emptied_member(each))
 
 
