@@ -14,6 +14,7 @@ import structlog
 import trio
 from hypothesis import HealthCheck, is_hypothesis_test, settings
 
+from replikv import threads
 from replikv.peer.system import SYSTEM, System
 from replikv.version import COMPILED
 
@@ -89,3 +90,15 @@ def _seeded_chance(request: pytest.FixtureRequest) -> None:
         token = SYSTEM.set(System(random=lambda: random.Random(source.getrandbits(64))))
         request.addfinalizer(lambda: SYSTEM.reset(token))  # noqa: PT021  # only for these tests
         trio._core._run._r.seed(source.getrandbits(64))  # as pytest-trio does for Hypothesis
+
+
+@pytest.fixture(autouse=True)
+def _no_threads(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A clock that jumps does not wait for threads, so a timeout would pass on a busy machine, and only there.
+
+    Under such a clock, short blocking calls run in the event loop, and a peer that writes to a real disk fails at once.
+    """
+    if "autojump_clock" in request.fixturenames:
+        wait = trio.lowlevel.RunVar("instead of threads", default=trio.lowlevel.checkpoint)
+        monkeypatch.setattr(threads, "SIMULATED_WAIT", wait)
+        monkeypatch.setattr(threads, "_pausing", lambda _: pytest.fail("autojump_clock does not wait for this thread"))

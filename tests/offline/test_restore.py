@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import json
+import math
 import os
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import pytest
 import trio
+import trio.testing
 
 from replikv import (
     Cluster,
@@ -352,21 +354,28 @@ async def test_leased_keys_are_not_exported(tmp_path: Path) -> None:
     assert (1, 1) == (restored.keys, restored.leased_keys_left_out)
 
 
-async def test_leases_expire_after_a_restore(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
+async def test_leases_expire_after_a_restore(tmp_path: Path, mock_clock: trio.testing.MockClock) -> None:
     """The new leader grants each lease its full time once more. Then it expires."""
-    async with Cluster("a", settings=SETTINGS) as cluster, cluster.store.lease(ttl_s=5) as lease:
+
+    async def skip(seconds: float) -> None:
+        """The clock jumps only here: it would not wait for the disk."""
+        mock_clock.autojump_threshold = 0
+        await trio.sleep(seconds)
+        mock_clock.autojump_threshold = math.inf
+
+    mock_clock.rate = 1.0
+    async with Cluster("a", settings=SETTINGS) as cluster, cluster.store.lease(ttl_s=50) as lease:
         await cluster.store.update({"a": 1, "b": 2}, lease=lease)
         await cluster.store.put("c", 3)
         await cluster.backup(tmp_path / "backup")
     restore(tmp_path / "backup", tmp_path / "new", "a", settings=SETTINGS)
     async with open_cluster(tmp_path / "new") as cluster:
-        await cluster.store.barrier()
-        assert {"a": 1, "b": 2, "c": 3} == dict(cluster.store.items())
-        await trio.sleep(4)
-        assert {"a": 1, "b": 2, "c": 3} == dict(cluster.store.items())
-        await trio.sleep(3)
-        await cluster.store.put("c", 4)  # follows the deletion in the log. The mock clock does not wait for the disk.
-        assert {"c": 4} == dict(cluster.store.items())
+        await cluster.store.put("c", 4)
+        await skip(40)
+        assert {"a": 1, "b": 2, "c": 4} == dict(cluster.store.items())
+        await skip(15)
+        await cluster.store.put("c", 5)  # follows the deletion in the log
+        assert {"c": 5} == dict(cluster.store.items())
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
