@@ -16,7 +16,7 @@ import signal
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from concurrent.futures import ProcessPoolExecutor
+from concurrent.futures import Future, ProcessPoolExecutor
 from pathlib import Path
 from typing import Final
 
@@ -175,13 +175,6 @@ def command_of(options: Options, bug: str | None = None) -> str:
     return shlex.join([*words, "--transcript"])
 
 
-def _shrink(report: Report, bug: str | None) -> Report:
-    if bug is None:
-        return run(shrink(report).options, transcript=True)
-    with planted(bug):
-        return run(shrink(report).options, transcript=True)
-
-
 def _write_runs(seeds: range, values: dict[str, str], options: argparse.Namespace) -> int:
     """Run seeds one after the other, and write their transcripts and the files of the first one."""
     files = bool(options.history or options.watches or options.trace)
@@ -200,7 +193,7 @@ def _write_runs(seeds: range, values: dict[str, str], options: argparse.Namespac
 
 
 def _run_seed(seed: int, values: dict[str, str], options: argparse.Namespace, drawn: Options | None = None) -> Report:
-    with planted(options.planted) if options.planted is not None else contextlib.nullcontext():
+    with planted(options.planted):
         return run((drawn or Options.draw(seed)).with_values(values), transcript=options.transcript)
 
 
@@ -293,15 +286,15 @@ def _interruptions() -> Iterator[list[int]]:
 def _reports(
     pool: ProcessPoolExecutor, seeds: range, values: dict[str, str], options: argparse.Namespace, began: float
 ) -> Iterator[Report]:
-    waiting: collections.deque[object] = collections.deque()
+    waiting: collections.deque[Future[Report]] = collections.deque()
     for seed in seeds:
         if options.seconds is not None and time.monotonic() - began >= options.seconds:
             break
         waiting.append(pool.submit(run_seed, seed, values, options.planted))
         if len(waiting) >= _SEEDS_AHEAD * options.jobs:
-            yield waiting.popleft().result()  # type: ignore[attr-defined]
+            yield waiting.popleft().result()
     while waiting:
-        yield waiting.popleft().result()  # type: ignore[attr-defined]
+        yield waiting.popleft().result()
 
 
 def _print_failure(report: Report, options: argparse.Namespace, *, small: bool) -> None:
@@ -309,7 +302,8 @@ def _print_failure(report: Report, options: argparse.Namespace, *, small: bool) 
     write(f"seed {report.options.seed}: {report.failure}\n  {command_of(report.options, options.planted)}\n")
     if not small:
         return
-    shrunk = _shrink(report, options.planted)
+    with planted(options.planted):
+        shrunk = run(shrink(report).options, transcript=True)
     write(f"  smaller: {shrunk.failure}\n  {command_of(shrunk.options, options.planted)}\n")
     for line in (shrunk.transcript or [])[-_LINES:]:
         write(f"    {line}\n")

@@ -24,6 +24,7 @@ from replikv.testing.simulator.options import FAULT_GROUPS
 from replikv.testing.simulator.planted import planted
 from replikv.testing.simulator.shrinking import shrink
 from replikv.testing.simulator.simulation import EVERYTHING
+from replikv.testing.simulator.world import BrokenInvariantError, World
 from replikv.testing.watch_validation import read_streams
 from replikv.testing.watch_validation.__main__ import main as validate_files
 
@@ -174,6 +175,19 @@ def test_a_failing_run_is_shrunk() -> None:
 
     assert report.kind == small.kind
     assert small.options.chaos_s < report.options.chaos_s
+
+
+def test_frames_that_multiply_end_a_run() -> None:
+    """Simulated time would hardly advance, and the run would never end."""
+    world = World(Options(seed=1), waiting_max=1000)
+
+    def multiply() -> None:
+        world.after(0.001, multiply)
+        world.after(0.001, multiply)
+
+    multiply()
+    with pytest.raises(BrokenInvariantError, match="bounded traffic: more than 1,000"):
+        world.advance(1.0)
 
 
 def test_options_are_read_from_text() -> None:

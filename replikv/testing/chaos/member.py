@@ -25,9 +25,9 @@ from typing import Any
 import structlog
 import trio
 
-from replikv import startup
 from replikv.cluster import Cluster
 from replikv.errors import ReplikvError
+from replikv.peer.system import SYSTEM, System
 from replikv.settings import Settings
 from replikv.storage.disk import DiskStorage
 from replikv.testing.chaos.clients import Clients
@@ -36,6 +36,7 @@ from replikv.testing.chaos.holders import Holders
 from replikv.testing.chaos.records import Lines, OperationFile
 from replikv.testing.chaos.watchers import Watchers
 from replikv.testing.proxy import RoutedTransport
+from replikv.testing.simulator.planted import planted
 
 
 class Member:
@@ -131,7 +132,7 @@ async def serve(arguments: dict[str, Any]) -> None:
     directory = Path(arguments["directory"])
     full = None if arguments["full"] is None else Path(arguments["full"])
     filesystem = FlaggedFileSystem(full=full, hangs=Path(arguments["hangs"]))
-    startup.DiskStorage = functools.partial(DiskStorage, filesystem=filesystem)  # type: ignore[assignment, attr-defined]
+    SYSTEM.set(System(disk=functools.partial(DiskStorage, filesystem=filesystem)))
     cluster = Cluster(
         arguments["node_id"],
         members=arguments["members"],
@@ -162,8 +163,10 @@ def main() -> int:
         logger_factory=structlog.PrintLoggerFactory(sys.stderr),
         processors=[_stamp, structlog.processors.KeyValueRenderer()],
     )
+    arguments = json.loads(sys.argv[1])
     try:
-        trio.run(serve, json.loads(sys.argv[1]))
+        with planted(arguments["planted"]):
+            trio.run(serve, arguments)
     except ReplikvError as exc:
         send({"ended": type(exc).__name__, "text": str(exc)})
         return 1

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from replikv.errors import InternalError
 from replikv.raft.core import Raft
 from replikv.raft.invariants import Invariants
 from replikv.raft.membership import Membership
@@ -16,6 +15,7 @@ from replikv.raft.messages import Message, RequestVote, RequestVoteResponse
 from replikv.raft.quorum import VoteResult, joint_vote_result
 from replikv.raft.roles import Role
 from replikv.raft.stable import StableStorage
+from replikv.testing.simulator.world import broken
 
 __all__ = ["Mandates"]
 
@@ -73,7 +73,7 @@ class Mandates(Invariants):
         membership = raft.membership
         hearing = {node_id for node_id, tick in heard.items() if tick >= lately} | {raft.id}
         if not membership.is_voter(raft.id) or not _majority(membership, hearing):
-            _broken(
+            broken(
                 "check quorum",
                 f"{raft.id} leads term {raft.term} of {raft.tracker.voters()} from tick {since} to {ticks}, but"
                 f" has heard only from {sorted(hearing)} since {lately}",
@@ -90,16 +90,11 @@ class Mandates(Invariants):
         indexes = sorted(index for index in self._memberships if index <= raft.membership_index)
         known = [self._memberships[index] for index in indexes[-_CONFIGURATIONS:]]
         if not any(_majority(membership, yes) for membership in (raft.membership, *known)):
-            _broken(
-                invariant,
-                f"{raft.id} has only the votes of {sorted(yes)} for term {term} of {raft.tracker.voters()}",
+            broken(
+                invariant, f"{raft.id} has only the votes of {sorted(yes)} for term {term} of {raft.tracker.voters()}"
             )
 
 
 def _majority(membership: Membership, some: set[str]) -> bool:
     result = joint_vote_result(membership.voters, membership.outgoing, dict.fromkeys(some, True))
     return result is VoteResult.WON
-
-
-def _broken(invariant: str, what: str) -> None:
-    raise InternalError(f"{invariant}: {what}")

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from random import Random
 from typing import Any, Final
 
@@ -20,9 +20,28 @@ DRIFT_ASSUMED: Final = 0.05
 """The largest drift for which leases are safe. Clocks with rates between 1 - this and 1 + this differ by less than a
 ninth, the safety margin of lease holders."""
 _ALIKE: Final = 0.8
+_CHOICES: Final = {
+    "start": ("members", "both", "expect"),
+    "disaster": ("none", "moved", "copied", "majority", "together", "rolled", "neighbour", "failover", "isolated"),
+}
 
-_LATER: Final = 0.5
-"""The probability that a run has a given fault."""
+
+def _drawn(draw: Callable[[Random], object], default: object) -> Any:
+    return dataclasses.field(default=default, metadata={"draw": draw})
+
+
+def _one_of(values: Sequence[object], *, default: object) -> Any:
+    return _drawn(lambda random: random.choice(values), default)
+
+
+def _sometimes(share: float) -> Any:
+    """An option that is true in this share of the runs."""
+    return _drawn(lambda random: random.random() < share, False)
+
+
+def _maybe(low: float, high: float, share: float = 0.5) -> Any:
+    """An option that is between ``low`` and ``high`` in this share of the runs, and 0 in the others."""
+    return _drawn(lambda random: round(random.uniform(low, high), 4) if random.random() < share else 0.0, 0.0)
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,121 +52,121 @@ class Options:
 
     seed: int
     # -- nodes and clients ---------------------------------------------------------------------------------------------
-    peers: int = 3
+    peers: int = _one_of([1, 2, 3, 3, 3, 3, 4, 5, 5, 7], default=3)
     """Voters at the start, 1 to 7."""
-    spares: int = 1
+    spares: int = _one_of([0, 1, 1, 2], default=1)
     """Nodes that can join later."""
-    start: str = "members"
+    start: str = _one_of(["members", "members", "both", "both", "expect"], default="members")
     """The arguments of the first peers: ``members``; ``both``, which adds ``join=``; ``expect``, with random names."""
-    late_starts: float = 0.0
+    late_starts: float = _maybe(0.1, 0.5, 0.2)
     """The probability that the first start of a machine is late."""
-    name_age_s: float = 0.0
+    name_age_s: float = _maybe(0.1, 2.0)
     """The greatest age of an answer of the name service."""
-    in_memory: bool = False
-    workers: int = 0
+    in_memory: bool = _sometimes(0.2)
+    workers: int = _one_of([0, 0, 0, 0, 0, 0, 1, 2], default=0)
     """Worker processes on the first machine."""
-    disaster: str = "none"
+    disaster: str = _one_of(_CHOICES["disaster"], default="none")
     """What happens at the end: see ``disasters.py``."""
-    clients: int = 4
-    watchers: int = 2
-    keys: int = 4
-    think_s: float = 0.5
+    clients: int = _one_of([1, 3, 5, 8], default=4)
+    watchers: int = _one_of([1, 2], default=2)
+    keys: int = _one_of([1, 3, 6], default=4)
+    think_s: float = _one_of([0.1, 0.3, 1.0], default=0.5)
     """The mean pause of a client between operations."""
-    reads: float = 0.25
+    reads: float = _one_of([0.1, 0.25, 0.25, 0.7], default=0.25)
     """The share of reads among the operations."""
-    give_up: float = 0.0
+    give_up: float = _maybe(0.02, 0.1)
     """The probability that a client cancels an operation."""
-    chaos_s: float = 20.0
+    chaos_s: float = _one_of([10.0, 15.0, 20.0], default=20.0)
     calm_s: float = 60.0
     """Limit for the recovery after the last fault."""
     # -- settings of the cluster ---------------------------------------------------------------------------------------
-    heartbeat_s: float = 0.1
-    election_heartbeats: int = 10
-    lease_reads: bool = False
-    message_bytes_max: int = 1 << 20
-    inflight_messages_max: int = 256
-    uncommitted_bytes_max: int = 1 << 20
-    entry_bytes_max: int = 1 << 20
-    snapshot_log_entries: int = 50
-    trailing_entries: int = 10
-    history_revisions: int = 200
-    segment_bytes: int = 16384
-    request_timeout_s: float = 5.0
-    replace_after_s: float = 30.0
-    remove_after_s: float = 0.0
+    heartbeat_s: float = _one_of([0.05, 0.1, 0.1], default=0.1)
+    election_heartbeats: int = _one_of([5, 10, 10], default=10)
+    lease_reads: bool = _sometimes(0.25)
+    message_bytes_max: int = _one_of([100, 1000, 1 << 20], default=1 << 20)
+    inflight_messages_max: int = _one_of([2, 8, 256], default=256)
+    uncommitted_bytes_max: int = _one_of([2000, 1 << 20], default=1 << 20)
+    entry_bytes_max: int = _one_of([1 << 20, 1 << 20, 5000], default=1 << 20)
+    snapshot_log_entries: int = _one_of([8, 25, 60, 400], default=50)
+    trailing_entries: int = _one_of([1, 4, 20], default=10)
+    history_revisions: int = _one_of([10, 50, 1000], default=200)
+    segment_bytes: int = _one_of([2048, 8192, 65536], default=16384)
+    request_timeout_s: float = _one_of([2.0, 5.0], default=5.0)
+    replace_after_s: float = _one_of([5.0, 30.0], default=30.0)
+    remove_after_s: float = _maybe(1.0, 6.0, 0.4)
     """The silence after which members are removed; 0 for the defaults."""
-    voters_max: int = 5
-    apply_look_s: float = 0.0
+    voters_max: int = _one_of([3, 5, 5], default=5)
+    apply_look_s: float = _one_of([0.0, 0.0, 0.0004], default=0.0)
     """The time that reading the clock takes. It limits how much is applied at once."""
-    turn_s: float = 0.002
+    turn_s: float = _one_of([0.0005, 0.003], default=0.002)
     """Longest delay before a peer processes its input in a turn."""
-    write_s: float = 0.005
+    write_s: float = _one_of([0.001, 0.01, 0.05], default=0.005)
     """Longest duration of a write to the disk."""
     # -- the network ---------------------------------------------------------------------------------------------------
-    delay_s: float = 0.002
-    jitter_s: float = 0.003
-    reorder: bool = False
-    late: float = 0.0
+    delay_s: float = _one_of([0.0005, 0.002, 0.01], default=0.002)
+    jitter_s: float = _one_of([0.0005, 0.005, 0.03], default=0.003)
+    reorder: bool = _sometimes(0.5)
+    late: float = _maybe(0.002, 0.03, 0.3)
     """The probability that a frame is up to two seconds late, so that later frames overtake it."""
-    loss: float = 0.0
-    duplication: float = 0.0
-    partitions: float = 0.0
-    one_way: float = 0.0
-    bridges: float = 0.0
-    flaps: float = 0.0
-    depositions: float = 0.0
-    resets: float = 0.0
-    rejections: float = 0.0
+    loss: float = _maybe(0.01, 0.1)
+    duplication: float = _maybe(0.01, 0.1)
+    partitions: float = _maybe(0.03, 0.25)
+    one_way: float = _maybe(0.03, 0.15)
+    bridges: float = _maybe(0.02, 0.1, 0.3)
+    flaps: float = _maybe(0.05, 0.2, 0.3)
+    depositions: float = _maybe(0.03, 0.2)
+    resets: float = _maybe(0.05, 0.5)
+    rejections: float = _maybe(0.05, 0.3, 0.4)
     """Cuts that close connections and refuse new ones, so that a running process seems dead."""
-    absences: float = 0.0
+    absences: float = _maybe(0.03, 0.1, 0.25)
     # -- processes and clocks ------------------------------------------------------------------------------------------
-    crashes: float = 0.0
+    crashes: float = _maybe(0.02, 0.2)
     """Power cuts between two calls to the disk, and kills of the process."""
-    cuts_in_writes: float = 0.0
+    cuts_in_writes: float = _maybe(0.02, 0.2)
     """Power cuts during one of the next calls to the disk."""
-    moves: float = 0.0
+    moves: float = _one_of([0.0, 0.0, 0.3, 1.0], default=0.0)
     """The probability that a process restarts at another address."""
-    stops: float = 0.0
-    busy: float = 0.0
+    stops: float = _maybe(0.03, 0.2)
+    busy: float = _maybe(0.2, 0.6, 0.2)
     """The probability that the application of a process computes all the time."""
-    stalls: float = 0.0
-    drift: float = 0.0
+    stalls: float = _maybe(0.03, 0.2)
+    drift: float = _maybe(0.0, 0.3)
     """Clock rates are between 1 - drift and 1 + drift."""
     # -- disks ---------------------------------------------------------------------------------------------------------
-    full_disks: float = 0.0
-    hanging_disks: float = 0.0
+    full_disks: float = _maybe(0.02, 0.1, 0.3)
+    hanging_disks: float = _maybe(0.02, 0.2, 0.2)
     """Writes that block for some time, while the process continues."""
-    failing_syncs: float = 0.0
-    failing_writes: float = 0.0
-    bit_flips: float = 0.0
-    lost_disks: float = 0.0
-    old_disks: float = 0.0
+    failing_syncs: float = _maybe(0.02, 0.1, 0.3)
+    failing_writes: float = _maybe(0.02, 0.1, 0.3)
+    bit_flips: float = _maybe(0.02, 0.1, 0.4)
+    lost_disks: float = _maybe(0.05, 0.3, 0.4)
+    old_disks: float = _maybe(0.1, 0.5, 0.4)
     """Disks that go back to an earlier copy."""
     # -- changes of the cluster ----------------------------------------------------------------------------------------
-    changes: float = 0.0
-    transfers: float = 0.0
-    snapshots: float = 0.0
+    changes: float = _maybe(0.1, 0.5)
+    transfers: float = _maybe(0.05, 0.2)
+    snapshots: float = _maybe(0.05, 0.3, 0.3)
     # -- leases, sessions, limits, versions, history -------------------------------------------------------------------
-    holders: int = 2
+    holders: int = _one_of([0, 1, 1, 3], default=2)
     """Clients that hold leases and locks."""
-    users: int = 0
+    users: int = _one_of([0, 0, 2, 3], default=0)
     """Clients that use the recipes."""
-    locks: int = 1
-    lease_ttl_s: float = 2.0
-    clock_jumps: float = 0.0
+    locks: int = _one_of([1, 1, 2], default=1)
+    lease_ttl_s: float = _one_of([0.8, 1.5, 3.0], default=2.0)
+    clock_jumps: float = _maybe(0.03, 0.15, 0.3)
     """Clocks jump ahead by more than an election timeout. Smaller jumps count as drift. Clocks never go back."""
-    settle: float = 0.5
+    settle: float = _one_of([0.0, 0.5, 1.0], default=0.5)
     """The probability that a client asks for the outcome of an unknown operation."""
-    compactions: float = 0.0
+    compactions: float = _maybe(0.005, 0.05, 0.3)
     """The share of compactions among the operations."""
-    sessions_max: int = 1024
-    own_limits: bool = False
+    sessions_max: int = _one_of([1024, 1024, 2, 4], default=1024)
+    own_limits: bool = _sometimes(0.25)
     """Whether peers have different limits in their settings. The limits of the leader apply."""
-    old_peers: bool = False
+    old_peers: bool = _sometimes(0.25)
     """Whether some peers first run an old program that does not know the newest commands."""
-    history_bytes_max: int = 64 << 20
-    history_age_s: float = 86_400.0
-    watch_buffer: int = 1024
+    history_bytes_max: int = _one_of([64 << 20, 64 << 20, 3000, 20_000], default=64 << 20)
+    history_age_s: float = _one_of([86_400.0, 86_400.0, 1.0, 5.0], default=86_400.0)
+    watch_buffer: int = _one_of([1024, 8, 1], default=1024)
     machine: str = ""
     """The StateMachine of an application that runs beside the map, as ``module:Class``."""
     commands: str = ""
@@ -159,94 +178,8 @@ class Options:
     def draw(cls, seed: int) -> Options:
         """Return the options of a seed."""
         random = Random(f"options of {seed}")  # noqa: S311  # a function of the seed
-
-        def maybe(low: float, high: float, share: float = _LATER) -> float:
-            rate = random.uniform(low, high)
-            return round(rate, 4) if random.random() < share else 0.0
-
-        hangs = Random(f"disks of {seed} that hang")  # noqa: S311  # likewise
-        moves = Random(f"addresses of {seed}")  # noqa: S311  # likewise
-        lease_reads = random.random() < 0.25
-        drawn = cls(
-            seed=seed,
-            peers=random.choice([1, 2, 3, 3, 3, 3, 4, 5, 5, 7]),
-            spares=random.choice([0, 1, 1, 2]),
-            clients=random.choice([1, 3, 5, 8]),
-            watchers=random.choice([1, 2]),
-            keys=random.choice([1, 3, 6]),
-            think_s=random.choice([0.1, 0.3, 1.0]),
-            reads=random.choice([0.1, 0.25, 0.25, 0.7]),
-            give_up=maybe(0.02, 0.1),
-            chaos_s=random.choice([10.0, 15.0, 20.0]),
-            heartbeat_s=random.choice([0.05, 0.1, 0.1]),
-            election_heartbeats=random.choice([5, 10, 10]),
-            lease_reads=lease_reads,
-            message_bytes_max=random.choice([100, 1000, 1 << 20]),
-            inflight_messages_max=random.choice([2, 8, 256]),
-            uncommitted_bytes_max=random.choice([2000, 1 << 20]),
-            entry_bytes_max=random.choice([1 << 20, 1 << 20, 5000]),
-            snapshot_log_entries=random.choice([8, 25, 60, 400]),
-            trailing_entries=random.choice([1, 4, 20]),
-            history_revisions=random.choice([10, 50, 1000]),
-            segment_bytes=random.choice([2048, 8192, 65536]),
-            request_timeout_s=random.choice([2.0, 5.0]),
-            replace_after_s=random.choice([5.0, 30.0]),
-            apply_look_s=random.choice([0.0, 0.0, 0.0004]),
-            turn_s=random.choice([0.0005, 0.003]),
-            write_s=random.choice([0.001, 0.01, 0.05]),
-            delay_s=random.choice([0.0005, 0.002, 0.01]),
-            jitter_s=random.choice([0.0005, 0.005, 0.03]),
-            reorder=random.random() < 0.5,
-            late=maybe(0.002, 0.03, 0.3),
-            loss=maybe(0.01, 0.1),
-            duplication=maybe(0.01, 0.1),
-            partitions=maybe(0.03, 0.25),
-            one_way=maybe(0.03, 0.15),
-            bridges=maybe(0.02, 0.1, 0.3),
-            flaps=maybe(0.05, 0.2, 0.3),
-            depositions=maybe(0.03, 0.2),
-            resets=maybe(0.05, 0.5),
-            crashes=maybe(0.02, 0.2),
-            cuts_in_writes=maybe(0.02, 0.2),
-            moves=moves.choice((0.0, 0.0, 0.3, 1.0)),
-            stalls=maybe(0.03, 0.2),
-            drift=maybe(0.0, 0.04 if lease_reads else 0.3),
-            full_disks=maybe(0.02, 0.1, 0.3),
-            hanging_disks=round(hangs.uniform(0.02, 0.2), 4) if hangs.random() < 0.2 else 0.0,
-            failing_syncs=maybe(0.02, 0.1, 0.3),
-            failing_writes=maybe(0.02, 0.1, 0.3),
-            bit_flips=maybe(0.02, 0.1, 0.4),
-            changes=maybe(0.1, 0.5),
-            transfers=maybe(0.05, 0.2),
-            snapshots=maybe(0.05, 0.3, 0.3),
-            holders=random.choice([0, 1, 1, 3]),
-            locks=random.choice([1, 1, 2]),
-            lease_ttl_s=random.choice([0.8, 1.5, 3.0]),
-            clock_jumps=maybe(0.03, 0.15, 0.3),
-            settle=random.choice([0.0, 0.5, 1.0]),
-            compactions=maybe(0.005, 0.05, 0.3),
-            sessions_max=random.choice([1024, 1024, 2, 4]),
-            own_limits=random.random() < 0.25,
-            old_peers=random.random() < 0.25,
-            history_bytes_max=random.choice([64 << 20, 64 << 20, 3000, 20_000]),
-            history_age_s=random.choice([86_400.0, 86_400.0, 1.0, 5.0]),
-            watch_buffer=random.choice([1024, 8, 1]),
-            start=random.choice(["members", "members", "both", "both", "expect"]),
-            late_starts=maybe(0.1, 0.5, 0.2),
-            name_age_s=maybe(0.1, 2.0),
-            in_memory=random.random() < 0.2,
-            workers=random.choice([0, 0, 0, 0, 0, 0, 1, 2]),
-            disaster=random.choice(_CHOICES["disaster"]),
-            remove_after_s=maybe(1.0, 6.0, 0.4),
-            voters_max=random.choice([3, 5, 5]),
-            absences=maybe(0.03, 0.1, 0.25),
-            stops=maybe(0.03, 0.2),
-            lost_disks=maybe(0.05, 0.3, 0.4),
-            old_disks=maybe(0.1, 0.5, 0.4),
-            busy=maybe(0.2, 0.6, 0.2),
-            users=random.choice([0, 0, 2, 3]),
-            rejections=maybe(0.05, 0.3, 0.4),
-        )
+        draws = {field.name: field.metadata["draw"] for field in dataclasses.fields(cls) if field.metadata}
+        drawn = cls(seed=seed, **{name: draw(random) for name, draw in draws.items()})
         if random.random() < 0.1:  # so quiet that peers rest
             drawn = dataclasses.replace(drawn, clients=1, think_s=5.0, holders=0, users=0)
         return drawn._with_clocks_as_assumed(random.random())
@@ -254,10 +187,12 @@ class Options:
     def _with_clocks_as_assumed(self, chance: float) -> Options:
         """Return options under which clocks mostly keep the limits that leases need.
 
-        With holders, the drift is mostly small. With lease reads, clocks never jump.
+        With holders, the drift is mostly small. With lease reads, it is always small, and clocks never jump.
         """
         drift = self.drift
-        if self.holders and drift > DRIFT_ASSUMED and chance < _ALIKE:
+        if self.lease_reads:
+            drift = round(drift * 0.04 / 0.3, 4)
+        elif self.holders and drift > DRIFT_ASSUMED and chance < _ALIKE:
             drift = round(drift * DRIFT_ASSUMED / 0.3, 4)
         return dataclasses.replace(self, drift=drift, clock_jumps=0.0 if self.lease_reads else self.clock_jumps)
 
@@ -349,15 +284,8 @@ class Options:
         if self.chaos_s > 2:
             yield replace(self, chaos_s=round(self.chaos_s / 2, 2))
             yield replace(self, chaos_s=round(self.chaos_s * 0.8, 2))
-        for name, least in (
-            ("clients", 1),
-            ("watchers", 0),
-            ("holders", 0),
-            ("spares", 0),
-            ("users", 0),
-            ("workers", 0),
-            ("keys", 1),
-        ):
+        for name in ("clients", "watchers", "holders", "spares", "users", "workers", "keys"):
+            least = int(name in ("clients", "keys"))
             value = getattr(self, name)
             if value > least:
                 yield replace(self, **{name: least})
@@ -368,27 +296,12 @@ class Options:
 
 
 _PEERS_MAX: Final = 7
-_SHARES: Final = frozenset(
-    {
-        "reads",
-        "give_up",
-        "late",
-        "loss",
-        "duplication",
-        "drift",
-        "settle",
-        "compactions",
-        "moves",
-        "late_starts",
-        "busy",
-    }
+_SHARES: Final = (
+    *("reads", "give_up", "settle", "compactions", "late", "loss", "duplication"),
+    *("drift", "moves", "late_starts", "busy"),
 )
 """Options between 0 and 1. All other floats are rates or times."""
 _MAY_BE_NONE: Final = frozenset({"spares", "clients", "watchers", "holders", "users", "workers"})
-_CHOICES: Final = {
-    "start": ("members", "both", "expect"),
-    "disaster": ("none", "moved", "copied", "majority", "together", "rolled", "neighbour", "failover", "isolated"),
-}
 _TRUTHS: Final = {"1": True, "true": True, "yes": True, "0": False, "false": False, "no": False}
 
 

@@ -57,6 +57,8 @@ class Node:
         self.node_id = driver.node_id
         self.cluster_id = storage.identity.cluster_id
         self.incarnation = storage.identity.incarnation
+        self.revision = 0
+        """The revision up to which its changes are checked."""
         self.digested_index = -1
         self.changed_index = 0
         self.led = (0, 0)
@@ -325,9 +327,7 @@ class Oracle:
         machines = self.machines
         if machines is not None and machines.violation:
             broken("state machine", machines.violation)
-        keyspace = replica.keyspace
-        if keyspace.revision > self.revision:
-            self._note_changes(node)
+        self._note_changes(node)
         self._note_executions(commands, results, position - len(commands))
 
     def _note_executions(self, commands: Sequence[bytes], results: Sequence[bytes], position: int) -> None:
@@ -352,16 +352,20 @@ class Oracle:
                 broken("exactly once", f"command {sequence} of session {session} is applied again at {position}")
 
     def _note_changes(self, node: Node) -> None:
+        """Record the changes that this replica is the first to have, and compare the others."""
         keyspace = node.replica.keyspace
+        since = min(max(node.revision, keyspace.floor), self.revision)
         try:
-            for revision, changes in keyspace._changes(self.revision, sys.maxsize):
-                self._note_change(node, revision, changes)
+            for revision, changes in keyspace._changes(since, sys.maxsize):
+                if revision > self.revision:
+                    self._note_change(node, revision, changes)
+                elif self.changes[revision] not in (None, changes):
+                    broken("equal changes", f"{node.node_id} has other changes at revision {revision} than others")
         except CompactedError:
-            for revision in range(self.revision + 1, keyspace.revision + 1):
-                self.changes[revision] = None
-            self.map = {key: record for key, record in keyspace.scan()}  # noqa: C416  # records by key
-            self.revision = keyspace.revision
+            self.changes |= dict.fromkeys(range(self.revision + 1, keyspace.revision + 1))
+            self.map, self.revision = dict(keyspace.scan()), keyspace.revision
             self.world.counts["changes compacted unseen"] += 1
+        node.revision = keyspace.revision
 
     def _note_change(self, node: Node, revision: int, changes: Changes) -> None:
         if revision != self.revision + 1:
@@ -385,12 +389,6 @@ class Oracle:
         self.changes[revision] = changes
         self.revision = revision
         self.world.counts["revisions"] += 1
-
-    def compare_changes(self, who: str, revision: int, changes: Changes) -> None:
-        """Check the changes that a replica has at a revision."""
-        known = self.changes.get(revision, ())
-        if known is not None and known != changes:
-            broken("equal changes", f"{who} has other changes at revision {revision} than others")
 
     def snapshot_seen(self, node: Node, metadata: SnapshotMetadata, digest: bytes) -> None:
         """Check the digest of a snapshot that a node has taken."""

@@ -1,4 +1,5 @@
-"""Many runs of trio in one thread, each with a simulated clock. Only this file uses private names of trio.
+"""Many runs of trio in one thread, each with a simulated clock. Only this file of the simulator uses private
+names of trio.
 
 A process is a guest run that gets its turns from the world. Trio allows one run in a thread, so its context is
 exchanged around each turn. A paused process gets its turns later.

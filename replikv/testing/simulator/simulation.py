@@ -26,7 +26,7 @@ from replikv.testing.simulator.oracle import Node, describe
 from replikv.testing.simulator.patching import Patch
 from replikv.testing.simulator.recipes import Ledger, User
 from replikv.testing.simulator.runs import Run, hosting
-from replikv.testing.simulator.watchers import Follower, Watcher, history_of
+from replikv.testing.simulator.watchers import Watcher, history_of
 from replikv.testing.simulator.world import World, broken
 from replikv.testing.watch_validation import WatchStream, validate
 
@@ -86,7 +86,6 @@ class Simulation(World):
         self._ledger = Ledger()
         self.clients = [Client(site, f"c{number + 1}") for number in range(options.clients)]
         self.watchers = [Watcher(site, f"w{number + 1}") for number in range(options.watchers)]
-        self.follower = Follower(site)
         for number in range(options.holders):
             Holder(site, f"h{number + 1}")
         for number in range(options.users):
@@ -192,12 +191,15 @@ class Simulation(World):
         """Check the replicas, leases, watches and operations at the end."""
         digests: dict[int, bytes] = {}
         for node in self.oracle.running():
+            keyspace = node.replica.keyspace
             if node.driver.applier.at_boundary and node.driver.ticks:
                 self.oracle.compare_machines(node)
                 index, digest = node.driver.applier.index, node.replica.digest()
                 if digests.setdefault(index, digest) != digest:
                     broken("equal replicas", f"{node.node_id} has another state at entry {index} in the end")
-            if stray := node.replica.keyspace.attachments.leases() - node.replica.map.leases.table.keys():
+            if keyspace.revision == self.oracle.revision and dict(keyspace.scan()) != self.oracle.map:
+                broken("equal changes", f"{node.node_id} has another map in the end than its changes give")
+            if stray := keyspace.attachments.leases() - node.replica.map.leases.table.keys():
                 broken("leases last", f"{node.node_id} has keys of leases {sorted(stray)} that are not there")
         self.oracle.tenures.judge()
         self._judge_watchers()
@@ -216,7 +218,6 @@ class Simulation(World):
             broken("linearizable", f"revisions: {verdict}")
 
     def _judge_watchers(self) -> None:
-        self.follower.finish()
         ends = [watcher.finish() for watcher in self.watchers]
         last = {(end.watcher, end.stream): end for end in ends if end is not None}
         streams = [last.get((one.watcher, one.stream), one) for one in self.oracle.streams]

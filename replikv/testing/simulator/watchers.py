@@ -1,4 +1,4 @@
-"""Watchers with random options over the real watches of a process, and a follower that compares all changes."""
+"""Watchers with random options over the real watches of a process."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import trio
 
 from replikv.errors import CompactedError, LaggedError
 from replikv.machine.keyspace import Changes
-from replikv.machine.record import HEAD, Record, value_of
+from replikv.machine.record import Record, value_of
 from replikv.machine.values import decode_value
 from replikv.store.change import Change
 from replikv.store.watches.selection import kind_of
@@ -16,10 +16,9 @@ from replikv.store.watches.watch import Watch
 from replikv.testing.simulator.actors import Actor
 from replikv.testing.simulator.host import Site
 from replikv.testing.simulator.process import Process
-from replikv.testing.simulator.world import broken
 from replikv.testing.watch_validation import ChangeHistory, HistoryChange, StreamEvent, WatchStream
 
-__all__ = ["Follower", "Watcher", "history_of"]
+__all__ = ["Watcher", "history_of"]
 
 _ASKED: Final[tuple[dict[str, Any], ...]] = (
     {},
@@ -158,64 +157,3 @@ def history_of(changes: dict[int, Changes | None]) -> ChangeHistory:
 def _decode(record: Record) -> Any:
     value = value_of(record)
     return decode_value(value) if value else None
-
-
-class Follower(Actor):
-    """Follows all changes of one replica, and continues at another one when the process ends."""
-
-    def __init__(self, site: Site) -> None:
-        super().__init__(site, "follower")
-        self.revision = 0
-        self._map: dict[str, bytes] = {}
-        self._process: Process | None = None
-
-    async def work(self, process: Process) -> None:
-        """As :meth:`Actor.work`."""
-        self._process = process
-        try:
-            process.node.driver.listeners.append(lambda: self._read(process))
-            self._read(process)
-            await trio.sleep_forever()
-        finally:
-            self._process = None
-
-    def _read(self, process: Process) -> None:
-        if process is not self._process or process.over or self.oracle.closed:
-            return
-        keyspace = process.node.replica.keyspace
-        if keyspace.revision <= self.revision:
-            return  # this replica lags behind an earlier one
-        oracle = self.oracle
-        try:
-            changes_since = keyspace.changes_since(self.revision)
-        except CompactedError:
-            self.world.counts["followers that started from a new snapshot"] += 1
-            self._map = dict(keyspace.scan())
-            self.revision = keyspace.revision
-            return
-        for revision, changes in changes_since:
-            if revision != self.revision + 1:
-                broken("equal changes", f"revision {revision} of {process.name} follows {self.revision}")
-            oracle.compare_changes(process.name, revision, changes)
-            for key, record, previous in changes:
-                if self._map.get(key) != previous:
-                    broken("equal changes", f"{process.name} has a wrong previous value of {key!r} at {revision}")
-                if HEAD.unpack_from(record)[4]:
-                    self._map[key] = record
-                else:
-                    self._map.pop(key, None)
-            self.revision = revision
-
-    def finish(self) -> None:
-        """Check at the end of the run that the follower has received all changes of its replica."""
-        process = self._process
-        if process is None:
-            return
-        keyspace = process.node.replica.keyspace
-        if self.revision < keyspace.revision:
-            broken(
-                "watches",
-                f"a listener was notified only up to {self.revision}, but the replica is at {keyspace.revision}",
-            )
-        if self.revision == keyspace.revision and self._map != dict(keyspace.scan()):
-            broken("equal changes", f"{process.name} has another map at {self.revision} than its changes give")

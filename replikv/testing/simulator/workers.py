@@ -6,7 +6,6 @@ on all systems from Python 3.14 on.
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import gc
 import signal
@@ -27,6 +26,6 @@ def begin_work() -> None:
 
 def run_seed(seed: int, values: dict[str, str], bug: str | None) -> Report:
     """Run one simulation, with the planted bug ``bug`` if there is one."""
-    with planted(bug) if bug is not None else contextlib.nullcontext():
+    with planted(bug):
         report = run(Options.draw(seed).with_values(values))
     return dataclasses.replace(report, history=[], streams=[])  # too large to send between processes

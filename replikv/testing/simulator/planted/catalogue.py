@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 from collections.abc import Callable, Iterable, Iterator
-from typing import Final
+from typing import Any, Final, TypeAlias
 
 from replikv.testing.simulator.options import FAULT_GROUPS, Options
 from replikv.testing.simulator.patching import Patch
 from replikv.testing.simulator.simulation import Report, run
 
-__all__ = ["CALM", "CATALOGUE", "SMALL", "Bug", "bug", "find", "planted"]
+__all__ = ["CALM", "CATALOGUE", "LAGGING", "SMALL", "Bug", "Right", "bug", "find", "planted", "replaces"]
+
+Plant: TypeAlias = Callable[[Patch], None]
+Right: TypeAlias = Callable[..., Any]
+"""The function of the product that a bug replaces."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -24,7 +29,7 @@ class Bug:
     """The simulator detects the bug with one of this many seeds, from 1 on."""
     options: dict[str, str]
     """The options that replace those of the seeds."""
-    plant: Callable[[Patch], None]
+    plant: Plant
 
 
 CATALOGUE: Final[dict[str, Bug]] = {}
@@ -35,6 +40,9 @@ CALM: Final[dict[str, object]] = dict.fromkeys(sorted(set().union(*FAULT_GROUPS)
 
 SMALL: Final = CALM | {"peers": 3, "spares": 0, "clients": 2, "holders": 0, "chaos_s": 8, "election_heartbeats": 5}
 """The same, in a short run of a small cluster."""
+
+LAGGING: Final = SMALL | {"snapshot_log_entries": 8, "trailing_entries": 1, "think_s": 0.1, "partitions": 0.7}
+"""The same, with followers that need snapshots."""
 
 _USUAL: Final = {
     "start": "members",
@@ -49,12 +57,10 @@ _USUAL: Final = {
 """Most bugs need a cluster with disks that works most of the time."""
 
 
-def bug(
-    options: dict[str, object] | None = None, /, *, seeds: int = 20, **others: object
-) -> Callable[[Callable[[Patch], None]], Callable[[Patch], None]]:
+def bug(options: dict[str, object] | None = None, /, *, seeds: int = 20, **others: object) -> Callable[[Plant], Plant]:
     """Enter a function in the catalogue, by its name with hyphens; its docstring says what is wrong."""
 
-    def enter(plant: Callable[[Patch], None]) -> Callable[[Patch], None]:
+    def enter(plant: Plant) -> Plant:
         name = plant.__name__.replace("_", "-")
         described = {option: str(value) for option, value in {**_USUAL, **(options or {}), **others}.items()}
         CATALOGUE[name] = Bug(name, (plant.__doc__ or "").strip(), seeds, described, plant)
@@ -63,18 +69,33 @@ def bug(
     return enter
 
 
+def replaces(owner: object, name: str) -> Callable[[Callable[..., object]], Plant]:
+    """Make a bug of a function that takes the place of ``owner.name``. Its first argument is the replaced function."""
+
+    def make(wrong: Callable[..., object]) -> Plant:
+        @functools.wraps(wrong)
+        def plant(patch: Patch) -> None:
+            right: Right = patch.set(owner, name, lambda *arguments, **named: wrong(right, *arguments, **named))
+
+        return plant
+
+    return make
+
+
 @contextlib.contextmanager
-def planted(name: str) -> Iterator[Bug]:
-    """Put a bug into the code for a block. Raises KeyError if it is not in the catalogue."""
-    found = CATALOGUE[name]
+def planted(name: str | None) -> Iterator[Bug | None]:
+    """Put a bug into the code for a block, unless the name is None. Raises KeyError if it is not in the catalogue."""
+    found = None if name is None else CATALOGUE[name]
     with Patch() as patch:
-        found.plant(patch)
+        if found is not None:
+            found.plant(patch)
         yield found
 
 
 def find(name: str, seeds: Iterable[int] | None = None) -> Report | None:
     """The first run that detects the bug; None if no seed does."""
-    with planted(name) as found:
+    found = CATALOGUE[name]
+    with planted(name):
         for seed in seeds if seeds is not None else range(1, found.seeds + 1):
             report = run(Options.draw(seed).with_values(found.options))
             if report.failure is not None:

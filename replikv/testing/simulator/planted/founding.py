@@ -1,11 +1,8 @@
 """Bugs of the first start, and of the identity of a cluster."""
 
-# ruff: noqa: ARG001, ARG005 - a replacement has the parameters of the original
-
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
 
 from replikv.peer import connections
 from replikv.peer.membership.admission import Admission
@@ -14,10 +11,8 @@ from replikv.peer.membership.founding import Founding
 from replikv.peer.membership.gathering import Gathering
 from replikv.raft.membership import Membership
 from replikv.testing.simulator.patching import Patch
-from replikv.testing.simulator.planted.catalogue import SMALL, bug
+from replikv.testing.simulator.planted.catalogue import SMALL, Right, bug, replaces
 from replikv.transport.base import Hello
-
-__all__: list[str] = []
 
 
 @bug(SMALL, start="both", disaster="majority", chaos_s=1)
@@ -29,24 +24,23 @@ def found_without_asking(patch: Patch) -> None:
 @bug(SMALL, start="both", disaster="majority", chaos_s=1)
 def found_without_a_missing_member(patch: Patch) -> None:
     """With join=, too, a majority without data founds a cluster after some time."""
-    right: Any = patch.set(Founding, "__init__", lambda *arguments, asks: right(*arguments, asks=False))
+    right: Right = patch.set(Founding, "__init__", lambda *arguments, asks: right(*arguments, asks=False))
 
 
 @bug(SMALL, start="expect", peers=2, spares=1, disaster="majority", chaos_s=1)
 def found_while_an_address_is_silent(patch: Patch) -> None:
     """The expected number of processes founds a cluster, although a further one does not answer."""
-    right: Any = patch.set(Gathering, "_found", lambda self, hellos, silent: right(self, hellos, []))
+    right: Right = patch.set(Gathering, "_found", lambda self, hellos, silent: right(self, hellos, []))
 
 
 @bug(SMALL, start="expect", peers=2, spares=3, name_age_s=2, chaos_s=4)
-def found_with_any_that_are_enough(patch: Patch) -> None:
+@replaces(Gathering, "_found")
+def found_with_any_that_are_enough(
+    right: Right, self: Gathering, hellos: Sequence[Hello], silent: Sequence[str]
+) -> Membership | None:
     """Each process founds a cluster with the first ones that answer, without an agreement."""
-
-    def wrong(self: Gathering, hellos: Sequence[Hello], silent: Sequence[str]) -> Membership | None:
-        found = [*dict.fromkeys((one.node_id, one.address, one.incarnation) for one in (self.hello(), *hellos))]
-        return founded_by(found[: self._expect]) if len(found) >= self._expect else None
-
-    patch.set(Gathering, "_found", wrong)
+    found = [*dict.fromkeys((one.node_id, one.address, one.incarnation) for one in (self.hello(), *hellos))]
+    return founded_by(found[: self._expect]) if len(found) >= self._expect else None
 
 
 @bug(SMALL, disaster="neighbour", chaos_s=1)

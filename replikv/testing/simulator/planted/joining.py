@@ -1,10 +1,6 @@
 """Bugs of peers that join, return, move or are removed."""
 
-# ruff: noqa: ARG001, ARG005 - a replacement has the parameters of the original
-
 from __future__ import annotations
-
-from typing import Any
 
 from replikv.errors import RemovedError
 from replikv.peer.membership import lifecycle, voters
@@ -17,10 +13,8 @@ from replikv.peer.runtime import Runtime
 from replikv.storage import disk
 from replikv.storage.meta import forget_incarnation
 from replikv.testing.simulator.patching import Patch
-from replikv.testing.simulator.planted.catalogue import SMALL, bug
+from replikv.testing.simulator.planted.catalogue import SMALL, Right, bug, replaces
 from replikv.transport.base import Hello
-
-__all__: list[str] = []
 
 
 @bug(SMALL, start="both", lost_disks=1, transfers=1)
@@ -36,21 +30,17 @@ def admit_a_peer_that_has_lost_its_disk(patch: Patch) -> None:
 
 
 @bug(SMALL, spares=2, changes=1, cuts_in_writes=1, loss=0.1)
-def draw_an_incarnation_at_each_start(patch: Patch) -> None:
+@replaces(disk.DiskStorage, "draw_incarnation")
+def draw_an_incarnation_at_each_start(right: Right, self: disk.DiskStorage) -> str:
     """A peer that has crashed while it joined is a stranger with the node id of a member."""
-
-    def wrong(self: disk.DiskStorage) -> str:
-        forget_incarnation(self._filesystem, self._directory)
-        drawn: str = right(self)
-        return drawn
-
-    right = patch.set(disk.DiskStorage, "draw_incarnation", wrong)
+    forget_incarnation(self._filesystem, self._directory)
+    return right(self)
 
 
 @bug(SMALL, spares=2, changes=1)
 def send_a_newcomer_any_snapshot(patch: Patch) -> None:
     """The first snapshot of a new member may be older than the entry that adds it."""
-    right: Any = patch.set(
+    right: Right = patch.set(
         Runtime, "send_first_snapshot", lambda self, channel, node_id, index: right(self, channel, node_id, 1)
     )
 
@@ -92,10 +82,7 @@ def remove_one_of_three_voters(patch: Patch) -> None:
 
 
 @bug(SMALL, changes=2)
-def confirm_a_change_when_it_is_proposed(patch: Patch) -> None:
+@replaces(MembershipChanges, "_wait_final")
+async def confirm_a_change_when_it_is_proposed(right: Right, self: MembershipChanges, index: int, term: int) -> Answer:
     """A removal is confirmed before it is committed."""
-
-    async def wrong(self: MembershipChanges, index: int, term: int) -> Answer:
-        return self._accepted()
-
-    patch.set(MembershipChanges, "_wait_final", wrong)
+    return self._accepted()

@@ -1,10 +1,9 @@
 """Bugs of the replicated state: the map, its history, transactions, sessions, and their snapshots."""
 
-# ruff: noqa: ARG005 - a replacement has the parameters of the original
-
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
+from typing import Any
 
 import trio
 
@@ -19,54 +18,32 @@ from replikv.machine.sessions import Sessions
 from replikv.peer.applier import Applier
 from replikv.store.watches.selection import Selection
 from replikv.testing.simulator.patching import Patch
-from replikv.testing.simulator.planted.catalogue import SMALL, bug
-
-__all__: list[str] = []
+from replikv.testing.simulator.planted.catalogue import SMALL, Right, bug, replaces
 
 
 @bug(snapshot_log_entries=10, trailing_entries=1, partitions=0.5, crashes=0.3)
-def drop_the_session_table_from_snapshots(patch: Patch) -> None:
+@replaces(Sessions, "snapshot")
+def drop_the_session_table_from_snapshots(right: Right, self: Sessions) -> Iterator[bytes]:
     """A replica that is restored from a snapshot has no sessions."""
-
-    def wrong(self: Sessions) -> Iterator[bytes]:
-        return iter([next(iter(right(self)))])
-
-    right = patch.set(Sessions, "snapshot", wrong)
+    return iter([next(iter(right(self)))])
 
 
 @bug(partitions=0.5, loss=0.1, clients=8, think_s=0.1)
-def apply_a_retry_twice(patch: Patch) -> None:
+@replaces(Sessions, "answer")
+def apply_a_retry_twice(right: Right, self: Sessions, position: int, session: int, sequence: int, *more: Any) -> bytes:
     """A repeated command is applied again (raftos#2, ra#145)."""
-
-    def wrong(
-        self: Sessions,
-        position: int,
-        session_id: int,
-        sequence: int,
-        below: int,
-        execute: Callable[[bytes, int], bytes],
-        command: bytes,
-        offset: int,
-    ) -> bytes:
-        session = self.table.get(session_id)
-        if session is not None:
-            session.results.pop(sequence, None)
-        result: bytes = right(self, position, session_id, sequence, below, execute, command, offset)
-        return result
-
-    right = patch.set(Sessions, "answer", wrong)
+    if session in self.table:
+        self.table[session].results.pop(sequence, None)
+    return right(self, position, session, sequence, *more)
 
 
 @bug(history_revisions=10, snapshot_log_entries=8, clients=8, think_s=0.1)
-def answer_by_what_is_pinned_here(patch: Patch) -> None:
+@replaces(Replica, "_apply")
+def answer_by_what_is_pinned_here(right: Right, self: Replica, command: bytes) -> bytes:
     """The result of a command depends on the old values that the process still holds."""
-
-    def wrong(self: Replica, command: bytes) -> bytes:
-        pinned = self.keyspace.pinned_bytes > 0
-        result: bytes = right(self, command)
-        return bytes([Status.FAILED]) if pinned and self.position % 10 == 0 else result
-
-    right = patch.set(Replica, "_apply", wrong)
+    pinned = self.keyspace.pinned_bytes > 0
+    result: bytes = right(self, command)
+    return bytes([Status.FAILED]) if pinned and self.position % 10 == 0 else result
 
 
 @bug(crashes=0.5)
@@ -78,8 +55,7 @@ def evict_sessions_by_the_local_clock(patch: Patch) -> None:
         now = trio.current_time()
         for session in [id_ for id_, one in self.table.items() if now - seen.setdefault(id(one), now) > 2.0]:
             del self.table[session]
-        registered: int = right(self, position, nonce, node_id)
-        return registered
+        return right(self, position, nonce, node_id)
 
     right = patch.set(Sessions, "register", wrong)
 
@@ -91,35 +67,26 @@ def take_a_snapshot_within_an_entry(patch: Patch) -> None:
 
 
 @bug(snapshot_log_entries=8, trailing_entries=1, crashes=0.3, clients=8, think_s=0.1)
-def let_the_map_go_on_in_a_snapshot(patch: Patch) -> None:
+@replaces(history, "_chunks")
+def let_the_map_go_on_in_a_snapshot(right: Right, keyspace: Keyspace, pin: Pin, _: int) -> Iterator[bytes]:
     """A snapshot has the map at the time when its first chunk is read, not at the time of the call."""
-
-    def wrong(keyspace: Keyspace, pin: Pin, _: int) -> Iterator[bytes]:
-        yield from right(keyspace, pin, keyspace.revision)
-
-    right = patch.set(history, "_chunks", wrong)
+    yield from right(keyspace, pin, keyspace.revision)
 
 
 @bug(snapshot_log_entries=10, trailing_entries=1, crashes=0.3)
-def forget_the_position_in_a_snapshot(patch: Patch) -> None:
+@replaces(Restorer, "finish")
+def forget_the_position_in_a_snapshot(right: Right, self: Restorer) -> None:
     """A replica that is restored from a snapshot counts commands from 0, and so assigns other session ids."""
-
-    def wrong(self: Restorer) -> None:
-        right(self)
-        self._replica.position = 0
-
-    right = patch.set(Restorer, "finish", wrong)
+    right(self)
+    self._replica.position = 0
 
 
 @bug(snapshot_log_entries=10, trailing_entries=1, crashes=0.3)
-def forget_the_limits_in_a_snapshot(patch: Patch) -> None:
+@replaces(Restorer, "finish")
+def forget_the_limits_in_a_snapshot(right: Right, self: Restorer) -> None:
     """A replica that is restored from a snapshot has the limits of a new cluster."""
-
-    def wrong(self: Restorer) -> None:
-        right(self)
-        self._replica.governance = self._replica.map.governance = type(self._governance)()
-
-    right = patch.set(Restorer, "finish", wrong)
+    right(self)
+    self._replica.governance = self._replica.map.governance = type(self._governance)()
 
 
 @bug(clients=8, think_s=0.1)
@@ -135,76 +102,58 @@ def let_any_comparison_hold(patch: Patch) -> None:
 
 
 @bug(clients=8, think_s=0.1, history_revisions=10)
-def increment_what_was_there(patch: Patch) -> None:
+@replaces(KeyValue, "_increment")
+def increment_what_was_there(right: Right, self: KeyValue, data: bytes, offset: int) -> bytes:
     """An increment adds to an older value of the key."""
-
-    def wrong(self: KeyValue, data: bytes, offset: int) -> bytes:
-        with Patch() as inner:
-            inner.set(Keyspace, "get", lambda self, key: self.version_at(key, max(self.floor, self.revision - 3)))
-            result: bytes = right(self, data, offset)
-        return result
-
-    right = patch.set(KeyValue, "_increment", wrong)
+    with Patch() as inner:
+        inner.set(Keyspace, "get", lambda self, key: self.version_at(key, max(self.floor, self.revision - 3)))
+        return right(self, data, offset)
 
 
 @bug(history_revisions=10, clients=8, think_s=0.1)
-def lose_a_live_key_to_compaction(patch: Patch) -> None:
+@replaces(Keyspace, "compact")
+def lose_a_live_key_to_compaction(right: Right, self: Keyspace, revision: int) -> int:
     """Compaction also removes the newest record of a key, if it is old enough."""
-
-    def wrong(self: Keyspace, revision: int) -> int:
-        floor: int = right(self, revision)
-        for key in self.first_keys(KeyRange(), 1):
-            records = self._records[hash(key) >> keyspace._SHARD]
-            if mod_revision_of(records[key]) <= floor:
-                del records[key]
-                self._live.remove(key)
-                self.key_count -= 1
-        return floor
-
-    right = patch.set(Keyspace, "compact", wrong)
+    floor: int = right(self, revision)
+    for key in self.first_keys(KeyRange(), 1):
+        records = self._records[hash(key) >> keyspace._SHARD]
+        if mod_revision_of(records[key]) <= floor:
+            del records[key]
+            self._live.remove(key)
+            self.key_count -= 1
+    return floor
 
 
 @bug(history_revisions=10, crashes=0.3, clients=8, think_s=0.1)
-def go_on_with_a_watch_behind_a_gap(patch: Patch) -> None:
+@replaces(Keyspace, "changes_since")
+def go_on_with_a_watch_behind_a_gap(right: Right, self: Keyspace, revision: int) -> Iterator[tuple[int, Changes]]:
     """A watch from a compacted revision skips the missing changes without an error (etcd#15271)."""
-
-    def wrong(self: Keyspace, revision: int) -> Iterator[tuple[int, Changes]]:
-        return self._changes(max(revision, self.floor), self.revision)
-
-    patch.set(Keyspace, "changes_since", wrong)
+    return self._changes(max(revision, self.floor), self.revision)
 
 
 @bug()
-def tell_a_watch_the_last_change_again(patch: Patch) -> None:
+@replaces(Keyspace, "changes_since")
+def tell_a_watch_the_last_change_again(right: Right, self: Keyspace, revision: int) -> Iterator[tuple[int, Changes]]:
     """A watch that continues after a revision repeats the changes of that revision (etcd#17247)."""
-
-    def wrong(self: Keyspace, revision: int) -> Iterator[tuple[int, Changes]]:
-        self._require(revision)
-        return self._changes(max(revision - 1, self.floor), self.revision)
-
-    patch.set(Keyspace, "changes_since", wrong)
+    self._require(revision)
+    return self._changes(max(revision - 1, self.floor), self.revision)
 
 
 @bug(clients=8, think_s=0.1)
-def tell_no_previous_value(patch: Patch) -> None:
+@replaces(Keyspace, "_changes")
+def tell_no_previous_value(right: Right, self: Keyspace, revision: int, last: int) -> Iterator[tuple[int, Changes]]:
     """A change has no previous value."""
-
-    def wrong(self: Keyspace, revision: int, last: int) -> Iterator[tuple[int, Changes]]:
-        for number, changes in right(self, revision, last):
-            yield number, tuple((key, record, None) for key, record, _ in changes)
-
-    right = patch.set(Keyspace, "_changes", wrong)
+    for number, changes in right(self, revision, last):
+        yield number, tuple((key, record, None) for key, record, _ in changes)
 
 
 @bug(clients=8, think_s=0.1)
-def keep_the_mark_of_a_creation(patch: Patch) -> None:
+@replaces(keyspace, "pack_record")
+def keep_the_mark_of_a_creation(
+    right: Right, value: bytes | None, create: int, mod: int, version: int, lease: int
+) -> Record:
     """A new key has a create revision that is too low, as if it had existed before."""
-
-    def wrong(value: bytes | None, create: int, mod: int, version: int, lease: int) -> Record:
-        record: Record = right(value, create - 1 if create == mod else create, mod, version, lease)
-        return record
-
-    right = patch.set(keyspace, "pack_record", wrong)
+    return right(value, create - 1 if create == mod else create, mod, version, lease)
 
 
 @bug(watchers=4)

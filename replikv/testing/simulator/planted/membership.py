@@ -1,7 +1,5 @@
 """Bugs of membership changes, joint configurations and learners."""
 
-# ruff: noqa: ARG005 - a replacement has the parameters of the original
-
 from __future__ import annotations
 
 import dataclasses
@@ -14,9 +12,7 @@ from replikv.raft.progress import Tracker
 from replikv.raft.quorum import committed_index, vote_result
 from replikv.raft.stable import MemoryStorage
 from replikv.testing.simulator.patching import Patch
-from replikv.testing.simulator.planted.catalogue import SMALL, bug
-
-__all__: list[str] = []
+from replikv.testing.simulator.planted.catalogue import SMALL, Right, bug, replaces
 
 
 @bug(seeds=30, changes=0.8, partitions=0.3, spares=2, peers=4, bit_flips=0)
@@ -32,31 +28,25 @@ def forget_the_outgoing_voters_in_elections(patch: Patch) -> None:
 
 
 @bug(seeds=30, changes=1, spares=2, crashes=0.5, snapshot_log_entries=8, peers=5, bit_flips=0)
-def forget_the_outgoing_voters_at_restart(patch: Patch) -> None:
+@replaces(MemoryStorage, "initial_state")
+def forget_the_outgoing_voters_at_restart(right: Right, self: MemoryStorage) -> tuple[HardState, Membership]:
     """A peer that starts from a snapshot of a joint configuration has lost the outgoing voters."""
-
-    def wrong(self: MemoryStorage) -> tuple[HardState, Membership]:
-        hard_state, membership = right(self)
-        if not membership.joint:
-            return hard_state, membership
-        left = membership.outgoing - membership.voters
-        members = {one: record for one, record in membership.members.items() if one not in left}
-        return hard_state, dataclasses.replace(
-            membership, outgoing=frozenset(), learners_next=frozenset(), auto_leave=False, members=members
-        )
-
-    right = patch.set(MemoryStorage, "initial_state", wrong)
+    hard_state, membership = right(self)
+    if not membership.joint:
+        return hard_state, membership
+    left = membership.outgoing - membership.voters
+    members = {one: record for one, record in membership.members.items() if one not in left}
+    return hard_state, dataclasses.replace(
+        membership, outgoing=frozenset(), learners_next=frozenset(), auto_leave=False, members=members
+    )
 
 
 @bug(changes=0.8, spares=2, bit_flips=0)
-def let_a_learners_ack_count(patch: Patch) -> None:
+@replaces(progress.Tracker, "committed_index")
+def let_a_learners_ack_count(right: Right, self: progress.Tracker) -> int:
     """The acknowledgements of learners count for the majority."""
-
-    def wrong(self: progress.Tracker) -> int:
-        matches = sorted((one.match for one in self.progress.values()), reverse=True)
-        return matches[len(self.membership.voters) // 2] if matches else 0
-
-    patch.set(progress.Tracker, "committed_index", wrong)
+    matches = sorted((one.match for one in self.progress.values()), reverse=True)
+    return matches[len(self.membership.voters) // 2] if matches else 0
 
 
 @bug(changes=4, spares=2, peers=5, write_s=0.05, bit_flips=0)
@@ -66,51 +56,40 @@ def let_a_second_change_in(patch: Patch) -> None:
 
 
 @bug(changes=4, spares=2, peers=5, depositions=0.5, write_s=0.05, bit_flips=0)
-def change_before_the_first_commit_of_the_term(patch: Patch) -> None:
+@replaces(Raft, "become_leader")
+def change_before_the_first_commit_of_the_term(right: Right, self: Raft) -> None:
     """A new leader accepts a change while its log may have an unapplied one (raft-dev, 2015; copycat#23)."""
-
-    def wrong(self: Raft) -> None:
-        right(self)
-        self.pending_membership_index = 0
-
-    right = patch.set(Raft, "become_leader", wrong)
+    right(self)
+    self.pending_membership_index = 0
 
 
 @bug(changes=0.8, spares=2, bit_flips=0)
-def change_several_voters_at_once(patch: Patch) -> None:
+@replaces(changer, "apply_change")
+def change_several_voters_at_once(
+    right: Right, membership: Membership, change: MembershipChange, index: int
+) -> Membership:
     """A change of several voters uses no joint configuration (thesis 4.3)."""
-
-    def wrong(membership: Membership, change: MembershipChange, index: int) -> Membership:
-        if membership.joint or not change.changes or change.only_updates:
-            changed: Membership = right(membership, change, index)
-            return changed
-        after = changer._Sets(membership)
-        after.take(change.changes)
-        return after.membership(membership, change.changes, index)
-
-    right = patch.set(changer, "apply_change", wrong)
+    if membership.joint or not change.changes or change.only_updates:
+        return right(membership, change, index)
+    after = changer._Sets(membership)
+    after.take(change.changes)
+    return after.membership(membership, change.changes, index)
 
 
 @bug(SMALL, peers=5, changes=3, transfers=8, write_s=0.05, delay_s=0.02, heartbeat_s=0.1, calm_s=12, seeds=30)
-def leave_a_joint_configuration_at_once_or_never(patch: Patch) -> None:
+@replaces(reconfiguration, "leave_if_due")
+def leave_a_joint_configuration_at_once_or_never(right: Right, raft: Raft) -> None:
     """Only the leader at its begin leaves a joint configuration, and only without a transfer (etcd#12136)."""
-
-    def wrong(raft: Raft) -> None:
-        if raft.membership_index == raft.log.applied:
-            right(raft)
-
-    right = patch.set(reconfiguration, "leave_if_due", wrong)
+    if raft.membership_index == raft.log.applied:
+        right(raft)
 
 
 @bug(seeds=30, changes=0.8, spares=2, bit_flips=0)
-def keep_counting_who_was_removed(patch: Patch) -> None:
+@replaces(Tracker, "switch")
+def keep_counting_who_was_removed(right: Right, self: Tracker, membership: Membership, next_index: int) -> None:
     """Removed voters still count for the majority (thesis 4.2)."""
-
-    def wrong(self: Tracker, membership: Membership, next_index: int) -> None:
-        removed = self.membership.voters - membership.ids
-        right(self, dataclasses.replace(membership, voters=membership.voters | removed), next_index)
-
-    right = patch.set(Tracker, "switch", wrong)
+    removed = self.membership.voters - membership.ids
+    right(self, dataclasses.replace(membership, voters=membership.voters | removed), next_index)
 
 
 @bug(changes=0.8, spares=2, peers=3, bit_flips=0)

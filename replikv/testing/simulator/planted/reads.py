@@ -1,10 +1,9 @@
 """Bugs of linearizable reads, by ReadIndex and under a lease."""
 
-# ruff: noqa: ARG001, ARG005 - a replacement has the parameters of the original
-
 from __future__ import annotations
 
 import math
+from typing import Final
 
 from replikv.peer.driver import Driver
 from replikv.raft import reads, replication
@@ -12,9 +11,9 @@ from replikv.raft.core import Raft
 from replikv.raft.reads import ReadLease
 from replikv.raft.roles import Role
 from replikv.testing.simulator.patching import Patch
-from replikv.testing.simulator.planted.catalogue import CALM, SMALL, bug
+from replikv.testing.simulator.planted.catalogue import CALM, SMALL, Right, bug, replaces
 
-__all__: list[str] = []
+_READING: Final = {"reads": 0.9, "clients": 8, "think_s": 0.1}
 
 
 @bug(seeds=40, clients=8, think_s=0.1, crashes=0.5, partitions=0.5)
@@ -29,63 +28,32 @@ def answer_reads_without_asking(patch: Patch) -> None:
     patch.set(reads, "add_read", lambda raft, asker, context: reads._answer(raft, asker, context, raft.log.committed))
 
 
-@bug(CALM | {"peers": 3, "depositions": 0.3, "late": 0.1, "reads": 0.9, "clients": 8, "think_s": 0.1})
-def answer_reads_at_the_index_of_their_answer(patch: Patch) -> None:
+@bug(CALM | _READING, peers=3, depositions=0.3, late=0.1)
+@replaces(Raft, "read_index")
+def answer_reads_at_the_index_of_their_answer(right: Right, self: Raft, context: int) -> bool:
     """A follower answers reads at its own commit index, without the leader (thesis 6.4)."""
-
-    def wrong(self: Raft, context: int) -> bool:
-        if self.role is Role.LEADER:
-            reads.add_read(self, self.id, context)
-        else:
-            reads._answer(self, self.id, context, self.log.committed)
-        return True
-
-    patch.set(Raft, "read_index", wrong)
+    if self.role is Role.LEADER:
+        reads.add_read(self, self.id, context)
+    else:
+        reads._answer(self, self.id, context, self.log.committed)
+    return True
 
 
-@bug(
-    SMALL,
-    depositions=1,
-    late=0.3,
-    heartbeat_s=0.05,
-    reads=0.9,
-    clients=8,
-    think_s=0.1,
-    request_timeout_s=0.5,
-    seeds=100,
-)
-def confirm_reads_by_old_heartbeats(patch: Patch) -> None:
+@bug(SMALL | _READING, depositions=1, late=0.3, heartbeat_s=0.05, request_timeout_s=0.5, seeds=100)
+@replaces(reads, "acknowledge")
+def confirm_reads_by_old_heartbeats(right: Right, raft: Raft, node_id: str, position: int) -> None:
     """The answer to an old heartbeat confirms newer reads (etcd's TestReadOnlyDuplicateRequest)."""
-
-    def wrong(raft: Raft, node_id: str, position: int) -> None:
-        right(raft, node_id, raft.reads.position)
-
-    right = patch.set(reads, "acknowledge", wrong)
+    right(raft, node_id, raft.reads.position)
 
 
-@bug(
-    CALM
-    | {
-        "peers": 5,
-        "partitions": 1.5,
-        "heartbeat_s": 0.1,
-        "election_heartbeats": 10,
-        "reads": 0.9,
-        "clients": 8,
-        "think_s": 0.1,
-    },
-    seeds=60,
-)
-def confirm_reads_by_one_answer(patch: Patch) -> None:
+@bug(CALM | _READING, peers=5, partitions=1.5, heartbeat_s=0.1, election_heartbeats=10, seeds=60)
+@replaces(reads, "_confirmed_position")
+def confirm_reads_by_one_answer(right: Right, raft: Raft) -> int:
     """One answer to a heartbeat confirms reads, without a majority (thesis 6.4, step 3)."""
-
-    def wrong(raft: Raft) -> int:
-        return max((position for node, position in raft.reads.acknowledged.items() if node != raft.id), default=0)
-
-    patch.set(reads, "_confirmed_position", wrong)
+    return max((position for node, position in raft.reads.acknowledged.items() if node != raft.id), default=0)
 
 
-@bug(CALM | {"peers": 3, "depositions": 0.3, "lease_reads": True, "reads": 0.9, "clients": 8, "think_s": 0.1})
+@bug(CALM | _READING, peers=3, depositions=0.3, lease_reads=True)
 def keep_the_lease_of_a_deposed_leader(patch: Patch) -> None:
     """A read lease does not expire: it lasts until the leader learns of a newer term (thesis 6.4.1; tikv#964)."""
     patch.set(ReadLease, "holds", lambda self, now: now is not None and self.expires > -math.inf)

@@ -1,7 +1,5 @@
 """Bugs of the log, of its replication, and of the commit index."""
 
-# ruff: noqa: ARG001, ARG005 - a replacement has the parameters of the original
-
 from __future__ import annotations
 
 from typing import Any
@@ -11,72 +9,55 @@ from replikv.raft import leader, progress, reads, replication
 from replikv.raft.core import Raft
 from replikv.raft.entries import NO_NODE, EntryKind, SnapshotMetadata
 from replikv.raft.log import RaftLog
-from replikv.raft.messages import (
-    AppendEntries,
-    AppendEntriesResponse,
-    Heartbeat,
-    HeartbeatResponse,
-    Message,
-)
+from replikv.raft.messages import AppendEntries, AppendEntriesResponse, Heartbeat, HeartbeatResponse, Message
 from replikv.raft.node import RawNode
 from replikv.raft.progress import Progress, ProgressState
 from replikv.raft.roles import Role
 from replikv.raft.unstable import Unstable
 from replikv.testing.simulator.patching import Patch
-from replikv.testing.simulator.planted.catalogue import SMALL, bug
-
-__all__: list[str] = []
+from replikv.testing.simulator.planted.catalogue import LAGGING, SMALL, Right, bug, replaces
 
 
 @bug(seeds=40, peers=5, clients=8, think_s=0.1, partitions=1.5, crashes=0.5, message_bytes_max=100, bit_flips=0)
-def commit_earlier_terms_by_counting(patch: Patch) -> None:
+@replaces(replication, "maybe_commit")
+def commit_earlier_terms_by_counting(right: Right, raft: Raft) -> bool:
     """A leader commits entries of earlier terms when a majority has them (paper, figure 8; logcabin#44)."""
-
-    def wrong(raft: Raft) -> bool:
-        index = raft.tracker.committed_index()
-        if index <= raft.log.committed:
-            return False
-        raft.log.commit_to(index)
-        return True
-
-    patch.set(replication, "maybe_commit", wrong)
+    index = raft.tracker.committed_index()
+    if index <= raft.log.committed:
+        return False
+    raft.log.commit_to(index)
+    return True
 
 
 @bug(SMALL, depositions=2, transfers=2, clients=6, think_s=0.1, snapshot_log_entries=400, seeds=60)
-def skip_the_log_matching_check(patch: Patch) -> None:
+@replaces(RaftLog, "maybe_append")
+def skip_the_log_matching_check(
+    right: Right, self: RaftLog, index: int, term: int, entries: Any, committed: int
+) -> int | None:
     """A follower appends entries without a check of the previous term (5.3)."""
-
-    def wrong(self: RaftLog, index: int, term: int, entries: Any, committed: int) -> int | None:
-        if self.first_index() - 1 <= index <= self.last_index():
-            term = self.term(index)
-        found: int | None = right(self, index, term, entries, committed)
-        return found
-
-    right = patch.set(RaftLog, "maybe_append", wrong)
+    if self.first_index() - 1 <= index <= self.last_index():
+        term = self.term(index)
+    return right(self, index, term, entries, committed)
 
 
 @bug(reorder=True, duplication=0.1)
-def truncate_without_a_conflict(patch: Patch) -> None:
+@replaces(RaftLog, "find_conflict")
+def truncate_without_a_conflict(right: Right, self: RaftLog, entries: Any) -> int:
     """A late AppendEntries truncates the log without a conflict (5.3; akka-raft#66)."""
-
-    def wrong(self: RaftLog, entries: Any) -> int:
-        # The first entry counts as one that conflicts, unless it is committed.
-        return next((entry.index for entry in entries if entry.index > self.committed), 0)
-
-    patch.set(RaftLog, "find_conflict", wrong)
+    # The first entry counts as one that conflicts, unless it is committed.
+    return next((entry.index for entry in entries if entry.index > self.committed), 0)
 
 
 @bug(reorder=True, late=0.05, clients=8, think_s=0.1)
-def truncate_on_a_reordered_append(patch: Patch) -> None:
+@replaces(RaftLog, "maybe_append")
+def truncate_on_a_reordered_append(
+    right: Right, self: RaftLog, index: int, term: int, entries: Any, committed: int
+) -> int | None:
     """A follower truncates its log after the last entry of a message, also if later entries came first (5.3)."""
-
-    def wrong(self: RaftLog, index: int, term: int, entries: Any, committed: int) -> int | None:
-        last: int | None = right(self, index, term, entries, committed)
-        if last is not None and entries and self.committed < last < self.last_index():
-            self.append(entries[-1:])
-        return last
-
-    right = patch.set(RaftLog, "maybe_append", wrong)
+    last: int | None = right(self, index, term, entries, committed)
+    if last is not None and entries and self.committed < last < self.last_index():
+        self.append(entries[-1:])
+    return last
 
 
 @bug(seeds=30, depositions=0.5, clients=8, think_s=0.1)
@@ -86,8 +67,7 @@ def append_after_step_down(patch: Patch) -> None:
 
     def wrong(raft: Raft, data: bytes, kind: EntryKind) -> int:
         if kind != EntryKind.COMMANDS:
-            index: int = right(raft, data, kind)
-            return index
+            return right(raft, data, kind)
         waiting.setdefault(raft, []).append((data, kind))
         return raft.log.last_index() + 1
 
@@ -103,172 +83,125 @@ def append_after_step_down(patch: Patch) -> None:
 
 
 @bug(depositions=0.5, clients=8, think_s=0.1, write_s=0.05)
-def write_nothing_twice(patch: Patch) -> None:
+@replaces(Unstable, "truncate_and_append")
+def write_nothing_twice(right: Right, self: Unstable, entries: Any) -> None:
     """Entries that replace others during their write are never written (etcd: offsetInProgress)."""
-
-    def wrong(self: Unstable, entries: Any) -> None:
-        given = self.offset_in_progress
-        right(self, entries)
-        self.offset_in_progress = max(self.offset_in_progress, min(given, self.offset + len(self.entries)))
-
-    right = patch.set(Unstable, "truncate_and_append", wrong)
+    given = self.offset_in_progress
+    right(self, entries)
+    self.offset_in_progress = max(self.offset_in_progress, min(given, self.offset + len(self.entries)))
 
 
 @bug()
-def count_half_as_a_majority(patch: Patch) -> None:
+@replaces(progress, "joint_committed_index")
+def count_half_as_a_majority(right: Right, voters: Any, outgoing: Any, match: Any) -> int:
     """The majority is one voter too small (openraft#1802)."""
-
-    def wrong(voters: Any, outgoing: Any, match: Any) -> int:
-        acknowledged = sorted((match.get(voter, 0) for voter in voters), reverse=True)
-        return int(acknowledged[max(len(acknowledged) // 2 - 1, 0)])
-
-    patch.set(progress, "joint_committed_index", wrong)
+    acknowledged = sorted((match.get(voter, 0) for voter in voters), reverse=True)
+    return int(acknowledged[max(len(acknowledged) // 2 - 1, 0)])
 
 
 @bug(peers=1, spares=0)
-def acknowledge_alone_before_the_sync(patch: Patch) -> None:
+@replaces(replication, "append")
+def acknowledge_alone_before_the_sync(right: Right, raft: Raft, data: bytes, kind: EntryKind) -> int:
     """A cluster of one commits entries before they are durable (etcd#14370)."""
-
-    def wrong(raft: Raft, data: bytes, kind: EntryKind) -> int:
-        index: int = right(raft, data, kind)
-        if raft.membership.voters == {raft.id} and not raft.membership.outgoing:
-            raft.tracker.progress[raft.id].maybe_update(index)
-            replication.maybe_commit(raft)
-        return index
-
-    right = patch.set(replication, "append", wrong)
+    index: int = right(raft, data, kind)
+    if raft.membership.voters == {raft.id} and not raft.membership.outgoing:
+        raft.tracker.progress[raft.id].maybe_update(index)
+        replication.maybe_commit(raft)
+    return index
 
 
 @bug(loss=0.1)
-def commit_beyond_what_matches(patch: Patch) -> None:
+@replaces(replication, "broadcast_heartbeat")
+def commit_beyond_what_matches(right: Right, raft: Raft) -> None:
     """A heartbeat carries a commit index above the follower's match index (figure 2; etcd's bcastHeartbeat)."""
-
-    def wrong(raft: Raft) -> None:
-        right(raft)
-        for message in raft.messages:
-            if isinstance(message, Heartbeat):
-                message.commit = raft.log.committed
-
-    right = patch.set(replication, "broadcast_heartbeat", wrong)
+    right(raft)
+    for message in raft.messages:
+        if isinstance(message, Heartbeat):
+            message.commit = raft.log.committed
 
 
 @bug(loss=0.05, late=0.02, reorder=True)
-def let_the_commit_index_go_back(patch: Patch) -> None:
+@replaces(RaftLog, "commit_to")
+def let_the_commit_index_go_back(right: Right, self: RaftLog, index: int) -> None:
     """A follower accepts a lower commit index (PySyncObj#166)."""
-
-    def wrong(self: RaftLog, index: int) -> None:
-        self.committed = max(min(index, self.last_index()), self.applying)
-
-    patch.set(RaftLog, "commit_to", wrong)
+    self.committed = max(min(index, self.last_index()), self.applying)
 
 
 @bug(late=0.05, reorder=True, duplication=0.1)
-def let_match_go_back(patch: Patch) -> None:
+@replaces(Progress, "maybe_update")
+def let_match_go_back(right: Right, self: Progress, index: int) -> bool:
     """A late acknowledgement lowers the match index (PySyncObj#167)."""
-
-    def wrong(self: Progress, index: int) -> bool:
-        if index < self.match:
-            self.match = index
-        return bool(right(self, index))
-
-    right = patch.set(Progress, "maybe_update", wrong)
+    if index < self.match:
+        self.match = index
+    return bool(right(self, index))
 
 
 @bug()
-def take_a_rejection_for_an_acknowledgement(patch: Patch) -> None:
+@replaces(leader, "_handle_reject")
+def take_a_rejection_for_an_acknowledgement(
+    right: Right, raft: Raft, known: Progress, message: AppendEntriesResponse
+) -> None:
     """A leader handles a rejection as an acknowledgement (5.3)."""
-
-    def wrong(raft: Raft, known: Progress, message: AppendEntriesResponse) -> None:
-        leader._handle_acknowledgement(raft, known, message)
-
-    patch.set(leader, "_handle_reject", wrong)
+    leader._handle_acknowledgement(raft, known, message)
 
 
 @bug(loss=0.1, peers=3)
-def send_again_for_proposals_only(patch: Patch) -> None:
+@replaces(leader, "step")
+def send_again_for_proposals_only(right: Right, raft: Raft, message: Message) -> None:
     """After the answer to a heartbeat, a leader does not repeat a lost probe (etcd#13951)."""
-
-    def wrong(raft: Raft, message: Message) -> None:
-        known = raft.tracker.progress.get(message.sender)
-        if isinstance(message, HeartbeatResponse) and known is not None:
-            known.recent_active = True
-            reads.acknowledge(raft, message.sender, message.read_position)
-        else:
-            right(raft, message)
-
-    right = patch.set(leader, "step", wrong)
+    known = raft.tracker.progress.get(message.sender)
+    if isinstance(message, HeartbeatResponse) and known is not None:
+        known.recent_active = True
+        reads.acknowledge(raft, message.sender, message.read_position)
+    else:
+        right(raft, message)
 
 
 @bug(loss=0.05, depositions=0.3, peers=3)
-def probe_the_same_place_again(patch: Patch) -> None:
+@replaces(Progress, "maybe_decrease_to")
+def probe_the_same_place_again(right: Right, self: Progress, rejected: int, hint: int) -> bool:
     """A leader repeats the same probe after a rejection, so a follower with a conflict never catches up (5.3)."""
-
-    def wrong(self: Progress, rejected: int, hint: int) -> bool:
-        self.paused = self.state is ProgressState.PROBE
-        return False
-
-    patch.set(Progress, "maybe_decrease_to", wrong)
+    self.paused = self.state is ProgressState.PROBE
+    return False
 
 
 @bug(SMALL, snapshot_log_entries=8, trailing_entries=1, partitions=0.5, crashes=0.3, think_s=0.1, calm_s=10)
-def send_what_is_left_of_a_purged_log(patch: Patch) -> None:
+@replaces(replication, "_send_snapshot")
+def send_what_is_left_of_a_purged_log(right: Right, raft: Raft, node_id: str, known: Progress) -> bool:
     """A follower that needs compacted entries receives the remaining ones instead of a snapshot (openraft)."""
-
-    def wrong(raft: Raft, node_id: str, known: Progress) -> bool:
-        first = raft.log.first_index()
-        known.next = first
-        raft.send(
-            AppendEntries(
-                to=node_id,
-                previous_index=first - 1,
-                previous_term=raft.log.term(first - 1),
-                entries=tuple(raft.log.entries(first, raft.config.message_bytes_max)),
-                commit=raft.log.committed,
-            )
+    first = raft.log.first_index()
+    known.next = first
+    raft.send(
+        AppendEntries(
+            to=node_id,
+            previous_index=first - 1,
+            previous_term=raft.log.term(first - 1),
+            entries=tuple(raft.log.entries(first, raft.config.message_bytes_max)),
+            commit=raft.log.committed,
         )
-        known.paused = True
-        return True
+    )
+    known.paused = True
+    return True
 
-    patch.set(replication, "_send_snapshot", wrong)
 
-
-@bug(
-    SMALL,
-    snapshot_log_entries=8,
-    trailing_entries=1,
-    partitions=0.7,
-    loss=0.15,
-    late=0.2,
-    transfers=2,
-    clients=4,
-    think_s=0.1,
-    write_s=0.05,
-    chaos_s=15,
-    seeds=30,
-)
-def take_an_older_snapshot(patch: Patch) -> None:
+@bug(LAGGING, loss=0.15, late=0.2, transfers=2, clients=4, write_s=0.05, chaos_s=15, seeds=30)
+@replaces(Raft, "restore")
+def take_an_older_snapshot(right: Right, self: Raft, snapshot: SnapshotMetadata) -> bool:
     """A snapshot replaces a log that is already further (section 7)."""
-
-    def wrong(self: Raft, snapshot: SnapshotMetadata) -> bool:
-        if self.role is not Role.FOLLOWER or self.id not in snapshot.membership.ids:
-            return False
-        self.log.committed = min(self.log.committed, snapshot.index)
-        self.log.restore(snapshot)
-        self.membership_index = snapshot.index
-        self.tracker.switch(snapshot.membership, self.log.last_index())
-        return True
-
-    patch.set(Raft, "restore", wrong)
+    if self.role is not Role.FOLLOWER or self.id not in snapshot.membership.ids:
+        return False
+    self.log.committed = min(self.log.committed, snapshot.index)
+    self.log.restore(snapshot)
+    self.membership_index = snapshot.index
+    self.tracker.switch(snapshot.membership, self.log.last_index())
+    return True
 
 
 @bug(write_s=0.05, clients=8, think_s=0.1)
-def apply_before_it_is_durable(patch: Patch) -> None:
+@replaces(RaftLog, "max_appliable_index")
+def apply_before_it_is_durable(right: Right, self: RaftLog) -> int:
     """Committed entries are applied before they are on this node's disk (thesis 10.2.1)."""
-
-    def wrong(self: RaftLog) -> int:
-        return self.applying if self.unstable.snapshot else self.committed
-
-    patch.set(RaftLog, "max_appliable_index", wrong)
+    return self.applying if self.unstable.snapshot else self.committed
 
 
 @bug(transfers=1, loss=0.1, partitions=0.2, peers=3, clients=8)
@@ -278,8 +211,7 @@ def drop_proposals_in_a_transfer(patch: Patch) -> None:
     def wrong(raft: Raft, data: bytes, kind: EntryKind) -> int:
         if raft.transferee != NO_NODE:
             return raft.log.last_index()
-        index: int = right(raft, data, kind)
-        return index
+        return right(raft, data, kind)
 
     right = patch.set(leader, "propose", wrong)
     patch.set(Proposals, "retry_overdue", lambda self, before_ticks: None)

@@ -1,7 +1,5 @@
 """Bugs of the write-ahead log, of snapshots, and of the calls to the disk."""
 
-# ruff: noqa: ARG005 - a replacement has the parameters of the original
-
 from __future__ import annotations
 
 from pathlib import Path
@@ -24,10 +22,7 @@ from replikv.storage.snapshotter import Snapshotter
 from replikv.storage.wal import Wal
 from replikv.testing.simulated_disk import SimulatedDisk
 from replikv.testing.simulator.patching import Patch
-from replikv.testing.simulator.planted.catalogue import SMALL, bug
-
-__all__: list[str] = []
-
+from replikv.testing.simulator.planted.catalogue import LAGGING, SMALL, Right, bug, replaces
 
 LONG_WRITES: Final[dict[str, object]] = {
     "clients": 20,
@@ -53,74 +48,56 @@ def skip_a_directory_sync(patch: Patch) -> None:
 
 
 @bug(failing_syncs=0.8, crashes=0.3)
-def retry_a_failed_sync(patch: Patch) -> None:
+@replaces(Wal, "write")
+def retry_a_failed_sync(right: Right, self: Wal, writes: Any) -> None:
     """After a failed sync the write is repeated, as if nothing was lost (fsyncgate)."""
-
-    def wrong(self: Wal, writes: Any) -> None:
-        for _ in range(3):
-            try:
-                right(self, writes)
-            except Exception:  # the bug
-                self._failure = None
-                continue
-            return
-        right(self, writes)
-
-    right = patch.set(Wal, "write", wrong)
+    for _ in range(3):
+        try:
+            right(self, writes)
+        except Exception:  # the bug
+            self._failure = None
+            continue
+        return
+    right(self, writes)
 
 
 @bug(snapshot_log_entries=8, trailing_entries=1, segment_bytes=2048, crashes=0.8)
-def delete_segments_before_the_snapshot_is_durable(patch: Patch) -> None:
+@replaces(Driver, "_begin_snapshot")
+def delete_segments_before_the_snapshot_is_durable(right: Right, self: Driver) -> None:
     """The log is compacted when a snapshot begins, not when it is durable (canonical/raft#199)."""
-
-    def wrong(self: Driver) -> None:
-        busy = self.taker.busy
-        right(self)
-        if self.taker.busy and not busy:
-            self._storage._wal.release(self.applier.index)  # type: ignore[attr-defined]
-
-    right = patch.set(Driver, "_begin_snapshot", wrong)
+    busy = self.taker.busy
+    right(self)
+    if self.taker.busy and not busy:
+        self._storage._wal.release(self.applier.index)  # type: ignore[attr-defined]
 
 
 @bug(crashes=0.5)
-def lose_the_hard_state(patch: Patch) -> None:
+@replaces(DiskStorage, "write")
+def lose_the_hard_state(right: Right, self: DiskStorage, writes: Any) -> None:
     """Only entries are written; term and vote stay in memory (PySyncObj)."""
-
-    def wrong(self: DiskStorage, writes: Any) -> None:
-        right(self, [Write(None, write.entries, write.snapshot) for write in writes])
-
-    right = patch.set(DiskStorage, "write", wrong)
+    right(self, [Write(None, write.entries, write.snapshot) for write in writes])
 
 
 @bug(LONG_WRITES, segment_bytes=8192, cuts_in_writes=1)
-def refuse_a_torn_tail(patch: Patch) -> None:
+@replaces(recovery, "judge_tail")
+def refuse_a_torn_tail(right: Right, *arguments: Any) -> Tail:
     """An incomplete last frame after a power cut counts as damage (etcd#5230)."""
-
-    def wrong(*arguments: Any) -> Tail:
-        return Tail.CLEAN if judge_tail(*arguments) is Tail.CLEAN else Tail.DAMAGED
-
-    patch.set(recovery, "judge_tail", wrong)
+    return Tail.CLEAN if judge_tail(*arguments) is Tail.CLEAN else Tail.DAMAGED
 
 
 @bug(SMALL, bit_flips=2, segment_bytes=16384, snapshot_log_entries=100000, think_s=0.2, seeds=30)
-def take_damage_for_a_torn_tail(patch: Patch) -> None:
+@replaces(recovery, "judge_tail")
+def take_damage_for_a_torn_tail(right: Right, *arguments: Any) -> Tail:
     """A damaged frame that was synced is removed, with all later ones, as if it were incomplete (pebble#453)."""
-
-    def wrong(*arguments: Any) -> Tail:
-        return Tail.CLEAN if judge_tail(*arguments) is Tail.CLEAN else Tail.TORN
-
-    patch.set(recovery, "judge_tail", wrong)
+    return Tail.CLEAN if judge_tail(*arguments) is Tail.CLEAN else Tail.TORN
 
 
 @bug(SMALL, cuts_in_writes=2, think_s=0.1, seeds=30)
-def write_the_hard_state_apart(patch: Patch) -> None:
+@replaces(DiskStorage, "write")
+def write_the_hard_state_apart(right: Right, self: DiskStorage, writes: Any) -> None:
     """The hard state is written and synced before the entries that its commit index covers."""
-
-    def wrong(self: DiskStorage, writes: Any) -> None:
-        right(self, [Write(write.hard_state) for write in writes])
-        right(self, [Write(None, write.entries, write.snapshot) for write in writes])
-
-    right = patch.set(DiskStorage, "write", wrong)
+    right(self, [Write(write.hard_state) for write in writes])
+    right(self, [Write(None, write.entries, write.snapshot) for write in writes])
 
 
 @bug(segment_bytes=2048, crashes=0.5, snapshot_log_entries=8, clients=8, think_s=0.1)
@@ -147,15 +124,12 @@ def publish_a_snapshot_before_it_is_whole(patch: Patch) -> None:
 
 
 @bug(snapshot_log_entries=8, crashes=0.8)
-def rename_a_snapshot_before_it_is_synced(patch: Patch) -> None:
+@replaces(ChunkFileWriter, "finish")
+def rename_a_snapshot_before_it_is_synced(right: Right, self: ChunkFileWriter, extra: bytes = b"") -> None:
     """A snapshot gets its final name before its data is durable."""
-
-    def wrong(self: ChunkFileWriter, extra: bytes = b"") -> None:
-        with Patch() as inner:
-            inner.set(type(self._file), "fsync", lambda file: None)
-            right(self, extra)
-
-    right = patch.set(ChunkFileWriter, "finish", wrong)
+    with Patch() as inner:
+        inner.set(type(self._file), "fsync", lambda file: None)
+        right(self, extra)
 
 
 @bug(full_disks=0.5, segment_bytes=2048, clients=8, think_s=0.1, crashes=0, cuts_in_writes=0)
@@ -181,39 +155,24 @@ def leave_a_torn_tail(patch: Patch) -> None:
     patch.set(recovery, "wipe", lambda file, start, end: None)
 
 
-@bug(
-    SMALL,
-    peers=5,
-    chaos_s=20,
-    heartbeat_s=0.1,
-    snapshot_log_entries=25,
-    trailing_entries=1,
-    cuts_in_writes=1,
-    think_s=0.1,
-)
+@bug(LAGGING, partitions=0, peers=5, chaos_s=20, heartbeat_s=0.1, snapshot_log_entries=25, cuts_in_writes=1)
 def go_on_with_a_log_that_the_snapshot_contradicts(patch: Patch) -> None:
     """After a power cut, a peer continues with a log that lacks the snapshot it had received (canonical/raft#199)."""
     patch.set(disk_module, "assemble", lambda *arguments: assemble(*arguments)._replace(agrees=True))
 
 
 @bug(snapshot_log_entries=8, crashes=0.5, cuts_in_writes=2, snapshots=0.5)
-def remove_the_old_snapshot_before_the_new_one_is_durable(patch: Patch) -> None:
+@replaces(Snapshotter, "_publish")
+def remove_the_old_snapshot_before_the_new_one_is_durable(right: Right, self: Snapshotter, *arguments: Any) -> None:
     """A crash between the two steps leaves no snapshot."""
-
-    def wrong(self: Snapshotter, *arguments: Any) -> None:
-        for path in self._paths():
-            self._filesystem.unlink(path)
-        right(self, *arguments)
-
-    right = patch.set(Snapshotter, "_publish", wrong)
+    for path in self._paths():
+        self._filesystem.unlink(path)
+    right(self, *arguments)
 
 
 @bug(hanging_disks=0.3)
-def let_no_time_pass_while_the_disk_writes(patch: Patch) -> None:
+@replaces(Driver, "tick")
+def let_no_time_pass_while_the_disk_writes(right: Right, self: Driver) -> None:
     """A peer ignores ticks during a write, so operations do not time out while its disk hangs."""
-
-    def wrong(self: Driver) -> None:
-        if not self.persister.outstanding:
-            right(self)
-
-    right = patch.set(Driver, "tick", wrong)
+    if not self.persister.outstanding:
+        right(self)
