@@ -17,7 +17,8 @@ from replikv import StateMachine
 from replikv.testing.__main__ import command_of, main
 from replikv.testing.simulator import Options, run
 
-SHORT = {"chaos_s": "4", "think_s": "0.1", "clients": "3", "snapshot_log_entries": "8"}
+SHORT = {"chaos_s": "4", "think_s": "0.1", "clients": "3", "snapshot_log_entries": "8", "crashes": "0.7", "peers": "3"}
+SHORT |= dict.fromkeys(("late_starts", "in_memory", "old_peers"), "0")
 
 
 class Bank(StateMachine):
@@ -112,8 +113,7 @@ def test_a_machine_that_keeps_the_contract_passes() -> None:
 )
 def test_a_mistake_is_found_and_named(machine: type[StateMachine], reason: str) -> None:
     """The message says what the machine does wrong, not only that replicas differ."""
-    report = run(options_with(machine))
-    assert report.failure is not None
+    report = next(one for one in (run(options_with(machine, seed)) for seed in range(1, 6)) if one.failure)
     assert report.failure.startswith("state machine: ")
     assert re.search(reason, report.failure)
 

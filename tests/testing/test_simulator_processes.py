@@ -131,7 +131,7 @@ def test_a_trio_without_the_private_name_is_refused(monkeypatch):
 
 
 @pytest.mark.sampled(every=3)
-@pytest.mark.parametrize("disaster", ["moved", "copied", "majority", "together", "rolled", "neighbour"])
+@pytest.mark.parametrize("disaster", ["moved", "copied", "intruder", "majority", "together", "rolled", "neighbour"])
 def test_a_cluster_passes_each_disaster(disaster):
     """The disaster takes place."""
     report = run(Options(**QUIET, start="both", in_memory=disaster == "together", disaster=disaster))

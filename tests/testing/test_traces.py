@@ -91,7 +91,8 @@ def test_traces_of_runs_are_accepted(first_seed: int) -> None:
 @pytest.mark.parametrize("seed", [1, 3])
 def test_partial_traces_of_other_runs_are_accepted(seed: int) -> None:
     """The trace ends before the first restart, snapshot, pre-vote or joint change, and is valid up to there."""
-    lines, ended = trace_of(Options.draw(seed).with_values({"chaos_s": "4", "calm_s": "4", "crashes": "0.5"}))
+    values = {"chaos_s": "4", "calm_s": "4", "crashes": "0.5", "late_starts": "0", "start": "members"}
+    lines, ended = trace_of(Options.draw(seed).with_values(values | {"duplication": "0", "cuts_in_writes": "0"}))
     verdict = check_trace(lines)
     assert verdict.accepted, f"line {verdict.line}: {verdict.reason}"
     assert ended

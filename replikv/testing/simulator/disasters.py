@@ -7,15 +7,17 @@ acknowledged, by errors, and by ``doctor()``.
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
 
 import trio
 
 from replikv.cluster import Cluster
 from replikv.errors import OutcomeUnknownError, UnavailableError, WrongClusterError
+from replikv.testing.simulated_disk import SimulatedDisk
 from replikv.testing.simulator.chaos import between
-from replikv.testing.simulator.disks import DIRECTORY
+from replikv.testing.simulator.disks import DIRECTORY, Volume
 from replikv.testing.simulator.host import Host, Site
 from replikv.testing.simulator.process import Process
 from replikv.testing.simulator.transport import SimulatedTransport
@@ -63,24 +65,39 @@ class Disasters:
         if options.in_memory or slow or original.volume.flipped:
             return False
         self._world.advance(2 * site.settings.election_timeout_s)  # its newest address is on its disk by then
-        host, errors = Host(site, 0), list[BaseException | None]()
-        copy = Process(host, "copy", original.volume.copy(self._random), site.oracle, core={}, old=False)
-        copy.cluster = Cluster(
+        self._refuse("copies end", original.volume.copy(self._random), settings=site.settings)
+        return True
+
+    def intruder(self) -> bool:
+        """A process with an empty disk asks to join: with the name of another cluster, or the node id of a member."""
+        settings, node_id = self._site.settings, self._random.choice(self._hosts).node_id
+        self._world.advance(_SETTLED_S)
+        if self._random.random() < 0.5:
+            settings, node_id = dataclasses.replace(settings, cluster_name="other"), "intruder"
+        volume, join = Volume(SimulatedDisk(self._random)), [self._site.service]
+        self._refuse("intruders end", volume, node_id=node_id, join=join, settings=settings)
+        return True
+
+    def _refuse(self, invariant: str, volume: Volume, **arguments: Any) -> None:
+        """Check that a process on another machine ends before its block begins, and that the cluster works on."""
+        site, errors = self._site, list[BaseException | None]()
+        host = Host(site, 0)
+        process = Process(host, "n0", volume, site.oracle, core={}, old=False)
+        process.cluster = Cluster(
+            **arguments,
             address=host.address,
             data_dir=DIRECTORY,
-            transport=SimulatedTransport(site.network, copy),
+            transport=SimulatedTransport(site.network, process),
             machine=None if site.machines is None else site.machines.make(),
-            settings=site.settings,
         )
-        copy.start(copy.main, errors.append)
+        process.start(process.main, errors.append)
         try:
-            self._until(lambda: copy.is_open or bool(errors), options.calm_s, 0.01)
+            self._until(lambda: process.is_open or bool(errors), self._options.calm_s, 0.01)
         finally:
-            copy.finish()
+            process.finish()
         if not errors or not isinstance(errors[0], WrongClusterError):
-            broken("copies end", f"a copy of {original.name} has not ended with WrongClusterError: {errors}")
+            broken(invariant, f"the process at {host.address} has not ended with WrongClusterError: {errors}")
         self._expect(self._hosts, self._origin)
-        return True
 
     def majority(self) -> bool:
         """All machines but one lose their data, and that one is cut off at first. They must not found a cluster."""

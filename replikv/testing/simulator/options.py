@@ -22,7 +22,10 @@ ninth, the safety margin of lease holders."""
 _ALIKE: Final = 0.8
 _CHOICES: Final = {
     "start": ("members", "both", "expect"),
-    "disaster": ("none", "moved", "copied", "majority", "together", "rolled", "neighbour", "failover", "isolated"),
+    "disaster": (
+        *("none", "moved", "copied", "intruder", "majority", "together"),
+        *("rolled", "neighbour", "failover", "isolated"),
+    ),
 }
 
 
@@ -89,6 +92,8 @@ class Options:
     entry_bytes_max: int = _one_of([1 << 20, 1 << 20, 5000], default=1 << 20)
     snapshot_log_entries: int = _one_of([8, 25, 60, 400], default=50)
     trailing_entries: int = _one_of([1, 4, 20], default=10)
+    slow_transfers: bool = _sometimes(0.4)
+    """Snapshots are sent one at a time, slowly and in small parts, so that more faults hit them in the middle."""
     history_revisions: int = _one_of([10, 50, 1000], default=200)
     segment_bytes: int = _one_of([2048, 8192, 65536], default=16384)
     request_timeout_s: float = _one_of([2.0, 5.0], default=5.0)
@@ -200,7 +205,7 @@ class Options:
         """Return the settings of the peers."""
         entry = self.entry_bytes_max
         message = self.message_bytes_max
-        return Settings(
+        settings = Settings(
             heartbeat_interval_s=self.heartbeat_s,
             election_timeout_s=self.heartbeat_s * self.election_heartbeats,
             request_timeout_s=self.request_timeout_s,
@@ -228,6 +233,7 @@ class Options:
             watch_progress_interval_s=1.5,
             wal_segment_bytes=self.segment_bytes,
         )
+        return dataclasses.replace(settings, **_SLOW_TRANSFERS) if self.slow_transfers else settings
 
     def with_values(self, values: dict[str, str]) -> Options:
         """Return these options with some values changed. Raises ValueError for an unknown name or an invalid value."""
@@ -296,6 +302,12 @@ class Options:
 
 
 _PEERS_MAX: Final = 7
+_SLOW_TRANSFERS: Final[dict[str, Any]] = {
+    "snapshot_sends_max": 1,
+    "snapshot_send_bytes_per_s": 20_000,
+    "snapshot_chunk_bytes": 64,
+    "snapshot_resume_s": 2.0,
+}
 _SHARES: Final = (
     *("reads", "give_up", "settle", "compactions", "late", "loss", "duplication"),
     *("drift", "moves", "late_starts", "busy"),

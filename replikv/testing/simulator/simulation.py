@@ -14,6 +14,7 @@ from typing import Final
 from replikv.logs import Logger
 from replikv.machine.values import decode_value
 from replikv.peer import health, pulse
+from replikv.peer.snapshots import receiving
 from replikv.testing.linearizability import Operation, check, check_revisions
 from replikv.testing.simulator.chaos import Chaos
 from replikv.testing.simulator.clients import Client
@@ -125,6 +126,8 @@ class Simulation(World):
 
         with hosting(self), Patch() as patch:
             patch.set(Logger, "_write", write)
+            if self.options.slow_transfers:
+                patch.set(receiving, "WRITE_BYTES", 256)
             # Diagnoses compare real clocks, which must not show in a run.
             patch.set(pulse.Pulse, "watched", lambda *_: contextlib.nullcontext())
             patch.set(health, "wall_offset_s", lambda: 0.0)
