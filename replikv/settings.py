@@ -139,7 +139,7 @@ class Settings:
     trailing_bytes: int = 16 * MIB
     """The most bytes of these entries."""
     snapshot_chunk_bytes: int = 64 * KIB
-    """The size of the chunks in which a snapshot is encoded, written and sent."""
+    """A sender reads 16 times as much of a snapshot at a time. The state machine decides the size of each chunk."""
     snapshots_kept: int = 2
     """Snapshot files kept on disk."""
 
