@@ -130,7 +130,10 @@ class End(Channel):
         if self._ending is not None:
             raise trio.BrokenResourceError if self._ending is trio.EndOfChannel else self._ending
         if not self._world.calm and self._random.random() < self._world.options.loss / 2:
-            self._world.after(self._random.random() * 2 * self._world.options.delay_s, self.reset)
+            if self._random.random() < 0.5:  # the earlier frames arrive
+                self.post(self.other._end, trio.BrokenResourceError)
+            else:
+                self._world.after(self._random.random() * 2 * self._world.options.delay_s, self.reset)
         self._unread += 1
         self.post(self.other._arrive, frame)
 

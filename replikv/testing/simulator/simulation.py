@@ -28,7 +28,7 @@ from replikv.testing.simulator.patching import Patch
 from replikv.testing.simulator.recipes import Ledger, User
 from replikv.testing.simulator.runs import Run, hosting
 from replikv.testing.simulator.watchers import Watcher, history_of
-from replikv.testing.simulator.world import World, broken
+from replikv.testing.simulator.world import BrokenInvariantError, World, broken
 from replikv.testing.watch_validation import WatchStream, validate
 
 __all__ = ["EVERYTHING", "Report", "Simulation", "run"]
@@ -119,6 +119,8 @@ class Simulation(World):
                 return
             if error is not None:
                 self.fail(error)
+            if event.startswith("malformed"):  # a new attempt would hide the cause
+                self.fail(BrokenInvariantError(f"sound frames: {Run.current.name} logs {event} {fields}"))
             if event in _COUNTED:
                 self.counts[_COUNTED[event]] += 1
             if self.with_transcript:

@@ -8,7 +8,8 @@ from typing import Any
 
 from replikv.machine.replica import Restorer
 from replikv.peer.driver import Driver
-from replikv.peer.snapshots.receiving import PartialSnapshot
+from replikv.peer.snapshots import sending
+from replikv.peer.snapshots.receiving import PartialSnapshot, SnapshotReceiver
 from replikv.peer.snapshots.sending import Turns
 from replikv.raft.entries import SnapshotMetadata
 from replikv.testing.simulator.patching import Patch
@@ -56,3 +57,19 @@ def store_a_received_snapshot_without_its_end(right: Right, self: PartialSnapsho
     right(self)
     for chunk in last:
         self._digest.add(chunk)
+
+
+@bug(LAGGING, slow_transfers=1, loss=0.15, peers=5, chaos_s=15, seeds=40)
+@replaces(sending, "decode_resume")
+def resume_a_transfer_after_the_next_chunk(right: Right, frame: bytes) -> int:
+    """A sender that continues a transfer leaves out one chunk."""
+    return (had := right(frame)) + bool(had)
+
+
+@bug(LAGGING, slow_transfers=1, loss=0.2, seeds=40)
+@replaces(SnapshotReceiver, "_take")
+def resume_a_transfer_with_another_snapshot(right: Right, self: SnapshotReceiver, offer: Any, transfer: Any) -> Any:
+    """A receiver continues a partial snapshot with the chunks of a newer one."""
+    if self._partial_snapshot is not None:
+        self._partial_snapshot.metadata = offer.header.snapshot
+    return right(self, offer, transfer)
