@@ -33,7 +33,7 @@ def found_while_an_address_is_silent(patch: Patch) -> None:
     right: Right = patch.set(Gathering, "_found", lambda self, hellos, silent: right(self, hellos, []))
 
 
-@bug(SMALL, start="expect", peers=2, spares=3, name_age_s=2, chaos_s=4)
+@bug(SMALL, start="expect", peers=2, spares=5, name_age_s=1, chaos_s=4, seeds=60)
 @replaces(Gathering, "_found")
 def found_with_any_that_are_enough(
     right: Right, self: Gathering, hellos: Sequence[Hello], silent: Sequence[str]

@@ -155,13 +155,13 @@ def leave_a_torn_tail(patch: Patch) -> None:
     patch.set(recovery, "wipe", lambda file, start, end: None)
 
 
-@bug(LAGGING, partitions=0, peers=5, chaos_s=20, heartbeat_s=0.1, snapshot_log_entries=25, cuts_in_writes=1)
+@bug(LAGGING, partitions=0, peers=5, chaos_s=20, heartbeat_s=0.1, snapshot_log_entries=25, cuts_in_writes=2, seeds=60)
 def go_on_with_a_log_that_the_snapshot_contradicts(patch: Patch) -> None:
     """After a power cut, a peer continues with a log that lacks the snapshot it had received (canonical/raft#199)."""
     patch.set(disk_module, "assemble", lambda *arguments: assemble(*arguments)._replace(agrees=True))
 
 
-@bug(snapshot_log_entries=8, crashes=0.5, cuts_in_writes=2, snapshots=0.5)
+@bug(LAGGING, partitions=0, segment_bytes=2048, cuts_in_writes=2, chaos_s=15, seeds=60)
 @replaces(Snapshotter, "_publish")
 def remove_the_old_snapshot_before_the_new_one_is_durable(right: Right, self: Snapshotter, *arguments: Any) -> None:
     """A crash between the two steps leaves no snapshot."""
