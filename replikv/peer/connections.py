@@ -46,7 +46,7 @@ class Connections:
         runtime = self._runtime()
         hello = runtime.admission.hello()
         if runtime.driver.ended:
-            return dataclasses.replace(hello, attributes={**hello.attributes, REJOINS: "yes"})
+            return dataclasses.replace(hello, attributes={**hello.attributes, REJOINS: runtime.last_commit})
         return hello
 
     def admit(self, hello: Hello) -> str | None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 import random
+import re
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 
@@ -18,7 +19,7 @@ from replikv.peer.callers import Callers
 from replikv.peer.doctor import RECENT_S
 from replikv.peer.driver import Driver
 from replikv.peer.membership.addresses import AddressBook
-from replikv.peer.membership.admission import Admission
+from replikv.peer.membership.admission import REJOINS, Admission
 from replikv.peer.membership.changes import MembershipChanges
 from replikv.peer.membership.decisions import Decisions, Start
 from replikv.peer.membership.founding import Founding
@@ -77,6 +78,8 @@ class Runtime:
         """Whether all parts are running."""
         self.ended = trio.Event()
         """Set when they have ended."""
+        self.last_commit = "yes"
+        """The value of ``REJOINS``. A removed peer may be the only one that knows that its removal is committed."""
         self.restoring: Restoring | None = None
         """The progress of the restore; None before and after it."""
         self.refusals: dict[str, str] = {}
@@ -193,6 +196,9 @@ class Runtime:
                 await trio.sleep_forever()
             finally:
                 self.running = False
+                if not driver.outdated:
+                    log = driver.node.raft.log
+                    self.last_commit = f"{log.committed} {log.term(log.committed)}"
                 self.ended.set()
                 self._nursery = None
                 driver.end()
@@ -251,6 +257,9 @@ class Runtime:
         if self.founding is not None:
             self.founding.note_hello(hello)
             self.found()
+        commit = re.fullmatch(r"([0-9]{1,19}) ([0-9]{1,19})", hello.attributes.get(REJOINS, ""))
+        if commit and self.running and not self.driver.outdated and self.admission.recognizes(hello):
+            self.driver.node.report_commit(int(commit[1]), int(commit[2]))
 
     def found(self) -> None:
         """Start the new cluster, if the conditions are met."""

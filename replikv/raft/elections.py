@@ -131,6 +131,12 @@ def _learn_commit(raft: Raft, message: RequestVote | RequestVoteResponse) -> boo
     return raft.role is not Role.LEADER and raft.log.maybe_commit(message.commit, message.commit_term)
 
 
+def report_commit(raft: Raft, index: int, term: int) -> None:
+    """As :func:`_learn_commit`, from a former member that answers no requests for votes any more."""
+    if raft.role is not Role.LEADER and raft.log.maybe_commit(index, term) and raft.role is not Role.FOLLOWER:
+        raft.become_follower(raft.term, NO_NODE)  # a change that is not applied may have other voters
+
+
 def record_vote(raft: Raft, message: RequestVoteResponse) -> bool | None:
     """Count a vote: whether the election is won; None while it is undecided, or for an answer to an earlier campaign.
 

@@ -158,6 +158,10 @@ class RawNode:
         """A new connection to the node has failed: its process may have ended (failover.py)."""
         failover.report_gone(self.raft, node_id)
 
+    def report_commit(self, index: int, term: int) -> None:
+        """A peer of this cluster knows that the entry with this index and term is committed."""
+        elections.report_commit(self.raft, index, term)
+
     def report_snapshot(self, node_id: str, *, failed: bool) -> None:
         """The snapshot of an InstallSnapshot was sent, or ``failed``."""
         if self.raft.role is Role.LEADER:

@@ -6,6 +6,7 @@ import contextlib
 
 import pytest
 
+from replikv.raft.membership import ChangeKind, MemberChange, MembershipChange
 from replikv.testing.simulator import Options, Simulation
 from replikv.testing.simulator.chaos import between
 
@@ -143,3 +144,22 @@ def test_a_learner_without_a_leader_is_not_ready_and_says_why():
         assert simulation.recover()
         simulation.advance(1.0)
         assert cluster.ready()
+
+
+def test_a_removed_peer_that_joins_again_tells_the_others_of_its_removal():
+    """It alone knows that the change is committed. Until the other voter knows that, too, it cannot be elected."""
+    with machines(peers=2) as (simulation, hosts):
+        for host in hosts:
+            host.want()
+        assert simulation.recover()
+        removed, other = sorted(hosts, key=lambda host: host.node is not simulation.site.leader())
+        leader, change = removed.node, MembershipChange((MemberChange(ChangeKind.REMOVE, removed.node_id),))
+        simulation.site.removals.add(removed.node_id)
+        leader.run.do(lambda: (leader.driver.node.propose_membership(change), leader.driver.wake()))
+        while other.node.raft.log.last_index() < leader.raft.log.last_index():
+            simulation.advance(0.0001)
+        simulation.site.network.part([(removed.name, other.name)], 15.0, "one way")
+        simulation.advance(14.0)
+        assert 1 == simulation.counts["peers ended by RemovedError"]
+        assert 2 == len(other.node.raft.membership.voters)
+        assert simulation.recover()
