@@ -130,7 +130,7 @@ class Oracle:
     def reverted(self, node: Node, term: int) -> None:
         """Record that a disk went back in time."""
         self.lost.add(node.incarnation)
-        self._forgetful[node.incarnation] = term
+        self._forgetful[node.incarnation] = max(term, self._forgetful.get(node.incarnation, 0))  # it may happen twice
         self.core.replaced(node.node_id)
 
     def holds(self, node_id: str, index: int, term: int) -> bool:
