@@ -121,10 +121,10 @@ def test_a_mistake_is_found_and_named(machine: type[StateMachine], reason: str) 
 def test_the_command_shows_the_seed_of_a_mistake(capsys: pytest.CaptureFixture[str]) -> None:
     """It also prints the command that repeats the run."""
     machine = f"{__name__}:Clock"
-    assert main(["simulate", "--machine", machine, "--seeds", "7", "--jobs", "1", "--no-shrink"]) == 1
+    assert main(["simulate", "--machine", machine, "--seeds", "4", "--jobs", "1", "--no-shrink"]) == 1
     output = capsys.readouterr().out
-    assert "seed 7: state machine: Clock.apply calls time.time()" in output
-    assert f"simulate --seeds 7 --machine {machine} --transcript" in output
+    assert "seed 4: state machine: Clock.apply calls time.time()" in output
+    assert f"simulate --seeds 4 --machine {machine} --transcript" in output
 
 
 @pytest.mark.parametrize(

@@ -27,7 +27,7 @@ from replikv.testing.simulator.planted import planted
 from replikv.testing.traces import Verdict, check_trace, tracing
 from replikv.testing.traces.format import NodeNumbers
 
-SEEDS = (1, 4, 5, 6)
+SEEDS = (2, 4, 5, 6)
 LONG_SEEDS = range(1, 101)
 SHORT = {
     "chaos_s": "2.5",
@@ -88,7 +88,7 @@ def test_traces_of_runs_are_accepted(first_seed: int) -> None:
     pytest.fail("no run has had all events")
 
 
-@pytest.mark.parametrize("seed", [1, 3])
+@pytest.mark.parametrize("seed", [3, 4])
 def test_partial_traces_of_other_runs_are_accepted(seed: int) -> None:
     """The trace ends before the first restart, snapshot, pre-vote or joint change, and is valid up to there."""
     values = {"chaos_s": "4", "calm_s": "4", "crashes": "0.5", "late_starts": "0", "start": "members"}

@@ -131,7 +131,7 @@ def go_on_with_a_watch_behind_a_gap(right: Right, self: Keyspace, revision: int)
     return self._changes(max(revision, self.floor), self.revision)
 
 
-@bug()
+@bug(SMALL, watchers=4, think_s=0.1, stops=0.7)
 @replaces(Keyspace, "changes_since")
 def tell_a_watch_the_last_change_again(right: Right, self: Keyspace, revision: int) -> Iterator[tuple[int, Changes]]:
     """A watch that continues after a revision repeats the changes of that revision (etcd#17247)."""
