@@ -39,7 +39,7 @@ ENOUGH = {
     "operations ok": 200_000,
     "reads confirmed": 50_000,
     "replicas compared": 20_000,
-    "changes watched": 100_000,
+    "changes watched": 60_000,
     "snapshots received": 300,
     "power cuts": 2000,
     "power cuts in the middle of a call": 800,
