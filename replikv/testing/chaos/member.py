@@ -11,6 +11,7 @@ but then SIGHUP ends it: it is alone in its process group, which the end of the 
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import json
 import logging
@@ -36,7 +37,6 @@ from replikv.testing.chaos.holders import Holders
 from replikv.testing.chaos.records import Lines, OperationFile
 from replikv.testing.chaos.watchers import Watchers
 from replikv.testing.proxy import RoutedTransport
-from replikv.testing.simulator.planted import planted
 
 
 class Member:
@@ -165,7 +165,11 @@ def main() -> int:
     )
     arguments = json.loads(sys.argv[1])
     try:
-        with planted(arguments["planted"]):
+        with contextlib.ExitStack() as stack:
+            if arguments["planted"] is not None:
+                from replikv.testing.simulator.planted import planted  # noqa: PLC0415  # it imports the simulator
+
+                stack.enter_context(planted(arguments["planted"]))
             trio.run(serve, arguments)
     except ReplikvError as exc:
         send({"ended": type(exc).__name__, "text": str(exc)})
