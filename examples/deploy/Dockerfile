@@ -1,4 +1,4 @@
-# The image for compose.yaml and statefulset.yaml. From the root of the repository:
+# The image for compose.yaml and statefulset.yaml. Build it from the repository root:
 #   docker build -t service -f examples/deploy/Dockerfile .
 FROM python:3.13-slim
 WORKDIR /service

@@ -1,18 +1,22 @@
-# A service whose pods have random names and no volumes. Its program calls Cluster.from_env().
+# An application that calls Cluster.from_env(), run as a Deployment. See docs/deployments.md.
+#
+# Set the image and the bucket below, then:
 #
 #   kubectl create secret generic shop --from-literal=secret="$(openssl rand -base64 32)"
+#   kubectl create secret generic shop-backup \
+#     --from-literal=AWS_ACCESS_KEY_ID=... --from-literal=AWS_SECRET_ACCESS_KEY=...
 #   kubectl apply -f deployment.yaml
 #
-# THE DATA IS IN THE MEMORY OF THE PODS. It survives rollouts, scaling, and the loss of a minority of the voters.
-# When all pods end, everything is lost: keys, queues, locks, and the state of jobs. The next pods found an empty cluster,
-# whose revisions and fencing tokens begin at 1 again. For data that must last, use statefulset.yaml.
+# Each pod keeps its replica on an emptyDir, which survives container restarts but is deleted with the pod. If all pods
+# are lost, their replacements restore the latest backup. Losing a majority at once can lose the most recent writes; if
+# that is unacceptable, use statefulset.yaml.
 apiVersion: v1
 kind: Service
 metadata:
-  name: shop-peers
+  name: shop-peers # for peer discovery only; route HTTP traffic through a separate Service
 spec:
-  clusterIP: None # headless: its name has the addresses of all pods
-  publishNotReadyAddresses: true # required: pods that the name hides could be overlooked by a second founding
+  clusterIP: None # headless: the name resolves to the address of every pod
+  publishNotReadyAddresses: true # required: bootstrap and recovery assume that a pod missing from DNS is gone
   selector: {app: shop}
   ports: [{name: replikv, port: 7001}]
 ---
@@ -23,7 +27,7 @@ metadata:
 spec:
   replicas: 3
   strategy:
-    rollingUpdate: {maxSurge: 1, maxUnavailable: 0} # a pod ends only after its successor has the data
+    rollingUpdate: {maxSurge: 1, maxUnavailable: 0} # stop a pod only once its replacement has the data
   minReadySeconds: 5
   selector:
     matchLabels: {app: shop}
@@ -31,27 +35,72 @@ spec:
     metadata:
       labels: {app: shop}
     spec:
+      # Keep uvicorn's --timeout-graceful-shutdown (or gunicorn's --graceful-timeout) well below this, say at 20.
+      # Otherwise one open stream delays the shutdown until the pod is killed, and it never hands over its vote.
+      terminationGracePeriodSeconds: 30
+      topologySpreadConstraints: # pods share a node only if there are more pods than nodes
+        - topologyKey: kubernetes.io/hostname
+          maxSkew: 1
+          whenUnsatisfiable: DoNotSchedule # a full node can leave a pod Pending; ScheduleAnyway makes this a preference
+          nodeTaintsPolicy: Honor # don't count control plane, cordoned or unreachable nodes
+          labelSelector:
+            matchLabels: {app: shop}
+          matchLabelKeys: [pod-template-hash] # during a rollout, don't count the pods that are being replaced
+      securityContext: {runAsNonRoot: true, runAsUser: 1000, runAsGroup: 1000, fsGroup: 1000}
       containers:
         - name: shop
           image: registry.example.org/shop:1
           env:
             - name: POD_IP
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
-            - name: REPLIKV_ADDRESS
-              value: $(POD_IP):7001
+            - name: REPLIKV_ADDRESS # IPv6 needs the brackets, and IPv4 allows them
+              value: "[$(POD_IP)]:7001"
             - name: REPLIKV_JOIN
               value: shop-peers:7001
-            - name: REPLIKV_EXPECT # at most `replicas`
+            - name: REPLIKV_EXPECT # pods needed to bootstrap; at most `replicas`
               value: "3"
+            - name: REPLIKV_DATA_DIR
+              value: /data/replikv
+            - name: REPLIKV_EPHEMERAL # the directory disappears with the pod
+              value: "true"
+            - name: REPLIKV_BACKUP # needs replikv[s3]; a directory on a ReadWriteMany volume works too
+              value: s3://BUCKET/shop
             - name: REPLIKV_SECRET
               valueFrom: {secretKeyRef: {name: shop, key: secret}}
+          envFrom: [{secretRef: {name: shop-backup}}] # the AWS_* variables
           ports: [{name: replikv, containerPort: 7001}, {name: http, containerPort: 8000}]
-          readinessProbe: # let your program answer it by cluster.ready()
+          # Answer /ready with cluster.ready(), so that a rollout waits until each new pod has caught up. Don't use it
+          # as a readiness or liveness probe: it is false without a quorum, when pods can still serve local reads.
+          startupProbe:
             httpGet: {path: /ready, port: http}
             periodSeconds: 2
+            failureThreshold: 300 # 10 minutes to bootstrap, restore a backup or catch up
+          securityContext: {readOnlyRootFilesystem: true, allowPrivilegeEscalation: false}
+          volumeMounts:
+            - {name: data, mountPath: /data}
+            - {name: tmp, mountPath: /tmp} # gunicorn needs a writable /tmp
+      volumes:
+        - {name: data, emptyDir: {}}
+        - {name: tmp, emptyDir: {}}
+---
+# The pod's peer listens on port 7001 and worker N on 7001+N. Old and new workers overlap during a reload, so 7001-7065
+# is enough for 32 workers per pod. The network plugin must support endPort. If the namespace restricts egress, also
+# allow these ports, DNS and the backup location there.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: shop
+spec:
+  podSelector:
+    matchLabels: {app: shop}
+  policyTypes: [Ingress]
+  ingress:
+    - from: [{podSelector: {matchLabels: {app: shop}}}] # replication: only between these pods
+      ports: [{protocol: TCP, port: 7001, endPort: 7065}]
+    - ports: [{protocol: TCP, port: 8000}] # HTTP: from anywhere
 ---
 apiVersion: policy/v1
-kind: PodDisruptionBudget # if several machines are drained, the pods stop one after the other
+kind: PodDisruptionBudget # when several nodes are drained, evict one pod at a time
 metadata:
   name: shop
 spec:

@@ -1,10 +1,10 @@
-"""Remove members from the cluster, before their processes are ended.
+"""Remove members from the cluster before stopping their processes.
 
 kubectl exec service-0 -- python remove.py service-4 service-3
 docker compose exec a python remove.py c
 
-Run it beside a process that stays. It reads the same environment variables as service.py, and uses the next port. While
-it runs, it is a member itself, without a vote and without a disk.
+Run it alongside a member that is staying. It reads the same environment variables as service.py, and joins the cluster
+as a temporary in-memory learner on the port after that member's.
 """
 
 import os
@@ -21,7 +21,7 @@ def next_port(address: str) -> str:
 
 
 async def main(node: str, members: str, nodes: list[str]) -> str | None:
-    """Remove the nodes, then this program itself. Return the error, if there is one."""
+    """Remove the nodes, then this program's own learner. Return an error message, or None on success."""
     addresses = dict(member.split("=") for member in members.split(","))
     address = os.environ.get("ADDRESS") or addresses[node]
     listen = os.environ.get("LISTEN") or address

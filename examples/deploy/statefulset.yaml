@@ -1,20 +1,22 @@
-# A replicated service in Kubernetes. The same manifest founds the cluster, restarts its pods, and scales them.
+# A replicated service with a persistent volume per pod. The same manifest bootstraps, restarts and scales the cluster.
 #
 #   kubectl create secret generic service --from-literal=secret="$(openssl rand -base64 32)"
 #   kubectl apply -f statefulset.yaml
 #
-# More pods: raise `replicas`, and leave MEMBERS as it is. Fewer pods: first remove those with the highest numbers from
-# the cluster, then lower `replicas`:
+# To scale up, raise `replicas` and leave MEMBERS unchanged. To scale down, first remove the pods with the highest
+# ordinals from the cluster, then lower `replicas`:
 #
 #   kubectl exec service-0 -- python remove.py service-4 service-3
 #   kubectl scale statefulset service --replicas=3
+#
+# If a NetworkPolicy applies to these pods, allow ports 7001 and 7002 (for remove.py) between them.
 apiVersion: v1
 kind: Service
 metadata:
   name: service
 spec:
-  clusterIP: None # headless: its name has the addresses of all pods, and each pod has a name of its own
-  publishNotReadyAddresses: true # pods need each other to become ready
+  clusterIP: None # headless: the name resolves to every pod, and each pod gets its own DNS name
+  publishNotReadyAddresses: true # pods must find each other before they can become ready
   selector: {app: service}
   ports: [{name: replikv, port: 7001}]
 ---
@@ -25,7 +27,7 @@ metadata:
 spec:
   serviceName: service
   replicas: 3
-  podManagementPolicy: Parallel # a pod becomes ready only when a majority runs
+  podManagementPolicy: Parallel # no pod becomes ready until a majority is running
   selector:
     matchLabels: {app: service}
   template:
@@ -33,21 +35,29 @@ spec:
       labels: {app: service}
     spec:
       terminationGracePeriodSeconds: 30
+      topologySpreadConstraints:
+        - topologyKey: kubernetes.io/hostname
+          maxSkew: 1
+          # Only a preference, because a volume can tie its pod to one node or zone. Check the placement with
+          # `kubectl get pods -o wide`: a node that runs two of three pods takes the quorum down with it.
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {app: service}
       containers:
         - name: service
-          image: registry.example.org/service:1 # built from the Dockerfile beside this file
+          image: registry.example.org/service:1 # built from the Dockerfile in this directory
           command: [python, service.py]
           env:
             - name: NODE
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            - name: MEMBERS # the pods that found the cluster, when all of them run
+            - name: MEMBERS # the initial members; all of them must be running to bootstrap
               value: service-0=service-0.service:7001,service-1=service-1.service:7001,service-2=service-2.service:7001
             - name: JOIN
               value: service:7001
             - name: ADDRESS
               value: $(NODE).service:7001
-            - name: LISTEN
-              value: 0.0.0.0:7001
+            - name: LISTEN # IPv6 and IPv4, or IPv4 alone on a host without IPv6
+              value: "[::]:7001"
             - name: DATA_DIR
               value: /data/replikv
             - name: READY_FILE
@@ -55,6 +65,8 @@ spec:
             - name: REPLIKV_SECRET
               valueFrom: {secretKeyRef: {name: service, key: secret}}
           ports: [{name: replikv, containerPort: 7001}]
+          # service.py creates this file once it is safe to restart the next pod. The file stays if quorum is lost
+          # later, so the probe paces rollouts without taking running pods out of service.
           readinessProbe:
             exec: {command: [test, -f, /tmp/ready]}
             periodSeconds: 2
@@ -67,7 +79,7 @@ spec:
         resources: {requests: {storage: 1Gi}}
 ---
 apiVersion: policy/v1
-kind: PodDisruptionBudget # if several machines are drained, the pods stop one after the other
+kind: PodDisruptionBudget # when several nodes are drained, evict one pod at a time
 metadata:
   name: service
 spec:

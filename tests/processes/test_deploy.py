@@ -1,7 +1,8 @@
-"""The files in examples/deploy: processes with exactly their commands and variables.
+"""Tests for the files in examples/deploy.
 
-Each member has its own port of 127.0.0.1, to which its host names lead. The test replaces directories and the address
-that a member binds.
+The fast tests check the properties that make each file safe to copy. The slow tests run real processes with the
+commands and variables from the files. Each member gets its own port on 127.0.0.1, which its host names resolve to; only
+the directories and the listen address are replaced.
 """
 
 from __future__ import annotations
@@ -18,7 +19,8 @@ import socket
 import subprocess
 import sys
 from collections.abc import AsyncGenerator, Callable
-from pathlib import Path
+from pathlib import Path, PurePosixPath
+from typing import Any
 
 import pytest
 import trio
@@ -33,14 +35,52 @@ EXAMPLES = Path(__file__).parents[2] / "examples"
 DEPLOY = EXAMPLES / "deploy"
 MACHINE = Path(__file__).with_name("machine.py")
 TIME_MAX_S = 90.0
-"""The time limit for a busy machine. A test takes a few seconds."""
-SECRET = "a secret of this test alone"
+"""Generous enough for a busy host; a test normally takes a few seconds."""
+QUORUM_LOSS_S = 15.0
+"""Long enough for a member to notice that it has no leader, and for the lease on its registration to expire."""
+SECRET = "a secret used only by this test"
+ALL_INTERFACES = "[::]:7001"
+MANIFESTS = {"deployment.yaml": "Deployment", "statefulset.yaml": "StatefulSet"}
 
 Started = tuple[list[str], dict[str, str]]
 """A command and its environment variables."""
 
 
-# -- the processes of each file ----------------------------------------------------------------------------------------
+# -- reading the files -------------------------------------------------------------------------------------------------
+
+
+def spec_of(file: str, kind: str) -> dict[str, Any]:
+    """The spec of the only object of this kind in a manifest."""
+    [spec] = [part["spec"] for part in yaml.safe_load_all((DEPLOY / file).read_text("utf-8")) if part["kind"] == kind]
+    return spec
+
+
+def pod_of(file: str) -> dict[str, Any]:
+    return spec_of(file, MANIFESTS[file])["template"]["spec"]
+
+
+def labels_of(file: str) -> dict[str, str]:
+    return spec_of(file, MANIFESTS[file])["template"]["metadata"]["labels"]
+
+
+def container_of(file: str) -> dict[str, Any]:
+    [container] = pod_of(file)["containers"]
+    return container
+
+
+def variables_of(file: str) -> dict[str, Any]:
+    """Each variable's unexpanded value or its ``valueFrom``, in the order of the manifest."""
+    return {each["name"]: each.get("value", each.get("valueFrom")) for each in container_of(file)["env"]}
+
+
+def volume_at(file: str, path: str) -> dict[str, Any]:
+    """The writable volume that contains this path."""
+    [mount] = [
+        each for each in container_of(file)["volumeMounts"] if PurePosixPath(path).is_relative_to(each["mountPath"])
+    ]
+    assert not mount.get("readOnly")
+    [volume] = [each for each in pod_of(file)["volumes"] if each["name"] == mount["name"]]
+    return volume
 
 
 def kubernetes(text: str, node: str) -> Started:
@@ -84,14 +124,14 @@ FILES: dict[str, tuple[Callable[[str, str], Started], list[str], str]] = {
     "replikv@.service": (systemd, ["a", "b", "c"], "{}.example.org"),
     "compose.yaml": (compose, ["a", "b", "c"], "{}"),
 }
-"""File -> the function that reads it, the founding members, and their host names."""
+"""File -> its parser, the initial members, and the template for their host names."""
 
 
 # -- machines ----------------------------------------------------------------------------------------------------------
 
 
 class Process:
-    """A process that was started, and its output."""
+    """A running member and its output."""
 
     def __init__(self, process: trio.Process, told_ready: Callable[[], bool]) -> None:
         self._process = process
@@ -99,26 +139,33 @@ class Process:
         self._printed = ""
 
     async def prints(self, wanted: str) -> None:
-        """Wait until it has printed this."""
+        """Wait until the process prints this text."""
         assert self._process.stdout is not None
         while wanted not in self._printed:
             received = await self._process.stdout.receive_some()
-            assert received, f"it has ended without {wanted!r}, after {self._printed!r}"
+            assert received, f"the process exited without printing {wanted!r}; its output was {self._printed!r}"
             self._printed += received.decode()
 
     async def ready(self, greeting: str = "good day") -> None:
-        """Wait until its supervisor knows that it is ready. It has read the greeting that was put before."""
+        """Wait until the process reports readiness to its supervisor, and check the greeting that it read."""
         await self.prints("is ready")
         assert self._told_ready()
         assert f"serves, and says {greeting}" in self._printed
 
     async def removed(self) -> None:
-        """Wait until it has noticed that it was removed. It is not ready any more, and waits for its end."""
+        """Wait until the process notices its removal, and check that it no longer reports readiness."""
         await self.prints("was removed")
         assert not self._told_ready()
 
-    async def end(self) -> None:
-        """End it as a supervisor does."""
+    def is_ready(self) -> bool:
+        return self._process.poll() is None and self._told_ready()
+
+    async def kill(self) -> None:
+        self._process.kill()
+        await self._process.wait()
+
+    async def stop(self) -> None:
+        """Stop the process with SIGTERM, as a supervisor does."""
         self._process.send_signal(signal.SIGTERM)
         await self.prints("has stopped")
         assert 0 == await self._process.wait()
@@ -138,24 +185,25 @@ class Machines(trio.abc.HostnameResolver):
         self.place(self.nodes)
 
     def place(self, nodes: list[str]) -> None:
-        """Give these members ports."""
+        """Assign a port to each of these members."""
         self._ports.update(zip(nodes, free_ports(len(nodes)), strict=True))
         lines = [f"{port} {self._name.format(node)} service" for node, port in self._ports.items()]
         self._hosts.write_text("\n".join(lines), "utf-8")
 
     def empty(self, node: str) -> None:
-        """Delete the disk of this member."""
+        """Delete this member's data."""
         shutil.rmtree(self._directory / node)
 
     async def start(self, node: str) -> Process:
-        """Start the process of this member with what the file says."""
+        """Start this member with the command and variables from the file."""
         command, variables = self.read(self.text, node)
         assert ["python", "service.py"] == [Path(word).name for word in command]
         directory = self._directory / node
         directory.mkdir(exist_ok=True)
+        variables["LISTEN"] = f"{HOST}:{self._ports[node]}"
         for name, value in variables.items():
-            local = value.replace("0.0.0.0:7001", f"{HOST}:{self._ports[node]}")
-            variables[name] = str(directory / local[1:]) if local.startswith("/") else local
+            if value.startswith("/"):
+                variables[name] = str(directory / value[1:])
         if "READY_FILE" in variables:
             ready_file = Path(variables["READY_FILE"])
             ready_file.parent.mkdir(exist_ok=True)
@@ -163,7 +211,7 @@ class Machines(trio.abc.HostnameResolver):
         else:
             supervisor = self._stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM))
             supervisor.setblocking(False)
-            supervisor.bind("")  # Linux draws a name in the abstract namespace
+            supervisor.bind("")  # Linux picks a name in the abstract namespace
             variables["NOTIFY_SOCKET"] = "@" + supervisor.getsockname()[1:].decode()
 
             def told_ready() -> bool:
@@ -183,7 +231,7 @@ class Machines(trio.abc.HostnameResolver):
 
     @contextlib.asynccontextmanager
     async def operator(self) -> AsyncGenerator[Cluster]:
-        """A cluster object that puts values and removes members."""
+        """A learner that the test uses to write values and remove members."""
         address = f"{HOST}:{free_ports(1)[0]}"
         members = [f"{HOST}:{self._ports[node]}" for node in self.nodes]
         trio.socket.set_custom_hostname_resolver(self)
@@ -200,20 +248,113 @@ class Machines(trio.abc.HostnameResolver):
 
 @contextlib.asynccontextmanager
 async def machines_of(file: str, directory: Path) -> AsyncGenerator[Machines]:
-    """The members of a file. All processes are killed at the end."""
+    """The members that a file describes. Their processes are killed on exit."""
     with trio.fail_after(TIME_MAX_S), contextlib.ExitStack() as stack:
         async with trio.open_nursery() as nursery:
             yield Machines(file, directory, nursery, stack)
             nursery.cancel_scope.cancel()
 
 
-# -- the tests ---------------------------------------------------------------------------------------------------------
+# -- the files are safe to copy ----------------------------------------------------------------------------------------
+
+
+def test_the_deployment_keeps_ephemeral_state_on_an_empty_dir() -> None:
+    variables = variables_of("deployment.yaml")
+    assert "emptyDir" in volume_at("deployment.yaml", variables["REPLIKV_DATA_DIR"])
+    assert "true" == variables["REPLIKV_EPHEMERAL"]
+
+
+def test_the_deployment_backs_up_outside_its_pods() -> None:
+    assert variables_of("deployment.yaml")["REPLIKV_BACKUP"].startswith("s3://")
+    assert any("secretRef" in source for source in container_of("deployment.yaml")["envFrom"])
+
+
+def test_the_deployment_has_enough_pods_to_bootstrap() -> None:
+    assert (
+        int(variables_of("deployment.yaml")["REPLIKV_EXPECT"]) <= spec_of("deployment.yaml", "Deployment")["replicas"]
+    )
+
+
+def test_the_deployment_can_write_to_tmp_with_a_read_only_root() -> None:
+    assert container_of("deployment.yaml")["securityContext"]["readOnlyRootFilesystem"]
+    assert "emptyDir" in volume_at("deployment.yaml", "/tmp")
+    assert "fsGroup" in pod_of("deployment.yaml")["securityContext"]
+
+
+def test_the_deployment_advertises_an_address_that_is_valid_with_ipv6() -> None:
+    variables = variables_of("deployment.yaml")
+    assert {"fieldRef": {"fieldPath": "status.podIP"}} == variables["POD_IP"]
+    assert "[$(POD_IP)]:7001" == variables["REPLIKV_ADDRESS"]
+    names = list(variables)
+    assert names.index("POD_IP") < names.index("REPLIKV_ADDRESS")  # Kubernetes expands only earlier variables
+
+
+def test_the_network_policy_opens_the_ports_of_32_workers_during_a_reload() -> None:
+    policy = spec_of("deployment.yaml", "NetworkPolicy")
+    pods = {"matchLabels": labels_of("deployment.yaml")}
+    peers, everybody = policy["ingress"]
+    assert pods == policy["podSelector"]
+    assert [{"podSelector": pods}] == peers["from"]
+    [opened] = peers["ports"]
+    port = int(variables_of("deployment.yaml")["REPLIKV_ADDRESS"].rpartition(":")[2])
+    assert opened["port"] == port
+    assert opened["endPort"] >= port + 2 * 32
+
+    [http] = [each["containerPort"] for each in container_of("deployment.yaml")["ports"] if each["name"] == "http"]
+    assert {"ports": [{"protocol": "TCP", "port": http}]} == everybody
+
+
+def test_quorum_gates_rollouts_of_the_deployment_but_not_its_traffic() -> None:
+    container = container_of("deployment.yaml")
+    probe = container["startupProbe"]
+    assert "/ready" == probe["httpGet"]["path"]
+    assert probe["periodSeconds"] * probe["failureThreshold"] >= 300
+    assert not {"readinessProbe", "livenessProbe"} & container.keys()
+    assert 0 == spec_of("deployment.yaml", "Deployment")["strategy"]["rollingUpdate"]["maxUnavailable"]
+
+
+@pytest.mark.parametrize("file", MANIFESTS)
+def test_pods_are_spread_over_nodes_and_evicted_one_at_a_time(file: str) -> None:
+    pods = {"matchLabels": labels_of(file)}
+    [spread] = pod_of(file)["topologySpreadConstraints"]
+    assert ("kubernetes.io/hostname", 1, pods) == (spread["topologyKey"], spread["maxSkew"], spread["labelSelector"])
+    assert {"maxUnavailable": 1, "selector": pods} == spec_of(file, "PodDisruptionBudget")
+
+
+def test_the_deployment_spreads_each_revision_over_the_usable_nodes() -> None:
+    """Counting old pods would skew the placement of new ones, and counting tainted nodes would block a drain."""
+    [spread] = pod_of("deployment.yaml")["topologySpreadConstraints"]
+    assert ["pod-template-hash"] == spread["matchLabelKeys"]
+    assert "Honor" == spread["nodeTaintsPolicy"]
+
+
+@pytest.mark.parametrize("file", MANIFESTS)
+def test_the_headless_service_lists_pods_that_are_not_ready(file: str) -> None:
+    service = spec_of(file, "Service")
+    assert "None" == service["clusterIP"]
+    assert service["publishNotReadyAddresses"] is True
+    assert labels_of(file) == service["selector"]
+
+
+@pytest.mark.parametrize("file", FILES)
+def test_members_listen_on_ipv4_and_ipv6(file: str) -> None:
+    read, nodes, _ = FILES[file]
+    for node in nodes:
+        _, variables = read((DEPLOY / file).read_text("utf-8"), node)
+        assert ALL_INTERFACES == variables["LISTEN"]
+
+
+def test_the_compose_volumes_do_not_depend_on_the_directory_name() -> None:
+    assert "name" in yaml.safe_load((DEPLOY / "compose.yaml").read_text("utf-8"))
+
+
+# -- real processes ----------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("file", FILES)
-async def test_a_file_founds_a_cluster(file: str, tmp_path: Path) -> None:
-    """The supervisor of each member learns when the member is ready."""
+async def test_a_file_bootstraps_a_cluster(file: str, tmp_path: Path) -> None:
+    """Each member reports readiness to its supervisor."""
     async with machines_of(file, tmp_path) as machines:
         processes = await machines.start_all()
         for process in processes.values():
@@ -221,9 +362,21 @@ async def test_a_file_founds_a_cluster(file: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_members_join_by_the_same_file(tmp_path: Path) -> None:
-    """New members of a longer list, a member that has lost its disk, and a removed one. The file also scales down to
-    one member and up again.
+async def test_a_stateful_set_pod_stays_ready_without_a_quorum(tmp_path: Path) -> None:
+    async with machines_of("statefulset.yaml", tmp_path) as machines:
+        survivor, *others = (await machines.start_all()).values()
+        for process in (survivor, *others):
+            await process.ready("hello")
+        for process in others:
+            await process.kill()
+        await trio.sleep(QUORUM_LOSS_S)
+        assert survivor.is_ready()
+
+
+@pytest.mark.slow
+async def test_members_join_with_the_same_file(tmp_path: Path) -> None:
+    """Members join after MEMBERS grows, after losing their disk, and after being removed. The cluster also scales down
+    to one member and back up.
     """
     async with machines_of("statefulset.yaml", tmp_path) as machines:
         whole = machines.text
@@ -234,27 +387,27 @@ async def test_members_join_by_the_same_file(tmp_path: Path) -> None:
         await process.ready("hello")
         async with machines.operator() as operator:
             await operator.store.put("config/greeting", "good day")
-            await process.end()
+            await process.stop()
             machines.text = whole
             processes = await machines.start_all()
             for process in processes.values():
                 await process.ready()
 
-            await processes[emptied].end()
+            await processes[emptied].stop()
             machines.empty(emptied)
             processes[emptied] = await machines.start(emptied)
             await processes[emptied].ready()
 
             await operator.remove_member(removed)
             await processes[removed].removed()
-            await processes[removed].end()
+            await processes[removed].stop()
             processes[removed] = await machines.start(removed)
             await processes[removed].ready()
 
             await operator.change_members(remove=[emptied, removed])
             for node in (emptied, removed):
                 await processes[node].removed()
-                await processes[node].end()
+                await processes[node].stop()
             await operator.store.put("config/greeting", "good evening")
             for node in (emptied, removed):
                 processes[node] = await machines.start(node)
