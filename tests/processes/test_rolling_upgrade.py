@@ -3,35 +3,25 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import os
 import subprocess
 import sys
 import threading
 import time
-import zipfile
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
+from releases import check_out
 
 import replikv
 from replikv.demo.ports import free_ports
 
-RELEASES = ("2ebc7ca", "ff5da4e")
+RELEASES_WITHOUT_ORIGINS = ("2ebc7ca", "ff5da4e")
 CURRENT = Path(replikv.__file__).parents[1]
-
-
-def check_out(commit: str, directory: Path) -> Path:
-    command = ["git", "archive", f"--output={directory}.zip", commit, "replikv"]
-    try:
-        subprocess.run(command, cwd=Path(__file__).parents[2], check=True, capture_output=True)
-    except (OSError, subprocess.CalledProcessError):
-        pytest.skip("this needs git, and the history of the repository")
-    with zipfile.ZipFile(f"{directory}.zip") as archive:
-        archive.extractall(directory)
-    return directory
 
 
 class Process:
@@ -83,7 +73,7 @@ class Process:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("commit", RELEASES)
+@pytest.mark.parametrize("commit", RELEASES_WITHOUT_ORIGINS)
 def test_two_clusters_from_one_manifest_are_upgraded(tmp_path: Path, commit: str) -> None:
     """No acknowledged put is lost. Afterwards they stay apart when an address moves from one to the other."""
     released = check_out(commit, tmp_path / "released")
@@ -126,8 +116,14 @@ def test_two_clusters_from_one_manifest_are_upgraded(tmp_path: Path, commit: str
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("commit", RELEASES)
-@pytest.mark.parametrize("upgraded", ["a", "ab"])
+@pytest.mark.parametrize(
+    ("commit", "upgraded"),
+    [
+        *itertools.product(RELEASES_WITHOUT_ORIGINS, ["a", "ab"]),
+        ("9b14919", "a"),
+        pytest.param("9b14919", "ab", marks=pytest.mark.long),
+    ],
+)
 def test_a_mixed_cluster_survives_the_kill_of_each_member(tmp_path: Path, commit: str, upgraded: str) -> None:
     """One of them leads when it is killed. Only the upgraded peers campaign when its connections close."""
     released = check_out(commit, tmp_path / "released")
