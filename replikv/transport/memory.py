@@ -300,12 +300,14 @@ class MemoryTransport(LinkedTransport):
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
-                self._start_links()
-                task_status.started(listen)
-                await self._deliver()
+                try:
+                    self._start_links()
+                    task_status.started(listen)
+                    await self._deliver()
+                finally:
+                    self.network._leave(listen)  # while the nursery can still take a caller's task
         finally:
             self._nursery = None
-            self.network._leave(listen)
             self.stopped = True
             for session in self._incoming:
                 session.hang_up()
