@@ -9,7 +9,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequen
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
-from replikv.environment import arguments_from_env, has_data_dir
+from replikv.environment import arguments_from_env, can_create, has_data_dir
 from replikv.errors import (
     ConfigurationError,
     EncodingError,
@@ -17,6 +17,7 @@ from replikv.errors import (
     ValueTooLargeError,
 )
 from replikv.leadership import Leadership, Term, lead
+from replikv.logs import get_logger
 from replikv.machine.base import StateMachine
 from replikv.machine.envelope import CommandKind
 from replikv.machine.envelope import Status as ResultStatus
@@ -31,6 +32,7 @@ from replikv.runner import Runner
 from replikv.settings import Settings
 from replikv.startup import check_address, check_node_id
 from replikv.storage.backups import Backup
+from replikv.storage.locations import BackupLocation
 from replikv.store.store import Store
 from replikv.transport.base import Transport
 
@@ -82,6 +84,12 @@ class Cluster(Runner):
         learner: join as a learner, and never become a voter unless promoted by name.
         data_dir: the directory of the log and the snapshots. Without it the peer keeps its data in memory: it loses the
             data when it ends, and must not return to the other members with its old id.
+        ephemeral: whether this member is gone for good once its pod is, even though it has a ``data_dir`` such as an
+            ``emptyDir``. It then gives up its vote when it stops, and is replaced within seconds when it dies. With
+            ``expect``, a cluster of such members recovers from the loss of its majority. By default true only with
+            ``expect`` and without ``data_dir``.
+        backup: a directory that all peers share, or a URL such as ``s3://bucket/app``. The cluster is backed up there
+            continuously, and a new cluster restores the newest backup before the block begins. See docs/backup.md.
         workers: whether several processes on this machine have these same arguments, as the workers of gunicorn do. One
             of them runs the peer that the arguments describe, and another one continues with it when that process ends.
             Besides, each has a peer of its own, a learner in memory. The first one is ``f"{node_id}.1"``, and listens
@@ -109,6 +117,8 @@ class Cluster(Runner):
         expect: int | None = None,
         learner: bool = False,
         data_dir: str | os.PathLike[str] | None = None,
+        ephemeral: bool | None = None,
+        backup: str | os.PathLike[str] | None = None,
         workers: bool = False,
         transport: Transport | None = None,
         machine: StateMachine | None = None,
@@ -128,6 +138,8 @@ class Cluster(Runner):
             expect=expect,
             learner=learner,
             data_dir=data_dir,
+            ephemeral=ephemeral,
+            backup=backup if backup is None or isinstance(backup, BackupLocation) else BackupLocation(backup),
             workers=workers,
             transport=transport,
             machine=machine,
@@ -147,6 +159,8 @@ class Cluster(Runner):
         expect: int | None = None,
         learner: bool = False,
         data_dir: str | os.PathLike[str] | None = None,
+        ephemeral: bool | None = None,
+        backup: str | os.PathLike[str] | None = None,
         workers: bool = True,
         transport: Transport | None = None,
         machine: StateMachine | None = None,
@@ -155,8 +169,9 @@ class Cluster(Runner):
     ) -> Self:
         """A cluster for any number of worker processes, configured by the variables ``REPLIKV_...``. Arguments win.
 
-        It reads REPLIKV_NODE (else the name of the host), _MEMBERS, _JOIN, _ADDRESS, _LISTEN, _EXPECT, _DATA_DIR and
-        _SECRET. Without any address, it is a cluster of this machine and this directory. See docs/environment.md.
+        It reads REPLIKV_NODE (else the name of the host), _MEMBERS, _JOIN, _ADDRESS, _LISTEN, _EXPECT, _DATA_DIR,
+        _EPHEMERAL, _BACKUP and _SECRET. Without any address, it is a cluster of this machine and this directory. See
+        docs/environment.md.
 
         Raises ConfigurationError, which names the wrong variable.
         """
@@ -169,14 +184,16 @@ class Cluster(Runner):
             data_dir=data_dir,
             secret=secret,
             expect=expect,
+            ephemeral=ephemeral,
+            backup=backup,
         ) as arguments:
             local = not arguments["address"] and not arguments["members"]
             if local and not workers and arguments["node_id"] is None:
                 arguments["node_id"] = socket.gethostname()
-            # A pod with a random name never returns to its directory, which then has only locks and the socket.
-            in_memory = arguments["expect"] is not None and not has_data_dir(data_dir)
-            if in_memory and not workers:
-                arguments["data_dir"] = None
+            if arguments["expect"] is not None and not has_data_dir(data_dir) and arguments["ephemeral"] is not False:
+                arguments["ephemeral"] = True  # the default directory is in the pod's own file system
+                if not workers and not can_create(arguments["data_dir"]):
+                    arguments["data_dir"] = None
             cluster = cls(
                 **arguments,
                 learner=learner,
@@ -185,7 +202,6 @@ class Cluster(Runner):
                 machine=machine,
                 settings=settings,
             )
-        cluster._in_memory = in_memory
         cluster._is_local = local and workers
         return cluster
 
@@ -274,13 +290,14 @@ class Cluster(Runner):
         return self._running and self._thread.answers(self._settings.request_timeout_s)
 
     def ready(self) -> bool:
-        """Whether this peer can serve now. For readiness probes, and for load balancers.
+        """Whether this peer has caught up and can write now. For startup probes.
 
         True when the block has begun and the peer is not about to end; it knows a leader; since it does, its replica
         has had all writes that were acknowledged before; and it has its final role, as in :meth:`wait_ready`. So it is
         false during an election, and without a majority. It is also false when the cluster's event loop has been
-        stalled for ``settings.election_timeout_s``.
+        stalled for ``settings.election_timeout_s``. With ``workers``, the peer of this machine must be ready, too.
 
+        Local reads work without a majority, so gate the start of a process on this, not its steady-state traffic.
         Other members that are down do not count. So before another process may be restarted, use :meth:`wait_ready`.
         Works in any thread, and does not wait.
         """
@@ -389,11 +406,12 @@ class Cluster(Runner):
         return await self._open_peer().wait_leader()
 
     async def wait_ready(self) -> None:
-        """Wait until this peer has caught up and is a voter, and another one may be stopped: for readiness probes.
+        """Wait until this peer has caught up and is a voter, and another one may be stopped: for rolling restarts.
 
         The peer then has all writes that were acknowledged before this call. It is a voter, unless it stays a learner
         or there are ``settings.voters_max`` others. And with three or more voters, the cluster survives the end of any
-        one: so this also waits for other voters that are down.
+        one: so this also waits for other voters that are down. With ``workers``, all of this applies to the peer of
+        this machine.
 
         Waits without a time limit; ``status`` and ``doctor`` show which members are missing. Cancelling leaves nothing
         behind. Raises ClusterClosedError.
@@ -536,7 +554,7 @@ class Cluster(Runner):
         """
         await self._open_peer().snapshot()
 
-    async def backup(self, path: str | os.PathLike[str]) -> Backup:
+    async def backup(self, path: str | os.PathLike[str], *, local: bool = False) -> Backup:
         """Write a backup of the whole cluster's state to a file, from this peer, and return its description.
 
         The backup has all writes that any peer acknowledged before this call. It is written to a temporary file beside
@@ -544,6 +562,7 @@ class Cluster(Runner):
         ``replikv restore`` makes a new cluster from it, and ``replikv export`` writes it as lines of JSON. Do not use
         it to move a peer to another machine: let a new peer join instead.
 
+        With ``local``, the backup has what this peer has applied, which needs no majority but may lack recent writes.
         A cancelled call leaves nothing behind.
 
         Raises:
@@ -554,15 +573,20 @@ class Cluster(Runner):
         """
         peer = self._open_peer()
         try:
-            await peer.barrier()
+            peer.check_thread()
+            if not local:
+                await peer.barrier()
         except UnavailableError as exc:
-            if self._startup.data_dir is None:
-                raise
-            raise UnavailableError(
-                f"no backup was written: {exc}. If the majority is lost for good, stop this peer: 'replikv export"
-                f" {self._startup.data_dir}' writes its data, and 'replikv recover' makes a new cluster from it"
-            ) from exc
-        return await back_up(peer.replica, peer.identity, path)
+            advice = "With local=True, the backup has what this peer has applied"
+            if self._startup.data_dir is not None:
+                advice += (
+                    f". If the majority is lost for good, stop this peer: 'replikv export {self._startup.data_dir}'"
+                    " writes its data, and 'replikv recover' makes a new cluster from it"
+                )
+            raise UnavailableError(f"no backup was written: {exc}. {advice}") from exc
+        backup = await back_up(peer.replica, peer.identity, path)
+        get_logger("backup").info("backup taken", path=os.fspath(path), revision=backup.revision, keys=backup.keys)
+        return backup
 
     def digest(self) -> tuple[int, str]:
         """The number of commands that this replica has applied, and a SHA-256 of its whole state, in hexadecimal.

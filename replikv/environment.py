@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import difflib
 import os
+import re
 import socket
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
@@ -14,9 +15,10 @@ from urllib.parse import quote
 from replikv.control.protocol import LOCAL, STATE
 from replikv.errors import ConfigurationError
 from replikv.startup import check_node_id
+from replikv.storage.locations import BackupLocation
 from replikv.transport.addresses import parse_address
 
-__all__ = ["arguments_from_env", "has_data_dir"]
+__all__ = ["arguments_from_env", "can_create", "has_data_dir"]
 
 PREFIX: Final = "REPLIKV_"
 
@@ -26,12 +28,19 @@ def _node_id(text: str) -> str:
     return text
 
 
+def _unbracketed(text: str) -> str:
+    """A manifest has to write ``[$(POD_IP)]:7001`` whether the pod gets an IPv4 or an IPv6 address."""
+    return re.sub(r"^\[([0-9]+(?:\.[0-9]+){3})\]:", r"\1:", text)
+
+
 def _address(text: str) -> str:
+    text = _unbracketed(text)
     parse_address(text)
     return text
 
 
 def _listen(text: str) -> str:
+    text = _unbracketed(text)
     parse_address(text, listening=True)
     return text
 
@@ -48,8 +57,17 @@ def _members(text: str) -> dict[str, str]:
     return members
 
 
+_BOOLEANS: Final = {"true": True, "1": True, "false": False, "0": False}
+
+
+def _boolean(text: str) -> bool:
+    if text.lower() not in _BOOLEANS:
+        raise ConfigurationError(f"{text!r} is neither true nor false")
+    return _BOOLEANS[text.lower()]
+
+
 def _join(text: str) -> list[str] | bool:
-    if (truth := {"true": True, "1": True, "false": False, "0": False}.get(text.lower())) is not None:
+    if (truth := _BOOLEANS.get(text.lower())) is not None:
         return truth
     return [_address(address) for address in text.replace(",", " ").split()]
 
@@ -63,6 +81,11 @@ def _expect(text: str) -> int:
 def has_data_dir(given: object) -> bool:
     """Whether the argument or the variable names a directory."""
     return given is not None or bool(os.environ.get(PREFIX + "DATA_DIR", "").strip())
+
+
+def can_create(directory: Path) -> bool:
+    """Whether this process may write to the directory, or create it."""
+    return os.access(next(path for path in (directory, *directory.parents) if os.path.exists(path)), os.W_OK)
 
 
 def _directory(text: str) -> Path:
@@ -80,6 +103,8 @@ VARIABLES: Final[Mapping[str, tuple[str, Callable[[str], object]]]] = {
     "ADDRESS": ("address", _address),
     "LISTEN": ("listen", _listen),
     "DATA_DIR": ("data_dir", _directory),
+    "EPHEMERAL": ("ephemeral", _boolean),
+    "BACKUP": ("backup", BackupLocation),
 }
 """Name after the prefix -> its argument, and how it is read. The transport reads REPLIKV_SECRET itself."""
 

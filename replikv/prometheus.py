@@ -59,6 +59,7 @@ GAUGES: Final = (
     Number("sessions", "Sessions in the replicated state.", lambda m: m.sessions),
     Number("leases", "Leases that are granted.", lambda m: m.leases),
     Number("watches", "Open watches and subscriptions of this process.", lambda m: m.watches),
+    Number("failing_backups", "Members whose last attempt at a backup failed.", lambda m: m.failing_backups),
 )
 
 

@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import math
 import os
 import signal
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
+from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Never, Self
 
 import trio
 
 from replikv.companions import Companions
-from replikv.control.protocol import STATE, control_path
+from replikv.control.protocol import LOCAL, STATE, control_path
 from replikv.control.server import serve_control
 from replikv.errors import (
     ClusterClosedError,
@@ -38,7 +38,7 @@ from replikv.store.store import Store
 from replikv.store.watches.hub import WatchHub
 from replikv.threads import run_in_thread
 from replikv.workers.local import take_local_place
-from replikv.workers.places import Workplace, another_machine, another_transport, take_place
+from replikv.workers.places import Workplace, another_machine, another_transport, is_taken_over, take_place
 from replikv.workers.waiting import start_worker
 
 if TYPE_CHECKING:
@@ -51,7 +51,7 @@ class Runner(ProcessLocal):
     """Has the arguments of a Cluster, and the state of its present or last run."""
 
     def __init__(self, *, workers: bool, **arguments: Any) -> None:
-        self._startup = Startup(**arguments)
+        self._startup = Startup(**arguments, local_dir=Path(STATE, LOCAL))
         members = arguments["members"]
         self._arguments = {**arguments, "members": members and dict(members), "join": list(arguments["join"])}
         self._settings: Settings = arguments["settings"]
@@ -61,8 +61,8 @@ class Runner(ProcessLocal):
         self._has_workers = workers
         # Whether it has workers, and its directory has its address.
         self._is_local = False
-        # Whether the peer of the machine keeps no data in the directory of the workers.
-        self._in_memory = False
+        # Whether this is the peer of a machine, which a worker runs beside its own.
+        self._is_hosted = False
         # Task -> its open blocks, the innermost last. None is a block that found the peer running.
         self._blocks: dict[trio.lowlevel.Task, list[RunningBlock | None]] = {}
         self._forget_run()
@@ -105,15 +105,10 @@ class Runner(ProcessLocal):
             **{name: given[name] for name in ("node_id", "members", "address", "listen", "join", "data_dir")},
             more={name: given[name] for name in ("transport", "machine", "settings", "secret")},
         )
-        if self._in_memory:
-            socket = control_path(given["data_dir"], self._settings.control_socket)
-            given |= {
-                "data_dir": None,
-                "settings": dataclasses.replace(self._settings, control_socket=str(socket or "")),
-            }
         copies = {"transport": another_transport(given["transport"]), "machine": another_machine(given["machine"])}
         machine_peer = self._another(**given | copies)
         machine_peer._bindings = Bindings(of=self._bindings)
+        machine_peer._is_hosted = True
         return workplace, machine_peer
 
     def __repr__(self) -> str:
@@ -162,8 +157,22 @@ class Runner(ProcessLocal):
                 _stop_server(exc)
             raise
         finally:
-            self._opened.set()
-            self._ended.set()
+            try:
+                if not self._is_hosted:
+                    await self._depart()
+            finally:
+                self._opened.set()
+                self._ended.set()
+
+    async def _depart(self) -> None:
+        """Write the last backup after a graceful shutdown, or warn if the data is about to be lost."""
+        peer, data_dir = (self._machine_peer or self)._ended_peer, self._startup.data_dir
+        if peer is None or (departure := peer.departure) is None:
+            return
+        with trio.CancelScope(shield=True):
+            await departure.back_up()
+            if departure.endangers_data and not (self._machine_peer and data_dir and await is_taken_over(data_dir)):
+                departure.warn()
 
     async def _run_worker(self, task_status: trio.TaskStatus[None]) -> None:
         data_dir = self._startup.data_dir
@@ -221,7 +230,7 @@ class Runner(ProcessLocal):
                 self._hub = WatchHub(peer)
                 self._store = Store(peer, self._hub, propose=self._bindings.attach(peer))
                 if peer.former_leases:
-                    revoke = partial(revoke_former_leases, self._store, peer, peer.former_leases)
+                    revoke = partial(revoke_former_leases, self._store, peer, peer.confirm_former_leases)
                     peer.start_soon(revoke, "former leases")
                 if self._machine_peer is None and socket is not None:
                     await nursery.start(serve_control, self, socket)

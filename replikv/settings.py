@@ -75,10 +75,17 @@ class Settings:
     voter_replace_after_s: float = 30.0
     """If a voter is unreachable for so long, a learner that has caught up becomes a voter in its place. Long enough for
     a restart or a deployment."""
+    ephemeral_voter_replace_after_s: float = 3.0
+    """The same for an ephemeral voter, which is more likely gone than restarting. Shorter than the interval at which a
+    rollout deletes pods."""
+    recover_quorum: bool = True
+    """Whether an ephemeral cluster with ``expect=`` recovers from the newest surviving replica once a majority of its
+    voters is gone for good. Recovery may lose recent writes. One survivor with False prevents it."""
     memory_member_remove_after_s: float = 45.0
-    """The leader removes a member without a disk that is silent for so long. If it still runs, it joins again."""
+    """The leader removes an ephemeral or in-memory member that is silent for this long. If it is still running, it
+    rejoins."""
     member_remove_after_s: float | None = None
-    """The same for members with disks; a voter is removed only if three remain. None: they stay until you remove them.
+    """The same for durable members; a voter is removed only if three remain. None: they stay until you remove them.
     Consul: 72 hours."""
 
     # -- sizes of what is proposed: value < command < entry < frame ----------------------------------------------------
@@ -153,6 +160,14 @@ class Settings:
     catch_up_log_bytes: int = 128 * MIB
     """Bytes of entries that are kept while a snapshot is sent, since the follower needs them after it. Limits the cost
     of a slow follower."""
+
+    # -- continuous backup (``backup=``) -------------------------------------------------------------------------------
+    backup_interval_s: float = 3.0
+    """How long the leader collects changes before it writes a backup. Other voters step in after twice as long."""
+    backup_bytes_per_s: int = 1 * MIB
+    """The average rate that backups may use: a large map is backed up less often than ``backup_interval_s``."""
+    backups_kept: int = 5
+    """Keep this many of the newest backups, plus the last backup of as many hours and of as many days."""
 
     # -- the map -------------------------------------------------------------------------------------------------------
     history_revisions: int = 10_000

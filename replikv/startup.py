@@ -13,9 +13,11 @@ from typing import Final
 from replikv.errors import ConfigurationError
 from replikv.logs import get_logger
 from replikv.machine.base import StateMachine
+from replikv.peer.lifetime import Joining, own_identity
 from replikv.peer.membership.admission import cluster_id_of
+from replikv.peer.membership.readiness import HostPeer
 from replikv.peer.membership.requests import NODE_ID_BYTES_MAX
-from replikv.peer.peer import Joining, Peer, own_identity
+from replikv.peer.peer import Peer
 from replikv.peer.system import SYSTEM
 from replikv.raft.entries import SnapshotMetadata
 from replikv.raft.membership import Membership
@@ -23,6 +25,7 @@ from replikv.settings import Settings
 from replikv.storage.base import Identity, Storage
 from replikv.storage.disk import DiskStorage
 from replikv.storage.lease_notes import LeaseNotes
+from replikv.storage.locations import BackupLocation
 from replikv.storage.memory import VolatileStorage
 from replikv.threads import run_in_thread
 from replikv.transport.base import Transport
@@ -55,8 +58,15 @@ class Startup:
         settings: Settings,
         secret: str | bytes | Sequence[str | bytes] | None,
         expect: int | None = None,
+        ephemeral: bool | None = None,
+        backup: BackupLocation | None = None,
         lease_notes: LeaseNotes | None = None,
+        host: HostPeer | None = None,
+        local_dir: Path | None = None,
     ) -> None:
+        """A worker has a ``host``. ``local_dir`` is where a single-host cluster of this program would keep its data."""
+        if ephemeral is not None and not isinstance(ephemeral, bool):
+            raise ConfigurationError(f"ephemeral must be True or False, not {ephemeral!r:.100}")
         if not isinstance(settings, Settings):
             raise ConfigurationError(f"settings must be a Settings, such as Settings(zone='b'), not {settings!r:.100}")
         if members is not None and not isinstance(members, Mapping):
@@ -90,6 +100,10 @@ class Startup:
         self._first_state: list[bytes] | Exception | None = None
         self._join = tuple(join)
         self._expect = expect
+        self._ephemeral = expect is not None and data_dir is None if ephemeral is None else ephemeral
+        self._backup = backup
+        self._host_peer = host
+        self._local_dir = local_dir
         self._learner = learner
         # Without an argument, None until the data directory is open.
         self._lease_notes = lease_notes
@@ -312,7 +326,35 @@ class Startup:
             listed=tuple(self._members or ()),
             may_replace=bool(self._expect or (self._join and self._members is not None)),
             expect=self._expect or 0,
+            ephemeral=self._ephemeral,
+            backup=self._backup,
+            directory=self._data_dir,
+            host=self._host_peer,
+            empty_warning=self._empty_warning(),
         )
+
+    def _empty_warning(self) -> str:
+        """What to log if a multi-host cluster starts without data; empty for a cluster on one host."""
+        hosts = {address.rpartition(":")[0] for address in (self._members or {}).values()}
+        if len(hosts) < 2 and not self._expect:
+            return ""
+        warning = "this is a new cluster without any data, which is expected only at its first start"
+        if self._backup is not None:
+            warning += f"; {self._backup.name} has no backup"
+        elif self._ephemeral or self._data_dir is None:
+            warning += "; set backup= or REPLIKV_BACKUP to keep the data when all members stop"
+        else:
+            warning += f"; otherwise check that {self._data_dir} is the right directory, and outlasts releases"
+        if (
+            self._local_dir
+            and os.path.isdir(self._local_dir / "wal")
+            and (local := self._local_dir.absolute()) != self._data_dir
+        ):
+            warning += (
+                f"; {local} still has the data of a single-host cluster: copy it with 'replikv export' and"
+                " 'replikv import'"
+            )
+        return warning
 
     def _joining(self, identity: Identity | None) -> Joining:
         members = self._others()

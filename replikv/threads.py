@@ -89,8 +89,10 @@ def _pausing(has_work: Callable[[], bool]) -> Iterator[None]:
             trio.lowlevel.remove_instrument(pauses)
 
 
-async def run_in_thread(call: Callable[..., T], *args: object, limiter: trio.CapacityLimiter | None = None) -> T:
-    """Run a short blocking call, and return its result. A cancelled caller waits until the call ends."""
+async def run_in_thread(
+    call: Callable[..., T], *args: object, limiter: trio.CapacityLimiter | None = None, abandon_on_cancel: bool = False
+) -> T:
+    """Run a short blocking call, and return its result. By default, a cancelled caller waits until the call ends."""
     if (wait := SIMULATED_WAIT.get()) is not None:
         await wait()
         result = call(*args)
@@ -104,7 +106,7 @@ async def run_in_thread(call: Callable[..., T], *args: object, limiter: trio.Cap
             limiter = trio.CapacityLimiter(THREADS_MAX)
             _limiter.set(limiter)
     try:
-        return await try_in_thread(call, *args, limiter=limiter)
+        return await try_in_thread(call, *args, limiter=limiter, abandon_on_cancel=abandon_on_cancel)
     except NoThreadError:
         return call(*args)
 

@@ -33,6 +33,8 @@ class Cluster(Peer):
         expect: int | None = None,
         learner: bool = False,
         data_dir: str | os.PathLike[str] | None = None,
+        ephemeral: bool | None = None,
+        backup: str | os.PathLike[str] | None = None,
         workers: bool = False,
         transport: Transport | None = None,
         machine: StateMachine | None = None,
@@ -49,6 +51,8 @@ class Cluster(Peer):
                 expect=expect,
                 learner=learner,
                 data_dir=data_dir,
+                ephemeral=ephemeral,
+                backup=backup,
                 workers=workers,
                 transport=transport,
                 machine=machine,
@@ -69,6 +73,8 @@ class Cluster(Peer):
         expect: int | None = None,
         learner: bool = False,
         data_dir: str | os.PathLike[str] | None = None,
+        ephemeral: bool | None = None,
+        backup: str | os.PathLike[str] | None = None,
         workers: bool = True,
         transport: Transport | None = None,
         machine: StateMachine | None = None,
@@ -86,6 +92,8 @@ class Cluster(Peer):
                 expect=expect,
                 learner=learner,
                 data_dir=data_dir,
+                ephemeral=ephemeral,
+                backup=backup,
                 workers=workers,
                 transport=transport,
                 machine=machine,
@@ -114,7 +122,7 @@ class Cluster(Peer):
         return self._fresh().healthy()
 
     def ready(self) -> bool:
-        """Whether this peer can serve now. For readiness probes, and for load balancers."""
+        """Whether this peer has caught up and can write now. For startup probes."""
         return self._fresh().ready()
 
     def metrics(self) -> Metrics:
@@ -143,7 +151,7 @@ class Cluster(Peer):
         return await self._call(self._own.wait_leader)
 
     async def wait_ready(self) -> None:
-        """Wait until this peer has caught up and is a voter, and another one may be stopped: for readiness probes."""
+        """Wait until this peer has caught up and is a voter, and another one may be stopped: for rolling restarts."""
         return await self._call(self._own.wait_ready)
 
     def leading(self, name: str, *, ttl_s: float = 10.0) -> AbstractAsyncContextManager[Leadership]:
@@ -178,9 +186,9 @@ class Cluster(Peer):
         """
         return await self._call(self._own.snapshot)
 
-    async def backup(self, path: str | os.PathLike[str]) -> Backup:
+    async def backup(self, path: str | os.PathLike[str], *, local: bool = False) -> Backup:
         """Write a backup of the whole cluster's state to a file, from this peer, and return its description."""
-        return await self._call(self._own.backup, path)
+        return await self._call(self._own.backup, path, local=local)
 
     def digest(self) -> tuple[int, str]:
         """The number of commands that this replica has applied, and a SHA-256 of its whole state, in hexadecimal."""

@@ -32,6 +32,7 @@ from replikv.errors import ClusterClosedError, ConfigurationError, OutcomeUnknow
 from replikv.forks import register_at_fork
 from replikv.peer.forked import forked_error
 from replikv.peer.pulse import STALL_S, Pulse, current_pulse
+from replikv.peer.snapshots.continuous import ContinuousBackup
 from replikv.results import Result, Returned, capture, resume
 from replikv.store.store import Store
 
@@ -188,6 +189,8 @@ class PeerLoop:
         self.call_soon(self.nursery.cancel_scope.cancel)
         self.call_soon(self._leave_bodies)
         self._thread.join(EXIT_S)
+        while ContinuousBackup.finishing and self._thread.is_alive():  # each of its steps has a timeout of its own
+            self._thread.join(LOOK_S)
 
     def _leave_bodies(self) -> None:
         for left in self.awaited_bodies:

@@ -124,6 +124,7 @@ ALIKE: Final = 0.8
 
 _IN_PROGRAMS: Final = {
     "force=True": "--force",
+    "local=True": "--local",
     "name the successor (to=)": "name the successor",
     " (wait_leader)": "",
     "ttl_s must": "--ttl must",

@@ -319,10 +319,10 @@ class Operations:
             await self._send(base64.b64encode(chunk).decode())
         return status
 
-    async def backup(self, path: str) -> dict[str, Any]:
+    async def backup(self, path: str, local: bool = False) -> dict[str, Any]:
         """Write a backup to an absolute path on this machine, and return its description.
 
-        Meanwhile, the items are the sizes that it has so far, in bytes.
+        Meanwhile, the items are the sizes that it has so far, in bytes. With ``local`` it needs no leader.
         """
         if not os.path.isabs(path):
             raise ConfigurationError(f"the path of a backup must be absolute here, not {path!r:.200}")
@@ -330,7 +330,7 @@ class Operations:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._tell_size, Path(path))
             try:
-                backup = await self._cluster.backup(path)
+                backup = await self._cluster.backup(path, local=local)
             except ReplikvError as exc:  # the nursery would wrap it in a group
                 failure = exc
             nursery.cancel_scope.cancel()

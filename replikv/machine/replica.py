@@ -33,7 +33,12 @@ from replikv.machine.leases import LeasesRestorer
 from replikv.machine.recent import renew_cells
 from replikv.machine.sessions import Sessions, SessionsRestorer
 
-__all__ = ["Replica", "Restorer"]
+__all__ = ["NUMBERS_LEFT_OUT", "Replica", "Restorer"]
+
+NUMBERS_LEFT_OUT: Final = 1_000_000_000
+"""By how much revisions and positions jump ahead. This must be more than the lost majority may have used after the
+survivor's last entry: it is enough for a week at 1,600 a second, or 14 hours at 20,000. etcd advises the same number
+for ``etcdutl snapshot restore --bump-revision``. It costs nothing: 2**64 has room for 18 billion recoveries."""
 
 _OK: Final = bytes([Status.OK])
 _FAILED: Final = bytes([Status.FAILED])

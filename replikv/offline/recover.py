@@ -41,16 +41,17 @@ import dataclasses
 import os
 import shutil
 import uuid
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Mapping
 from datetime import UTC, datetime
 from pathlib import Path
 from types import TracebackType
-from typing import ClassVar, Final, Self
+from typing import Final, Self
 
 from replikv.errors import ConfigurationError, DataDirInUseError, InternalError, ReplikvError, StorageError
 from replikv.machine.base import StateMachine
 from replikv.machine.envelope import unpack_commands
-from replikv.machine.replica import Replica
+from replikv.machine.opaque import OpaqueMachine
+from replikv.machine.replica import NUMBERS_LEFT_OUT, Replica
 from replikv.raft.changer import apply_change
 from replikv.raft.entries import Entry, EntryKind, SnapshotMetadata
 from replikv.raft.errors import InvalidChangeError
@@ -64,6 +65,7 @@ from replikv.storage.system_calls import user_id
 
 __all__ = [
     "NUMBERS_LEFT_OUT",
+    "OpaqueMachine",
     "Recovered",
     "Recovery",
     "Replacement",
@@ -74,11 +76,6 @@ __all__ = [
     "replay",
     "settle",
 ]
-
-NUMBERS_LEFT_OUT: Final = 1_000_000_000
-"""By how much revisions and positions jump ahead. This must be more than the lost majority may have used after the
-survivor's last entry: it is enough for a week at 1,600 a second, or 14 hours at 20,000. etcd advises the same number
-for ``etcdutl snapshot restore --bump-revision``. It costs nothing: 2**64 has room for 18 billion recoveries."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -348,28 +345,6 @@ def replay(storage: Storage, replica: Replica) -> Membership:
         else:
             replica.apply_many(unpack_commands(entry.data))
     return membership
-
-
-class OpaqueMachine(StateMachine):
-    """Replaces the application's machine where its code is not available: it keeps the state as unread bytes."""
-
-    version: ClassVar[int] = 2**32 - 1
-    """Above all versions: state of every version is accepted."""
-
-    def __init__(self) -> None:
-        self._chunks: list[bytes] = []
-
-    def apply(self, position: int, command: bytes) -> bytes:  # noqa: ARG002  # as every machine
-        """Does nothing. Do not use this machine where the state after the command matters."""
-        return b""
-
-    def snapshot(self) -> Iterator[bytes]:
-        """The restored chunks."""
-        return iter(self._chunks)
-
-    def restore(self, chunks: Iterable[bytes]) -> None:
-        """Keep the chunks."""
-        self._chunks = list(chunks)
 
 
 def _machine_missing(directory: Path) -> ConfigurationError:

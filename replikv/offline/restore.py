@@ -229,7 +229,18 @@ def _check_empty(directory: Path) -> None:
 
 
 _OURS: Final = frozenset(
-    {"lock", "meta", "incarnation", "outdated", "leases", "wal", "snapshots", "control.sock", "lost+found"}
+    {
+        "lock",
+        "meta",
+        "incarnation",
+        "outdated",
+        "leaderless",
+        "leases",
+        "wal",
+        "snapshots",
+        "control.sock",
+        "lost+found",
+    }
 )
 
 

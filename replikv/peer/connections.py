@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 import trio
 
@@ -33,8 +33,10 @@ class Connections:
         settings: Settings,
         *,
         runtime: Callable[[], Runtime],
+        progress: Callable[[], Mapping[str, str]],
     ) -> None:
-        """``runtime`` returns the current one."""
+        """``runtime`` returns the current one, and ``progress`` the attributes that tell callers how far it is."""
+        self._progress = progress
         self._node_id = node_id
         self._transport = transport
         self._settings = settings
@@ -45,9 +47,10 @@ class Connections:
         """As :meth:`Receiver.hello`."""
         runtime = self._runtime()
         hello = runtime.admission.hello()
+        attributes = {**hello.attributes, **self._progress()}
         if runtime.driver.ended:
-            return dataclasses.replace(hello, attributes={**hello.attributes, REJOINS: runtime.last_commit})
-        return hello
+            attributes[REJOINS] = runtime.last_commit
+        return dataclasses.replace(hello, attributes=attributes)
 
     def admit(self, hello: Hello) -> str | None:
         """As :meth:`Receiver.admit`."""
@@ -145,14 +148,13 @@ class Connections:
     async def serve_stranger(self, hello: Hello, channel: Channel) -> None:
         """As :meth:`Receiver.serve_stranger`: answers a request to join."""
         runtime = self._runtime()
-        self._log.info("join request received", newcomer=hello.node_id, address=hello.address)
         if is_copy(hello, runtime.identity, runtime.admission):
             with trio.move_on_after(self._settings.connect_timeout_s):
                 await deny_copy(hello, runtime.identity, channel)
             return
         try:
             await serve_joiner(
-                channel, runtime.membership_changes, runtime.driver.deadline(), runtime.send_first_snapshot
+                channel, runtime.membership_changes, runtime.driver.deadline(), runtime.send_first_snapshot, self._log
             )
         except (UnavailableError, StorageFullError, ClusterClosedError, TransferError) as exc:
             self._log.info("join request failed", newcomer=hello.node_id, reason=str(exc))

@@ -18,6 +18,7 @@ from replikv.raft.roles import Role
 __all__ = [
     "ELECTION_TIMEOUTS",
     "RECENT_S",
+    "RECOVERY_NOTICE",
     "Contact",
     "Divergence",
     "Following",
@@ -74,6 +75,11 @@ QUOTA_SHARE: Final = 0.9
 RECENT_S: Final = 600.0
 """For how long a past stall or clock jump is reported: an operator who got an alarm still finds its reason."""
 
+RECOVERY_NOTICE: Final = (
+    "a majority of the voters was gone for good, and the cluster continues from the newest surviving replica: recent"
+    " writes may be lost, and all leases and locks have ended"
+)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Contact:
@@ -87,7 +93,10 @@ class Contact:
     away_s: float = math.inf
     """The time since the connection was lost."""
     volatile: bool = False
-    """Whether it keeps its data in memory."""
+    """Whether its data does not outlast it, so that the leader removes it once it stays silent."""
+    ephemeral: bool = False
+    """Whether it is a pod that is replaced rather than restarted."""
+    address: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -141,6 +150,9 @@ class Observations:
     leader_since_s: float
     """For how long ``leader`` has not changed; if it is None, for how long there has been no leader."""
 
+    address: str = ""
+    has_directory: bool = True
+
     founding: str | None = None
     """Before the cluster is founded: a sentence about the members that this peer waits for; may be empty."""
 
@@ -150,6 +162,10 @@ class Observations:
     """The voters of the old configuration, while the configuration is joint."""
     membership_change_s: float = 0.0
     """For how long a membership change is under way, the joint configuration included; 0 if none is."""
+    recovers_after_s: float = math.inf
+    """The time without a leader after which the cluster recovers from the loss of its quorum; infinite if never."""
+    recovery_obstacle: str = ""
+    recovered_ago_s: float = math.inf
 
     # -- the others ----------------------------------------------------------------------------------------------------
     contacts: Collection[Contact] = ()
@@ -162,6 +178,9 @@ class Observations:
     """Members that reject this peer: node id -> the sentence that they sent."""
     refused: Mapping[str, str] = field(default_factory=dict)
     """Members that this peer rejects: node id -> sentence."""
+
+    backup_failures: Mapping[str, str] = field(default_factory=dict)
+    """Members whose continuous backup is failing, this one included: node id -> the reason."""
 
     divergences: Collection[Divergence] = ()
     blocked_by: Mapping[str, str] = field(default_factory=dict)
@@ -241,10 +260,11 @@ def _no_leader(seen: Observations) -> Iterator[str]:
         yield f"no leader: {seen.node_id} knows of no voter, so it has joined no cluster yet; check join="
         return
     if seen.leader_since_s >= ELECTION_TIMEOUTS * seen.election_timeout_s:
+        port = f" at {seen.address} (do firewalls and network policies allow that port?)" if seen.address else ""
         yield (
             f"no leader for {seen.leader_since_s:.1f} s although {len(everybody - _unreachable(seen))} of"
-            f" {len(everybody)} voters can be reached: no election succeeds, or the leader cannot reach {seen.node_id};"
-            " call cluster.doctor() on the others, and if disks or event loops are slow, raise"
+            f" {len(everybody)} voters can be reached: no election succeeds, or the leader cannot reach"
+            f" {seen.node_id}{port}; call cluster.doctor() on the others, and if disks or event loops are slow, raise"
             f" Settings.election_timeout_s ({seen.election_timeout_s:.1f}) on every peer"
         )
 
@@ -257,6 +277,17 @@ def _no_quorum(seen: Observations) -> Iterator[str]:
             f"no quorum: {seen.node_id} leads, but {len(missing)} of {len(ids)} {half} are unreachable for"
             f" {_silence(seen, missing)}: {_listed(missing)}; nothing is committed; {_start(seen, missing)}"
         )
+
+
+def _recovered(seen: Observations) -> Iterator[str]:
+    if seen.recovered_ago_s <= RECENT_S:
+        yield f"the quorum was recovered {seen.recovered_ago_s:.0f} s ago: {RECOVERY_NOTICE}; check the latest changes"
+
+
+def _backup_failed(seen: Observations) -> Iterator[str]:
+    for reason in dict.fromkeys(seen.backup_failures.values()):
+        members = [node_id for node_id, theirs in seen.backup_failures.items() if theirs == reason]
+        yield f"backups are failing on {_listed(members)}, so recent writes may not be backed up: {reason}"
 
 
 def _misconfigured(seen: Observations) -> Iterator[str]:
@@ -356,7 +387,12 @@ def _cut_off(seen: Observations) -> Iterator[str]:
         elif contact.silent_s < ANSWER_TIMEOUTS * seen.election_timeout_s:
             yield (
                 f"{us} cannot reach {node_id}, which reaches {us} (its last message came {contact.silent_s:.1f} s ago):"
-                f" check the address of {node_id}, and firewalls on the way to it"
+                f" check the address of {node_id}{_at(contact.address)}, and firewalls on the way to it"
+            )
+        elif contact.ephemeral:
+            yield (
+                f"{us} cannot reach {node_id}{_at(contact.address)}: if its pod was deleted, start another one to take"
+                " over its vote; otherwise check the network between them"
             )
         else:
             away = "" if math.isinf(contact.away_s) else f" for {contact.away_s:.1f} s"
@@ -522,6 +558,7 @@ _RULES: Final[tuple[Callable[[Observations], Iterable[str]], ...]] = (
     _no_quorum,
     _lease_clock,
     _diverged,
+    _recovered,
     _refused,
     _disk_full,
     _disk_hangs,
@@ -531,6 +568,7 @@ _RULES: Final[tuple[Callable[[Observations], Iterable[str]], ...]] = (
     _unapplied,
     _stalled,
     _disk_ahead,
+    _backup_failed,
     _snapshot_failed,
     _clock,
     _proposals,
@@ -648,13 +686,27 @@ def _silence(seen: Observations, node_ids: Iterable[str]) -> str:
 def _start(seen: Observations, missing: Collection[str]) -> str:
     if set(missing) <= {*_mismatches(seen), *_misdialed(seen)}:
         return f"{'it runs, but does' if len(missing) == 1 else 'they run, but do'} not match {seen.node_id}"
-    if set(missing) <= _without_disk(seen):
-        return (
-            "their disks are lost, and without a majority no peer can join: bring the disks back, or stop all peers and"
-            f" run 'replikv recover' on the data_dir of {seen.node_id}"
-        )
     them = "it" if len(missing) == 1 else "them"
-    return f"start {them}, or repair the network between {them} and {seen.node_id}"
+    network = f"repair the network between {them} and {seen.node_id}"
+    if seen.recovers_after_s < math.inf:
+        waits = f" (not yet: {seen.recovery_obstacle})" if seen.recovery_obstacle else ""
+        return (
+            f"if those pods still exist, {network}; if they are gone, keep the remaining pods running: the cluster"
+            f" recovers automatically after {seen.recovers_after_s:g} s without a leader{waits}"
+        )
+    save = "save the data with 'replikv backup --local FILE' before you stop the survivors"
+    if any(_contacts(seen)[node_id].ephemeral for node_id in missing):
+        return f"if those pods still exist, {network}; if they are gone, this cluster cannot recover by itself: {save}"
+    if set(missing) <= _without_disk(seen):
+        lost = "their disks are lost, and without a majority no peer can join: bring the disks back, or"
+        if seen.has_directory:
+            return f"{lost} stop all peers and run 'replikv recover' on the data_dir of {seen.node_id}"
+        return f"{lost} {save}"
+    return f"start {them}, or {network}"
+
+
+def _at(address: str) -> str:
+    return f" at {address}" if address else ""
 
 
 def _jumped(seen: Observations, least_s: float) -> bool:

@@ -10,8 +10,18 @@ from dataclasses import dataclass
 import trio
 
 from replikv.logs import get_logger
-from replikv.peer.doctor import ELECTION_TIMEOUTS, Contact, Following, Observations, SnapshotSending
-from replikv.peer.membership.admission import STORAGE, VOLATILE
+from replikv.peer.doctor import (
+    ELECTION_TIMEOUTS,
+    RECENT_S,
+    RECOVERY_NOTICE,
+    Contact,
+    Following,
+    Observations,
+    SnapshotSending,
+)
+from replikv.peer.membership.admission import EPHEMERAL, STORAGE, VOLATILE, is_durable
+from replikv.peer.membership.announcements import backup_failures
+from replikv.peer.membership.quorum_recovery import QuorumRecovery
 from replikv.peer.runtime import Runtime
 from replikv.raft.progress import Progress
 from replikv.raft.roles import Role
@@ -40,8 +50,11 @@ class Peak:
 class HealthTracker:
     """Observes one runtime of a peer, once per tick."""
 
-    def __init__(self, runtime: Runtime, doctor: Callable[[], list[str]]) -> None:
+    def __init__(self, runtime: Runtime, doctor: Callable[[], list[str]], recovery: QuorumRecovery | None) -> None:
         self._runtime = runtime
+        self._recovery = recovery
+        # The index of the last quorum recovery that was seen, and its time.
+        self._recovered = 0, -math.inf
         self._doctor = doctor
         now = trio.current_time()
         self._leader = ""
@@ -80,6 +93,7 @@ class HealthTracker:
             if not raft.leader and raft.id in raft.membership.learners:  # it has waited longer than an election
                 self._leader_since -= raft.leader_silence * runtime.settings.heartbeat_interval_s
         self._log_leader(now)
+        self._note_recovery(now)
         self._look_at_links(raft.tracker.membership.ids, now)
         if not raft.tracker.membership.joint and raft.pending_membership_index <= raft.log.applied:
             self._settled_at = now
@@ -102,6 +116,20 @@ class HealthTracker:
         elif self._leader and since is not None:
             self._leaderless_since = None
             self._log.bind(leader=self._leader, waited_s=round(now - since, 1)).warning("leader found")
+
+    def _note_recovery(self, now: float) -> None:
+        index, unix_time = self._runtime.admission.recovery
+        if index > self._recovered[0]:
+            ago_s = max(0.0, time.time() - unix_time)
+            self._recovered = index, now - ago_s
+            if ago_s <= RECENT_S:
+                self._log.warning("quorum recovered", reason=RECOVERY_NOTICE)
+
+    def _founding(self) -> str | None:
+        runtime, founding = self._runtime, self._runtime.founding
+        if founding is not None and runtime.awaits_restore:
+            return founding.missing_backup()
+        return founding.missing() if founding is not None and runtime.driver.founding else None
 
     def _look_at_links(self, node_ids: Collection[str], now: float) -> None:
         address_book, links = self._runtime.address_book, self._links
@@ -138,12 +166,19 @@ class HealthTracker:
         own = runtime.identity.node_id
         free, needed = driver.disk_room()
         self._stall.note(max(0.0, now - runtime.tick_due), now)  # the tick after a stall may come later
+        self._note_recovery(now)
         return Observations(
             node_id=own,
+            address=runtime.identity.address,
+            has_directory=runtime.admission.hello().attributes.get(STORAGE) != VOLATILE,
+            recovers_after_s=runtime.admission.recovers_after_s(),
+            recovery_obstacle="" if self._recovery is None else self._recovery.obstacle,
+            recovered_ago_s=now - self._recovered[1],
+            backup_failures=backup_failures(runtime),
             role=str(raft.role),
             election_timeout_s=settings.election_timeout_s,
             leader=raft.leader or None,
-            founding=runtime.founding.missing() if driver.founding and runtime.founding is not None else None,
+            founding=self._founding(),
             leader_since_s=self.leader_for_s,
             voters=membership.voters,
             outgoing=membership.outgoing,
@@ -188,12 +223,15 @@ class HealthTracker:
         known, since = self._links.get(node_id, (connected, now))
         link_s = now - since if known is connected else 0.0  # else the connection has changed since the last tick
         silent_s = math.inf if heard is None else (runtime.driver.ticks - heard) * runtime.settings.heartbeat_interval_s
+        attributes, record = runtime.admission.attributes_of(node_id), runtime.admission.membership.members.get(node_id)
         return Contact(
             node_id=node_id,
+            address="" if record is None else record.address,
             silent_s=min(silent_s, link_s) if connected else silent_s,  # without a connection, no frame could arrive
             connected=connected,
             away_s=0.0 if connected else link_s,
-            volatile=runtime.admission.attributes_of(node_id).get(STORAGE) == VOLATILE,
+            volatile=not is_durable(attributes),
+            ephemeral=EPHEMERAL in attributes,
         )
 
     def _followers(self, last_index: int, now: float) -> list[Following]:

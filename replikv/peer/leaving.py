@@ -1,12 +1,48 @@
-"""The time that a stopping program may spend on its last steps."""
+"""The last steps of a peer that shuts down gracefully, and the time that it may spend on them."""
 
 from __future__ import annotations
 
 import math
+from typing import TYPE_CHECKING
 
 import trio
 
-__all__ = ["LeavingTime"]
+from replikv.logs import get_logger
+from replikv.raft.entries import NO_NODE
+
+if TYPE_CHECKING:
+    from replikv.peer.runtime import Runtime
+    from replikv.peer.snapshots.continuous import ContinuousBackup
+
+__all__ = ["Departure", "LeavingTime"]
+
+
+class Departure:
+    """What remains to be done once a peer has released its directory, so that no successor has to wait for it."""
+
+    def __init__(self, runtime: Runtime, backup: ContinuousBackup | None, *, leader: str, last_copy: bool) -> None:
+        """``leader`` is the one that the peer knew when it began to shut down."""
+        self._node_id = node_id = runtime.identity.node_id
+        self._backup = backup
+        self._had_leader = leader != NO_NODE
+        # The last voter has every committed write. Where voters keep their votes, the last leader has.
+        votes = runtime.admission.membership.is_voter(node_id)
+        follows = {leader, runtime.driver.node.raft.leader}.isdisjoint({NO_NODE, node_id})
+        self._cluster_continues = not last_copy and (follows or not votes)
+        self.endangers_data = last_copy and runtime.replica.keyspace.revision > 0
+        """Whether the data now exists only in this peer's ephemeral storage."""
+
+    async def back_up(self) -> None:
+        """Write the last backup, if there is a backup location. Failures are logged."""
+        backup = self._backup
+        if backup and await backup.finish(cluster_continues=self._cluster_continues, had_leader=self._had_leader):
+            self.endangers_data = False
+
+    def warn(self) -> None:
+        """Log that the data is about to be lost."""
+        advice = "the last backup failed" if self._backup else "set backup= or REPLIKV_BACKUP to keep it"
+        reason = f"no other running member has the data, and it will be lost with this pod: {advice}"
+        get_logger("peer", node=self._node_id).warning("the last copy of the data is stopping", reason=reason)
 
 
 class LeavingTime:

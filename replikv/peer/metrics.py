@@ -72,9 +72,11 @@ class Metrics:
     """The voters that this peer cannot reach."""
     lags: Mapping[str, int]
     """On the leader, how many entries of the log each other member lacks; empty on all other peers."""
+    failing_backups: int = 0
+    """The members whose last attempt at a continuous backup failed."""
 
 
-def metrics_of(storage: Storage, driver: Driver, *, watches: int) -> Metrics:
+def metrics_of(storage: Storage, driver: Driver, *, watches: int, failing_backups: int) -> Metrics:
     """The metrics of a peer at this moment. O(members)."""
     raft, replica, proposals = driver.node.raft, driver.replica, driver.proposals
     image, membership = storage.image, driver.admission.membership
@@ -101,6 +103,7 @@ def metrics_of(storage: Storage, driver: Driver, *, watches: int) -> Metrics:
         sessions=len(replica.sessions.table),
         leases=len(replica.map.leases),
         watches=watches,
+        failing_backups=failing_backups,
         voters=len(membership.voters),
         learners=len(membership.learners),
         unreachable_voters=len(driver.missing()),

@@ -5,6 +5,7 @@ A peer has one runtime, and another each time that it joins its cluster again (`
 
 from __future__ import annotations
 
+import contextlib
 import math
 import random
 import re
@@ -13,6 +14,7 @@ from collections.abc import Awaitable, Callable, Mapping
 
 import trio
 
+from replikv.errors import AuthenticationError
 from replikv.logs import get_logger
 from replikv.machine.replica import Replica
 from replikv.peer.callers import Callers
@@ -30,6 +32,7 @@ from replikv.peer.snapshots.sending import SnapshotSender
 from replikv.peer.snapshots.taking import blocking
 from replikv.peer.system import System
 from replikv.raft.core import Config
+from replikv.raft.elections import lacks_log
 from replikv.raft.entries import NO_NODE, EntryKind
 from replikv.raft.membership import Membership
 from replikv.raft.messages import Message
@@ -125,7 +128,10 @@ class Runtime:
         )
         self.founding: Founding | None = None
         """What this peer knows of the other members while it waits for the start of a new cluster; otherwise None."""
-        if storage.unused and (start.replaces or snapshot.membership.voters != {self.identity.node_id}):
+        self.driver.node.raft.awaits_log = start.restores and image.hard_state.vote == NO_NODE
+        if storage.unused and (
+            start.replaces or start.restores or snapshot.membership.voters != {self.identity.node_id}
+        ):
             self.founding = Founding(
                 self.identity.node_id,
                 snapshot.membership,
@@ -244,6 +250,16 @@ class Runtime:
     def unused(self) -> bool:
         """Whether this incarnation has never voted and has an empty log, so that the cluster does not need it."""
         return self._is_empty()
+
+    @property
+    def awaits_restore(self) -> bool:
+        """Whether this peer has no data, and it is not yet known that the backup location is empty."""
+        return lacks_log(self.driver.node.raft)
+
+    async def greet(self, node_id: str) -> None:
+        """Send the current hello to a member, if it can be reached. Every channel starts with one."""
+        with contextlib.suppress(OSError, AuthenticationError):
+            await (await self._transport.open_channel(node_id)).aclose()
 
     @property
     def lost(self) -> bool:

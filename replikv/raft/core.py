@@ -129,6 +129,10 @@ class Raft:
         # A commit index that takes effect only when it is on disk: see replication.maybe_commit.
         self.commit_to_save = 0
 
+        # Set by the runtime while a backup may have to be restored: this node does not campaign with an empty log. A
+        # request from a candidate with an empty log shows that there is nothing to restore, and clears it.
+        self.awaits_log = False
+
         self.role = Role.FOLLOWER
         # The leader of self.term, or NO_NODE while this node does not know it.
         self.leader = NO_NODE
@@ -258,7 +262,9 @@ class Raft:
         elif self.election_elapsed >= self.randomized_election_ticks and elections.promotable(self):
             self.election_elapsed = 0
             elections.campaign(self)
-        elif self.leader_silence >= 2 * self.config.election_ticks and self.id in self.membership.learners:
+        elif self.leader_silence >= 2 * self.config.election_ticks and (
+            self.id in self.membership.learners or elections.lacks_log(self)
+        ):
             self.leader = NO_NODE  # a voter has campaigned by now, and so has given up its leader
         else:
             failover.tick(self)

@@ -21,7 +21,14 @@ __all__: list[str] = []
 def promotable(raft: Raft) -> bool:
     """Whether the node may campaign: it is a voter, and no received snapshot waits for the disk."""
     progress = raft.tracker.progress.get(raft.id)
-    return progress is not None and not progress.is_learner and raft.log.unstable.snapshot is None
+    return (
+        progress is not None and not progress.is_learner and raft.log.unstable.snapshot is None and not lacks_log(raft)
+    )
+
+
+def lacks_log(raft: Raft) -> bool:
+    """Whether the node must not campaign because its log is empty: see ``Raft.awaits_log``."""
+    return raft.awaits_log and raft.log.last_index() == 0
 
 
 def campaign(raft: Raft, *, transfer: bool = False) -> None:
@@ -94,6 +101,8 @@ def handle_request(raft: Raft, message: RequestVote) -> None:
     Membership does not matter here. The candidate may already be a member in a newer configuration, and the vote of a
     learner counts for a candidate that knows it as a voter (thesis 4.2.2).
     """
+    if message.last_index == 0:
+        raft.awaits_log = False
     # A vote for another candidate of this term stays, and so does a known leader. A pre-vote of a later term is no
     # promise: the node may grant it to several candidates.
     free = (

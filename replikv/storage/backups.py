@@ -20,7 +20,7 @@ from typing import Any, Final, Self
 
 from replikv.errors import ConfigurationError, StorageError
 from replikv.storage.chunkfile import ChunkFileReader, ChunkFileWriter, ChunkFormat
-from replikv.storage.filesystem import TEMPORARY_SUFFIX, FileSystem, OsFile
+from replikv.storage.filesystem import TEMPORARY_SUFFIX, File, FileSystem, OsFile
 from replikv.storage.system_calls import BINARY
 
 __all__ = ["Backup", "BackupReader", "BackupWriter"]
@@ -107,17 +107,10 @@ class BackupReader:
     not a backup.
     """
 
-    def __init__(self, path: str | os.PathLike[str]) -> None:
+    def __init__(self, path: str | os.PathLike[str], file: File | None = None) -> None:
+        """With ``file``, that is read and closed, and ``path`` only names it in errors."""
         self.path = Path(path)
-        if self.path.is_dir():
-            raise StorageError(
-                f"{self.path} is a directory, not a backup. If it is the data_dir of a stopped peer, 'replikv export'"
-                " writes its keys as lines of JSON"
-            )
-        try:
-            file = OsFile(self.path, os.open(self.path, os.O_RDONLY | BINARY))
-        except OSError as exc:
-            raise StorageError(f"cannot open the backup {self.path}: {exc.strerror or exc}") from exc
+        file = file or _open(self.path)
         if file.pread(1, 0) == b"{":
             file.close()
             raise StorageError(f"{self.path} is an export, not a backup: 'replikv import' creates a cluster from it")
@@ -134,6 +127,10 @@ class BackupReader:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Close the file."""
         self._file.close()
 
     def chunks(self) -> Iterator[bytes]:
@@ -145,6 +142,18 @@ class BackupReader:
             yield chunk
         if digest.value() != self._file.extra:
             raise self._file.damaged_trailer("the content does not match the digest in the trailer")
+
+
+def _open(path: Path) -> File:
+    if path.is_dir():
+        raise StorageError(
+            f"{path} is a directory, not a backup. If it is the data_dir of a stopped peer, 'replikv export'"
+            " writes its keys as lines of JSON"
+        )
+    try:
+        return OsFile(path, os.open(path, os.O_RDONLY | BINARY))
+    except OSError as exc:
+        raise StorageError(f"cannot open the backup {path}: {exc.strerror or exc}") from exc
 
 
 class _Digest:

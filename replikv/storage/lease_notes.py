@@ -11,6 +11,9 @@ Notes must not be used while the process that wrote them lives. So the file begi
 of the lock file, and the boot id of the machine. A running process keeps the lock file open and locked, and no other
 file gets its inode. So a process that holds the lock on the same inode, since the same boot, is the only one. In a copy
 of the directory, on another machine and after a reboot, the hash differs, and the notes are ignored.
+
+Nor must notes be used in another cluster, which grants the same ids again. For a peer with its own directory, the hash
+includes the incarnation. A worker gets a new incarnation at each start, so the file ``origin`` names the cluster.
 """
 
 from __future__ import annotations
@@ -26,6 +29,7 @@ from typing import Final
 __all__ = ["NAME", "LeaseNotes"]
 
 NAME: Final = "leases"
+ORIGIN_NAME: Final = "origin"
 FEW: Final = 64
 """How many leases are added before the notes are searched for leases that no longer exist."""
 _MARK_BYTES: Final = 16
@@ -49,6 +53,26 @@ class LeaseNotes:
         self._free: list[int] = []
         self._prune_at = 2 * len(self.former) + FEW
         self._write()
+
+    def claim(self, origin: str, *, trust_unnamed: bool) -> None:
+        """Record which cluster the notes belong to from now on, and drop former ones that belong to another.
+
+        ``trust_unnamed``: whether to keep the notes of an earlier version, which did not name the cluster.
+        """
+        path = self._path.with_name(ORIGIN_NAME)
+        try:
+            if origin and path.read_bytes() == origin.encode():
+                return
+            keep = False
+        except OSError:
+            keep = trust_unnamed
+        if not keep:
+            for lease in self.former:
+                self.discard(lease)
+            self.former = ()
+            self._write()
+        with contextlib.suppress(OSError):
+            path.write_bytes(origin.encode())
 
     def add(self, lease: int, granted: Collection[int]) -> None:
         """Note a lease that a block holds from now on. ``granted`` are all leases of the cluster."""

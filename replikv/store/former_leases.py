@@ -21,12 +21,15 @@ AT_ONCE: Final = 64
 
 
 @trio.lowlevel.enable_ki_protection
-async def revoke_former_leases(store: Store, replicator: Replicator, leases: Sequence[int]) -> None:
+async def revoke_former_leases(
+    store: Store, replicator: Replicator, noted: Callable[[], Awaitable[Sequence[int]]]
+) -> None:
     """Revoke them as soon as the cluster answers, so that locks that they hold are free before the leases expire."""
     try:
         await _until_answered(replicator.barrier)  # after this, the table of leases is up to date
     except ClusterClosedError:
         return
+    leases = await noted()
     granted = replicator.replica.map.leases
     # Blocks have no chosen ids: a lease with a chosen id is another lease.
     left = [lease for lease in leases if lease in granted.table and lease not in granted.numbers]

@@ -100,6 +100,7 @@ class Lease(ProcessLocal):
         "_revoke",
         "_scope",
         "_sent",
+        "_span_s",
         "id",
         "ttl_s",
     )
@@ -118,6 +119,8 @@ class Lease(ProcessLocal):
         self._pulse = current_pulse()
         # When the last answered request was sent. The body is cancelled when the time counted from then is up.
         self._sent = sent
+        # The part of the TTL that the holder counts on.
+        self._span_s = min(ttl_s, replicator.lease_blocks.reliance_max_s())
         self._scope = trio.CancelScope(deadline=self._expires)
         self._keeper = trio.CancelScope()
         # Whether the holder has ended it.
@@ -139,7 +142,7 @@ class Lease(ProcessLocal):
 
     @property
     def _expires(self) -> float:
-        return self._sent + self.ttl_s * (1 - MARGIN)
+        return self._sent + self._span_s * (1 - MARGIN)
 
     @property
     def _lost(self) -> bool:
@@ -224,6 +227,7 @@ class Lease(ProcessLocal):
         if self._held and self._scope.cancel_called:
             self._overdue = True
         self._sent = max(self._sent, sent)
+        self._span_s = min(self.ttl_s, self._replicator.lease_blocks.reliance_max_s())
         if not self._ended:
             self._scope.deadline = self._expires
 
@@ -233,7 +237,7 @@ class Lease(ProcessLocal):
         with self._keeper:
             try:
                 while True:
-                    await trio.sleep_until(self._sent + self.ttl_s / RENEWALS)
+                    await trio.sleep_until(self._sent + self._span_s / RENEWALS)
                     with contextlib.suppress(UnavailableError):  # the time of the holder is counted meanwhile
                         await self._renew()
             except ReplikvError as exc:
@@ -283,7 +287,7 @@ class Lease(ProcessLocal):
             )
         return self._loss or LeaseExpiredError(
             f"lease {self.id} could not be kept alive: no leader has answered in the last"
-            f" {self.ttl_s * (1 - MARGIN):g} s; the cluster deletes its keys, if it has not done so yet{cause}"
+            f" {self._span_s * (1 - MARGIN):g} s; the cluster deletes its keys, if it has not done so yet{cause}"
         )
 
 

@@ -28,7 +28,8 @@ from replikv.cluster import Cluster
 from replikv.errors import ClusterClosedError
 from replikv.machine.base import StateMachine
 from replikv.peer.failures import is_cancellation, sole_error
-from replikv.peer.peer import Peer, own_identity
+from replikv.peer.lifetime import own_identity
+from replikv.peer.peer import Peer
 from replikv.peer.persister import Persister
 from replikv.peer.system import System
 from replikv.raft.stable import Write

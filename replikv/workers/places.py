@@ -31,6 +31,7 @@ import trio
 from replikv.errors import ClusterClosedError, ConfigurationError, ReplikvError
 from replikv.machine.base import StateMachine
 from replikv.peer.failures import sole_error
+from replikv.peer.membership.readiness import HostPeer
 from replikv.peer.status import Status
 from replikv.peer.system import SYSTEM
 from replikv.startup import Startup
@@ -40,7 +41,16 @@ from replikv.threads import run_in_thread
 from replikv.transport.addresses import Address, parse_address
 from replikv.transport.base import Transport
 
-__all__ = ["MachinePeer", "Workplace", "another_machine", "another_transport", "is_deserted", "open_lock", "take_place"]
+__all__ = [
+    "MachinePeer",
+    "Workplace",
+    "another_machine",
+    "another_transport",
+    "is_deserted",
+    "is_taken_over",
+    "open_lock",
+    "take_place",
+]
 
 TAKEOVER_S: Final = 0.05
 """How often a worker tries whether the peer of the machine needs a process, while it has no connection to that peer."""
@@ -134,6 +144,7 @@ class Workplace:
             learner=True,
             data_dir=None,
             lease_notes=notes,
+            host=HostPeer(self.node_id or "", self._address),
             **{**self.more, "transport": another_transport(self.more["transport"])},
         )
 
@@ -238,6 +249,17 @@ def is_deserted(data_dir: Path) -> bool:
             if not place.try_lock():
                 return False
     return True
+
+
+async def is_taken_over(data_dir: Path) -> bool:
+    """Whether another worker continues with the host's peer, which this process has just stopped."""
+    await trio.sleep(4 * TAKEOVER_S)
+    with (
+        contextlib.suppress(OSError),
+        contextlib.closing(await run_in_thread(open_lock, data_dir / "workers" / "0")) as lock,
+    ):
+        return not lock.try_lock()
+    return False
 
 
 def _shifted(address: str, number: int) -> str:

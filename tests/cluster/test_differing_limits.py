@@ -13,7 +13,7 @@ from support.clusters import HEALED_S, Peers, id_of, peer_of, running
 
 from replikv import Cluster, Settings, ValueTooLargeError
 from replikv.demo.ports import HOST, free_ports
-from replikv.peer import peer as peer_module
+from replikv.peer import lifetime
 from replikv.settings import KIB, MIB
 
 LARGE = Settings(value_bytes_max=6 * MIB, command_bytes_max=8 * MIB, entry_bytes_max=12 * MIB, snapshot_log_entries=20)
@@ -136,7 +136,7 @@ async def test_earlier_versions_are_assumed_to_have_default_limits(
         await peers.start("a", settings)
         await peers.start("b", settings)
         with monkeypatch.context() as patch:
-            patch.setattr(peer_module, "announced", lambda _: {})
+            patch.setattr(lifetime, "announced", lambda _: {})
             await peers.start("c")
         await peers.leader()
         await lead(peers, "a")

@@ -146,13 +146,14 @@ def snapshot(peer: ControlClient) -> None:
 
 @command("backup", "backup /backups/monday.backup", "backup monday.backup --json | jq .keys")
 @click.argument("file", type=click.Path(path_type=Path))
-def backup(peer: ControlClient, file: Path, as_json: bool) -> None:
+@click.option("--local", is_flag=True, help="Save what this peer has, even without a leader.")
+def backup(peer: ControlClient, file: Path, local: bool, as_json: bool) -> None:
     """Write a backup of the cluster's state to a file, from this peer. It replaces an older file when it is complete.
 
     'replikv restore' makes a new cluster from it.
     """
     metrics = peer.call("metrics")
-    sizes = peer.items("backup", path=str(file.absolute()))
+    sizes = peer.items("backup", path=str(file.absolute()), **({"local": True} if local else {}))
     screen = console()
     with Progress(
         BarColumn(), DownloadColumn(), console=screen, transient=True, disable=not screen.is_terminal

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 
 import trio
@@ -21,7 +22,9 @@ class LeaseBlocks:
     by itself, and until then no other process gets its keys.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, reliance_max_s: Callable[[], float] = lambda: math.inf) -> None:
+        self.reliance_max_s = reliance_max_s
+        """How long a holder may rely on a lease without an answer, whatever its TTL: quorum recovery ends leases."""
         # Lease -> the function that cancels the body of its block.
         self._stops: dict[int, Callable[[], None]] = {}
         self._ending = False

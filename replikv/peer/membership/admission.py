@@ -15,8 +15,10 @@ from __future__ import annotations
 
 import enum
 import hashlib
+import math
+import re
 from collections.abc import Callable, Iterable, Mapping
-from typing import Final
+from typing import Final, NamedTuple
 
 from replikv.peer.membership.founders import encode_founders
 from replikv.raft.entries import Entry
@@ -25,8 +27,11 @@ from replikv.storage.base import Identity
 from replikv.transport.base import Hello
 
 __all__ = [
+    "BACKUP",
+    "CATCHING_UP",
     "COMMANDS",
     "EMPTY",
+    "EPHEMERAL",
     "FORGOTTEN",
     "FORMER",
     "FOR_SILENCE",
@@ -38,24 +43,46 @@ __all__ = [
     "NAME",
     "ORIGIN",
     "PARTNER",
+    "RECOVERED",
+    "RECOVERS",
     "REJOINS",
     "REPLACES",
+    "RUN",
     "SAYS",
     "SILENT",
     "STORAGE",
+    "STRANDED",
     "VERSION",
     "VOLATILE",
     "ZONE",
     "Admission",
     "Refused",
     "cluster_id_of",
+    "is_durable",
+    "is_permanent_learner",
     "other_name",
     "recorded_attributes",
 ]
 
 
 LEARNER: Final = "learner"
-"""The attribute of a permanent learner. Its value has no meaning."""
+"""The attribute of a member that must not be promoted: a permanent learner, unless the value starts with LEAVING."""
+LEAVING: Final = "leaving:"
+"""Followed by the member's RUN, marks a member that is shutting down. The mark is dropped when another run connects."""
+RUN: Final = "run"
+"""The attribute that tells apart the processes that use one ephemeral directory in turn. Not recorded."""
+EPHEMERAL: Final = "ephemeral"
+"""The attribute of a member that will not come back once its host is gone, whether or not it has a disk."""
+RECOVERS: Final = "recovers"
+"""The attribute with the seconds without a leader after which a member takes part in ``quorum_recovery.py``."""
+STRANDED: Final = "stranded"
+"""The attribute with the log position of a member that has been without a leader for that long. Not recorded."""
+RECOVERED: Final = "recovered"
+"""The attribute of a survivor of quorum recovery: the index at which the log restarted, and the Unix time."""
+BACKUP: Final = "backup"
+"""The attribute of a member that has a backup location."""
+CATCHING_UP: Final = "catching-up"
+"""The attribute of a peer that may lack acknowledged writes. Its workers ask for it. Not recorded."""
 STORAGE: Final = "storage"
 """The attribute with the kind of a member's storage: ``VOLATILE``; missing for a disk."""
 VOLATILE: Final = "memory"
@@ -95,9 +122,9 @@ FOR_SILENCE: Final = "it was silent for too long"
 """In the refusal of such a member, which acts on these words."""
 FORGOTTEN: Final = "the cause is not known"
 """In the refusal of a peer whose removal is not in the log any more."""
-UNRECORDED: Final = frozenset({EMPTY, FORMER, FOUNDERS, PARTNER, REJOINS, REPLACES})
+UNRECORDED: Final = frozenset({CATCHING_UP, EMPTY, FORMER, FOUNDERS, PARTNER, REJOINS, REPLACES, RUN, STRANDED})
 """The attributes that are not recorded."""
-GRANTED: Final = frozenset({LEARNER})
+GRANTED: Final = frozenset({LEARNER, RECOVERED})
 """The attributes that the cluster sets, not the member."""
 
 REMOVED_MAX: Final = 1024
@@ -139,6 +166,29 @@ def _origin_in(membership: Membership) -> str:
     return max((record.attributes.get(ORIGIN, "") for record in membership.members.values()), default="")
 
 
+class Recovery(NamedTuple):
+    """The value of ``RECOVERED``."""
+
+    log_index: int = 0
+    unix_time: int = 0
+
+
+def _recovery_in(membership: Membership) -> Recovery:
+    values = (record.attributes.get(RECOVERED, "") for record in membership.members.values())
+    matches = (re.fullmatch(r"([0-9]{1,19}) ([0-9]{1,19})", value) for value in values if value)
+    return max((Recovery(int(match[1]), int(match[2])) for match in matches if match), default=Recovery())
+
+
+def is_durable(attributes: Mapping[str, str]) -> bool:
+    """Whether a member with these attributes is expected to come back with its data after it stops."""
+    return EPHEMERAL not in attributes and attributes.get(STORAGE) != VOLATILE
+
+
+def is_permanent_learner(attributes: Mapping[str, str]) -> bool:
+    """Whether a member with these attributes stays a learner in its later runs, too."""
+    return not attributes.get(LEARNER, LEAVING).startswith(LEAVING)
+
+
 def recorded_attributes(attributes: Mapping[str, str]) -> dict[str, str]:
     """The attributes that the membership records."""
     return {name: value for name, value in attributes.items() if name not in UNRECORDED}
@@ -159,6 +209,8 @@ class Admission:
         self._membership = membership
         self.origin = _origin_in(membership)
         """The origin of the cluster; empty while this peer does not know it."""
+        self.recovery = _recovery_in(membership)
+        """The last quorum recovery that a current member has survived; zeros if there is none."""
         self.changes = 0
         """Grows whenever the members or their attributes may have changed."""
         self.promises_alike = True
@@ -200,6 +252,7 @@ class Admission:
         self._membership = membership
         self.changes += 1
         self.origin = _origin_in(membership) or self.origin
+        self.recovery = _recovery_in(membership)
         for node_id in self._logged.keys() - membership.ids:
             if self._logged[node_id][0] <= self.applied_index:
                 del self._logged[node_id]
@@ -327,6 +380,30 @@ class Admission:
         fixed = {name: value for name, value in self._attributes.items() if not name.startswith(SAYS)}
         self._attributes = fixed | {SAYS + word: "yes" for word in words}
 
+    def announce_shutdown(self) -> None:
+        """Mark this peer as leaving in every hello from now on, so that no leader promotes it."""
+        self._attributes[LEARNER] = LEAVING + self._attributes.get(RUN, "")
+        self.changes += 1
+
+    def is_promotable(self, node_id: str) -> bool:
+        """Whether the member may be given a vote: it is neither a permanent learner nor shutting down."""
+        told = self._attributes if node_id == self._identity.node_id else self.attributes_of(node_id)
+        record = self.membership.members.get(node_id)
+        return record is not None and LEARNER not in record.attributes and LEARNER not in told
+
+    def durable_members(self) -> list[str]:
+        """The members that are known to be durable. A founder that has never connected has no attributes yet."""
+        members = self.membership.members.items()
+        return [
+            name for name, record in members if record.attributes.keys() - GRANTED and is_durable(record.attributes)
+        ]
+
+    def recovers_after_s(self) -> float:
+        """The shortest time without a leader after which this cluster may recover its quorum; infinite if never."""
+        known = (self._attributes, *(record.attributes for record in self.membership.members.values()))
+        times_s = [float(text) for each in known if re.fullmatch(r"[0-9]+\.[0-9]+", text := each.get(RECOVERS, ""))]
+        return min(times_s) if times_s and not self.durable_members() else math.inf
+
     def known_incarnation(self, node_id: str) -> str:
         """The incarnation of the node: the bound one, or else that of its last hello; empty if neither is known."""
         bound = self._bound(node_id)
@@ -412,7 +489,9 @@ class Admission:
         fact = f"{hello.node_id!r} is no member of this cluster as of entry {self.applied_index}"
         volatile = hello.attributes.get(STORAGE) == VOLATILE
         # If the cause is forgotten, a new process in memory may join: it has no clock that tells how long it was away.
-        silent = self._removed.get(hello.node_id, volatile and not hello.bound_index)
+        # So may a member that a quorum recovery has left out.
+        left_out = hello.bound_index < self.recovery.log_index
+        silent = self._removed.get(hello.node_id, left_out or (volatile and not hello.bound_index))
         if silent and volatile and ORIGIN not in hello.attributes:
             # A peer in memory of an earlier version joins again only after this refusal.
             return f"{Refused.INCARNATION}: {fact}: it may join with a new incarnation, not {hello.incarnation[:8]}"
@@ -448,6 +527,8 @@ class Admission:
             if hello.incarnation != known:
                 continue
             granted = {name: value for name, value in record.attributes.items() if name in GRANTED}
+            if not is_permanent_learner(granted) and granted.get(LEARNER) != LEAVING + hello.attributes.get(RUN, ""):
+                granted.pop(LEARNER, None)  # the mark of an earlier run
             attributes = {**recorded_attributes(hello.attributes), **granted}
             if ORIGIN in attributes:
                 attributes[ORIGIN] = origin

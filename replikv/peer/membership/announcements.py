@@ -15,16 +15,34 @@ from typing import Final
 
 import trio
 
-from replikv.errors import AuthenticationError
 from replikv.peer.cluster_settings import versions_in
 from replikv.peer.membership.admission import SAYS
 from replikv.peer.runtime import Runtime
-from replikv.transport.base import Transport
 
-__all__ = ["Announcements"]
+__all__ = ["BACKUP_FAILED", "Announcements", "backup_failures"]
+
+BACKUP_FAILED: Final = "backup-failed "
+"""Followed by the reason, the word of a member whose continuous backup is failing."""
 
 FIRST_COMMANDS: Final = 3
 """Members that know this version of the commands read announcements."""
+
+
+def backup_failures(runtime: Runtime) -> dict[str, str]:
+    """Node id -> why its backups fail, for this peer and the members that it has not lost contact with."""
+    admission, address_book, prefix = runtime.admission, runtime.address_book, SAYS + BACKUP_FAILED
+    attributes = {
+        node_id: record.attributes
+        for node_id, record in admission.membership.members.items()
+        if node_id not in address_book.dialed or address_book.connected(node_id)
+    }
+    attributes[runtime.identity.node_id] = admission.hello().attributes
+    return {
+        node_id: name.removeprefix(prefix)
+        for node_id, names in attributes.items()
+        for name in names
+        if name.startswith(prefix)
+    }
 
 
 class Announcements:
@@ -32,11 +50,9 @@ class Announcements:
 
     def __init__(
         self,
-        transport: Transport,
         runtime: Callable[[], Runtime],
         start_soon: Callable[[Callable[[], Awaitable[None]], str], None],
     ) -> None:
-        self._transport = transport
         self._runtime = runtime
         self._start_soon = start_soon
         self._words: list[str] = []
@@ -85,10 +101,6 @@ class Announcements:
                         runtime.admission.changes += 1  # if this peer leads, it looks at its own hello again
                         for node_id in runtime.admission.membership.voters - {own}:
                             if runtime.address_book.connected(node_id):
-                                nursery.start_soon(self._greet, node_id)
+                                nursery.start_soon(runtime.greet, node_id)
             with trio.move_on_after(runtime.settings.election_timeout_s):
                 await self._changed.wait()
-
-    async def _greet(self, node_id: str) -> None:
-        with contextlib.suppress(OSError, AuthenticationError):
-            await (await self._transport.open_channel(node_id)).aclose()

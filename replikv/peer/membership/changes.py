@@ -29,9 +29,8 @@ from replikv.peer.membership.admission import (
     NAME,
     ORIGIN,
     REPLACES,
-    STORAGE,
-    VOLATILE,
     Refused,
+    is_durable,
     other_name,
     recorded_attributes,
 )
@@ -311,7 +310,7 @@ class MembershipChanges:
             return None
         if node_id == own.node_id or self._transport.is_connected(node_id):
             return f"{Refused.NODE_ID}: another process runs as {node_id!r} in this cluster: give each its own node id"
-        if record.attributes.get(STORAGE) == VOLATILE or REPLACES in request.attributes:
+        if not is_durable(record.attributes) or REPLACES in request.attributes:
             # The state of the member is lost. The change removes the vote of the old incarnation, and the new one,
             # which has never voted, becomes a learner.
             return None
@@ -368,6 +367,9 @@ class MembershipChanges:
             try:
                 after = changer.apply_change(membership, MembershipChange(changes), 0)
                 if len(after.voters) < len(membership.voters):
+                    if request.forced and (dropped := driver.voter_manager.dead_weight(after)):
+                        changes += dropped
+                        after = changer.apply_change(membership, MembershipChange(changes), 0)
                     changes += driver.voter_manager.successors(after)
                     after = changer.apply_change(membership, MembershipChange(changes), 0)
                 objection = None if request.forced else self._objection(membership, after)

@@ -47,6 +47,10 @@ class Start:
     """The number of processes that found a cluster (``gathering.py``); 0 without ``expect=``."""
     listed: Sequence[str] = ()
     """The node ids in ``members=``."""
+    ephemeral: bool = False
+    """Whether it will not come back once its host is gone."""
+    restores: bool = False
+    """Whether it has a backup location, which a new cluster is restored from."""
 
 
 class Decisions:
@@ -92,10 +96,14 @@ class Decisions:
         if follows or raft.role is Role.LEADER or self._led_at is None:
             self._led_at = trio.current_time()
 
+    @property
+    def leaderless_s(self) -> float:
+        """The time since this runtime last had a leader, or since it started."""
+        return 0.0 if self._led_at is None else trio.current_time() - self._led_at
+
     def _situation(self) -> Situation:
-        runtime, settings = self._runtime, self._runtime.settings
+        runtime, settings, leaderless_s = self._runtime, self._runtime.settings, self.leaderless_s
         volatile = isinstance(runtime.storage, VolatileStorage)
-        leaderless_s = 0.0 if self._led_at is None else trio.current_time() - self._led_at
         election_s = LEADERLESS_TIMEOUTS * settings.election_timeout_s
         return Situation(
             volatile=volatile,
@@ -111,7 +119,7 @@ class Decisions:
             has_followed=runtime.driver.has_followed,
             leaderless=leaderless_s >= election_s,
             silent=runtime.admission.removed_for_silence(self._node_id)
-            or leaderless_s + election_s >= removal_after_s(settings, volatile=volatile),
+            or leaderless_s + election_s >= removal_after_s(settings, volatile=volatile or self._start.ephemeral),
         )
 
     # -- what happens --------------------------------------------------------------------------------------------------

@@ -1,38 +1,42 @@
-"""Demotes a voter without a disk before its process ends.
+"""Gives up the vote of an ephemeral or in-memory member before its process exits.
 
-The votes and entries of such a voter are lost with its process. Its next process joins the cluster again as a learner
-(admission.py). But the lost vote still counts in the size of a majority. If three peers in memory are restarted one
-after the other, the quorum is lost with the second one, because the first does not vote yet.
+Such a member may never come back, but its vote would still count toward the size of a majority. If three of them stop
+one after the other, the quorum is lost with the second one. A process cannot tell whether its pod is being deleted or
+only a worker is being replaced, so it always assumes the former.
 
-So the voter asks to be made a learner while it still runs. This is safe:
+1.  The member marks itself as leaving, and a learner keeps running until the membership has recorded that mark. No
+    leader promotes it after that, and if one promoted it before, it sees that first and continues as a voter.
+2.  A voter asks to be made a learner. That is a normal membership change (thesis 4), committed by majorities of the
+    configurations before and after it. The voter runs until it has applied the final configuration and, if it leads,
+    until there is another leader. So the remaining members need neither its vote nor its log.
+3.  The change cannot cost the quorum. A majority of n - 1 voters is never larger than a majority of n, and this voter
+    stops in any case. So the change is forced.
+4.  Learners that have caught up replace the voter in the same change (``VoterManager.successors``). If at most
+    ``VOTERS_ENOUGH`` voters are left and a learner is about to become one, this peer waits for that, for a part of the
+    shutdown timeout.
 
-1.  It is a normal membership change (thesis 4), committed by majorities of the configurations before and after it. This
-    peer runs until the leader has applied the change and has sent the commit index to the others. If this peer leads,
-    it runs until there is another leader. So the remaining members need neither its vote nor its log.
-2.  It cannot cost the quorum. A majority of n - 1 voters is never larger than a majority of n, and this voter ends in
-    any case. So the change is forced.
-3.  Learners that have caught up replace the voter in the same change (``VoterManager.successors``). If at most
-    ``VOTERS_ENOUGH`` voters are left and a learner is about to become a voter, this peer waits for it, so that more
-    members have the data. It waits for a part of the shutdown time only.
-4.  The membership marks this peer as a permanent learner (``LEARNER``). Otherwise the leader would promote it again
-    while it still runs. The mark ends when its next process joins.
-
-A voter with a disk keeps its vote, because its next process has all its data.
+The last voter keeps its vote, and so does a durable one: its next process has all its data.
 """
 
 from __future__ import annotations
 
+import contextlib
 from typing import Final
 
 import trio
 
-from replikv.peer.membership.admission import LEARNER, recorded_attributes
+from replikv.peer.membership.admission import (
+    LEARNER,
+    RECOVERED,
+    is_permanent_learner,
+    recorded_attributes,
+)
 from replikv.peer.membership.requests import Accepted, ChangeRequest
 from replikv.peer.runtime import Runtime
 from replikv.raft.entries import NO_NODE
-from replikv.raft.membership import ChangeKind, MemberChange, Membership
+from replikv.raft.membership import ChangeKind, MemberChange
 
-__all__ = ["demote_self"]
+__all__ = ["demote_self", "is_last_copy", "reclaim_vote"]
 
 VOTERS_ENOUGH: Final = 3
 """The number of voters that tolerates the loss of one."""
@@ -40,32 +44,44 @@ VOTERS_ENOUGH: Final = 3
 
 @trio.lowlevel.enable_ki_protection
 async def demote_self(runtime: Runtime, patient_until: float, deadline: float) -> None:
-    """Return when the others do not need this peer any more, when no other voter is connected, or at the deadline.
+    """Return when the others no longer need this peer, when no quorum is connected, or at the deadline.
 
-    With few voters it waits until ``patient_until`` for a learner to become a voter.
+    With few voters, this waits until ``patient_until`` for a learner to become a voter.
     """
-    node_id, raft = runtime.identity.node_id, runtime.driver.node.raft
-    pause_s = runtime.settings.heartbeat_interval_s
+    node_id, raft, admission = runtime.identity.node_id, runtime.driver.node.raft, runtime.admission
+    pause_s = runtime.settings.heartbeat_interval_s / 2
     led = False
+    admission.announce_shutdown()
     with trio.CancelScope(deadline=deadline):
         while runtime.running and _needed(runtime):
-            membership = runtime.admission.membership
-            if _about_to_vote(runtime, membership) and trio.current_time() < patient_until:
-                await trio.sleep(pause_s / 2)
-                continue
-            attributes = {**recorded_attributes(runtime.admission.hello().attributes), LEARNER: "always"}
-            change = MemberChange(
-                ChangeKind.ADD_LEARNER, node_id, incarnation=runtime.identity.incarnation, attributes=attributes
-            )
-            led = raft.leader == node_id
-            # Each attempt is short: if another member ends meanwhile, there may be nothing left to wait for.
+            led = led or raft.leader == node_id
+            # Each attempt is short: if another member stops meanwhile, there may be nothing left to wait for.
             until = min(deadline, trio.current_time() + runtime.settings.election_timeout_s / 2)
-            answer = await runtime.membership_changes.ask(ChangeRequest((change,), forced=True), until)
-            with trio.move_on_after(pause_s / 2):
-                while not isinstance(answer, Accepted) or runtime.admission.membership.is_voter(node_id):
-                    await runtime.driver.membership_changed.wait()
-        while led and runtime.running and raft.leader in (NO_NODE, node_id) and _others(runtime):
+            changed = runtime.driver.membership_changed
+            if node_id in admission.membership.learners:
+                with trio.move_on_at(until):
+                    await runtime.greet(raft.leader)
+            elif node_id in admission.membership.voters and not (
+                _about_to_vote(runtime) and trio.current_time() < patient_until
+            ):
+                answer = await runtime.membership_changes.ask(_demotion(runtime), until)
+                if not isinstance(answer, Accepted):
+                    changed = trio.Event()
+            with trio.move_on_after(pause_s):
+                await changed.wait()
+        while led and runtime.running and raft.leader in (NO_NODE, node_id) and _handing_over(runtime):
             await runtime.driver.leader_changed.wait()
+
+
+def _demotion(runtime: Runtime) -> ChangeRequest:
+    identity, admission = runtime.identity, runtime.admission
+    attributes = recorded_attributes(admission.hello().attributes)
+    if recovered := admission.attributes_of(identity.node_id).get(RECOVERED):
+        attributes[RECOVERED] = recovered
+    change = MemberChange(
+        ChangeKind.ADD_LEARNER, identity.node_id, incarnation=identity.incarnation, attributes=attributes
+    )
+    return ChangeRequest((change,), forced=True)
 
 
 def _others(runtime: Runtime) -> set[str]:
@@ -74,18 +90,52 @@ def _others(runtime: Runtime) -> set[str]:
     return {node_id for node_id in voters if runtime.address_book.connected(node_id)}
 
 
+def _handing_over(runtime: Runtime) -> bool:
+    return not runtime.admission.membership.is_voter(runtime.identity.node_id) and bool(_others(runtime))
+
+
 def _needed(runtime: Runtime) -> bool:
-    """Whether this peer is a voter, and has a quorum together with the connected voters."""
-    membership = runtime.admission.membership
-    if runtime.driver.founding or not membership.is_voter(runtime.identity.node_id):
+    """Whether this peer votes or may yet be promoted, and is connected to a quorum that could change that."""
+    node_id, membership = runtime.identity.node_id, runtime.admission.membership
+    if runtime.driver.founding or node_id not in membership.members:
         return False
-    quorum = len(_others(runtime)) + 1 > len(membership.voters) // 2
-    return quorum and (len(membership.voters) > 1 or _about_to_vote(runtime, membership))
+    if len(_others(runtime)) + (node_id in membership.voters) <= len(membership.voters) // 2:
+        return False
+    if not membership.is_voter(node_id):
+        return LEARNER not in membership.members[node_id].attributes
+    return membership.joint or len(membership.voters) > 1 or _about_to_vote(runtime)
 
 
-def _about_to_vote(runtime: Runtime, membership: Membership) -> bool:
+def _about_to_vote(runtime: Runtime) -> bool:
     """Whether there are few voters, and a connected learner may become one."""
-    return len(membership.voters) <= VOTERS_ENOUGH and any(
-        LEARNER not in membership.members[node_id].attributes and runtime.address_book.connected(node_id)
-        for node_id in membership.learners
+    admission = runtime.admission
+    return len(admission.membership.voters) <= VOTERS_ENOUGH and any(
+        admission.is_promotable(node_id) and runtime.address_book.connected(node_id)
+        for node_id in admission.membership.learners
     )
+
+
+def is_last_copy(runtime: Runtime) -> bool:
+    """Whether no member that stays behind is known to have the data, after :func:`demote_self`."""
+    node_id, admission = runtime.identity.node_id, runtime.admission
+    if not admission.membership.is_voter(node_id) and _others(runtime):
+        return False
+    staying = filter(admission.is_promotable, admission.membership.ids - {node_id})
+    return not any(map(runtime.address_book.connected, staying))
+
+
+@trio.lowlevel.enable_ki_protection
+async def reclaim_vote(runtime: Runtime) -> None:
+    """Ask for a vote while the mark of an earlier run is recorded: leaders of earlier versions never drop it."""
+    node_id, admission, settings = runtime.identity.node_id, runtime.admission, runtime.settings
+    with contextlib.suppress(KeyError):  # removed meanwhile
+        while True:
+            await trio.sleep(2 * settings.election_timeout_s)
+            attributes = admission.membership.members[node_id].attributes
+            if LEARNER in admission.hello().attributes or is_permanent_learner(attributes):
+                return
+            if LEARNER not in attributes and runtime.driver.calm:
+                return
+            if LEARNER in attributes and len(admission.membership.voters - {node_id}) < settings.voters_max:
+                request = ChangeRequest((MemberChange(ChangeKind.ADD_VOTER, node_id),))
+                await runtime.membership_changes.ask(request, trio.current_time() + settings.election_timeout_s)

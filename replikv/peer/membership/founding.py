@@ -15,6 +15,8 @@ a peer that has never voted takes no part in elections until one of these condit
 
 A report stays valid here. A member that gets data later gets it from the cluster of this peer, or from a cluster at the
 addresses in its arguments, which this peer calls, too.
+
+With a backup location, no founder campaigns until the first one by name has looked there (``seeding.py``).
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ import math
 
 import trio
 
-from replikv.peer.membership.admission import EMPTY
+from replikv.peer.membership.admission import BACKUP, EMPTY
 from replikv.raft.membership import Membership
 from replikv.transport.base import Hello
 
@@ -48,6 +50,10 @@ class Founding:
         """Whether the addresses of ``join=`` were called, and no peer there has data."""
         self.can_ask = True
         """Whether the names of the peers to ask can be resolved."""
+        self.without_backup: set[str] = set()
+        """The other members in ``heard`` that have no backup location."""
+        self.restore_obstacle = ""
+        """Why this peer cannot restore the backup yet."""
         self._timeout_s = math.inf if asks else timeout_s
         self._since = trio.current_time()
         self._check_complete()
@@ -56,6 +62,9 @@ class Founding:
         """Take the report in the hello of a peer."""
         if EMPTY in hello.attributes and hello.node_id in self._voters:
             self.heard.add(hello.node_id)
+            self.without_backup.discard(hello.node_id)
+            if BACKUP not in hello.attributes:
+                self.without_backup.add(hello.node_id)
             self._check_complete()
 
     def _check_complete(self) -> None:
@@ -84,6 +93,22 @@ class Founding:
     def first(self) -> bool:
         """Whether this peer starts the first election. The others wait, so that votes are not split."""
         return self._node_id == min(self.heard)
+
+    @property
+    def restorer(self) -> str:
+        """The only founder that may restore a backup."""
+        return min(self._voters)
+
+    def missing_backup(self) -> str:
+        """As :meth:`missing`, for a peer that has a backup location."""
+        if self.restore_obstacle or not self.possible:
+            return self.restore_obstacle or self.missing()
+        if self.restorer == self._node_id or trio.current_time() - self._since < PATIENCE_S:
+            return ""
+        return (
+            f"{self._node_id} has no data, and is waiting for {self.restorer} to restore the newest backup: start"
+            f" {self.restorer} if it is down, or check its log"
+        )
 
     def missing(self) -> str:
         """What this peer waits for, as a sentence; empty during the first seconds."""

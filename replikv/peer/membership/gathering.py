@@ -36,13 +36,18 @@ from replikv.settings import Settings
 from replikv.transport.base import Hello, Transport
 from replikv.transport.links import Backoff
 
-__all__ = ["Gathering"]
+__all__ = ["Gathering", "name_age_max_s"]
 
 VIEW: Final = "view"
 FOUNDERS_MAX: Final = 5
 """So many names and addresses fit into a hello."""
 NAME_AGE_TIMEOUTS: Final = 4
 """The greatest age of an answer of the name service, in founding timeouts. Kubernetes keeps answers for 30 s."""
+
+
+def name_age_max_s(settings: Settings) -> float:
+    """The assumed bound on how stale an answer of the name service is."""
+    return NAME_AGE_TIMEOUTS * settings.founding_timeout_s
 
 
 class Gathering:
@@ -97,12 +102,19 @@ class Gathering:
             nursery.cancel_scope.cancel()
         return first
 
+    @trio.lowlevel.enable_ki_protection
+    async def answer_while_joining(self, transport: Transport, listen: str) -> None:
+        """Answer calls once joining takes long: quorum recovery needs an answer from every listed address."""
+        self._view = ""  # a process that has seen a cluster must not help to found another
+        await trio.sleep(PATIENCE_S)
+        await transport.run(self, listen=listen, settings=self._settings)
+
     async def _call_all(self, addresses: Sequence[str]) -> tuple[list[Hello], list[str]]:
         """The hellos of the processes with our ``cluster_name``, and why other addresses have not answered."""
         hellos: list[Hello] = []
         silent: list[str] = []
         name = self._settings.cluster_name
-        since = trio.current_time() - NAME_AGE_TIMEOUTS * self._settings.founding_timeout_s
+        since = trio.current_time() - name_age_max_s(self._settings)
         for address in [address for address, at in self._answered.items() if at < since]:
             del self._answered[address]
         known = list(self._answered)
@@ -111,7 +123,10 @@ class Gathering:
         async def resolve(address: str) -> None:
             resolved = await self._transport.resolve(address)
             if not resolved:
-                silent.append(f"{address} cannot be resolved")
+                silent.append(
+                    f"{address} cannot be resolved; if the name is right, it probably lists only pods that are ready,"
+                    " and none is: set publishNotReadyAddresses: true on the headless Service"
+                )
             for one in resolved:
                 if one not in known:
                     nursery.start_soon(call, one)
@@ -160,7 +175,10 @@ class Gathering:
         if silent:
             self._obstacle = f"{count}; all addresses of join= must answer, but {min(silent)}"
         elif len(found) < self._expect:
-            self._obstacle = f"{count}: start more, and let the name in join= also list those that are not ready"
+            self._obstacle = (
+                f"{count}: start more, and let the name in join= also list those that are not ready"
+                " (publishNotReadyAddresses: true)"
+            )
         elif len({hello.node_id for hello in found}) < len(found):
             self._obstacle = "two processes have the same node id: give each its own"
         elif differing:

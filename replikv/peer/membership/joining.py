@@ -18,7 +18,7 @@ from typing import Final
 import trio
 
 from replikv.errors import AuthenticationError, ConfigurationError, UpgradeRequiredError, WrongClusterError
-from replikv.logs import get_logger
+from replikv.logs import Logger, get_logger
 from replikv.peer.membership.admission import (
     EMPTY,
     FORMER,
@@ -338,6 +338,7 @@ async def serve_joiner(
     membership_changes: MembershipChanges,
     deadline: float,
     send_snapshot: Callable[[Channel, str, int], Awaitable[None]],
+    log: Logger,
 ) -> None:
     """Serve a joining peer: have it added, and send it a snapshot that contains it. Raises trio's resource errors.
 
@@ -351,6 +352,8 @@ async def serve_joiner(
         return
     if isinstance(request, ChangeRequest):
         return  # only members may send it
+    if isinstance(request, JoinRequest):
+        log.info("join request received", newcomer=request.node_id, address=request.address)
     answer = await membership_changes.ask(request, deadline)
     await channel.send(encode_answer(answer))
     if isinstance(answer, Accepted) and isinstance(request, JoinRequest):

@@ -2,13 +2,25 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Sequence
+from typing import TYPE_CHECKING, Final
 
-from replikv.peer.membership.admission import LEARNER
+import trio
+
+from replikv.errors import ConfigurationError
+from replikv.peer.membership.admission import CATCHING_UP, is_permanent_learner
 from replikv.raft.membership import Membership
 from replikv.settings import Settings
+from replikv.transport.base import Transport
 
-__all__ = ["why_unready"]
+if TYPE_CHECKING:
+    from replikv.peer.runtime import Runtime
+
+__all__ = ["HostPeer", "why_unready"]
+
+RECHECK_TIMEOUTS: Final = 5
+"""Election timeouts between two checks of a host's peer that has caught up. A lost connection triggers one at once."""
 
 
 def why_unready(node_id: str, membership: Membership, missing: Sequence[str], settings: Settings) -> str:
@@ -24,7 +36,7 @@ def why_unready(node_id: str, membership: Membership, missing: Sequence[str], se
     if node_id not in membership.members:
         return f"{node_id} is not a member of the cluster"
     voters = len(membership.voters)
-    willing = LEARNER not in membership.members[node_id].attributes
+    willing = not is_permanent_learner(membership.members[node_id].attributes)
     if node_id in membership.learners and willing and voters < settings.voters_max:
         return f"{node_id} is a learner, and becomes a voter when it has caught up"
     if voters - len(missing) < min(voters, voters // 2 + 2):
@@ -34,3 +46,50 @@ def why_unready(node_id: str, membership: Membership, missing: Sequence[str], se
             f" change_members(remove={list(missing)})"
         )
     return ""
+
+
+class HostPeer:
+    """What a worker knows about the peer that has its host's data and vote, which may run in another process."""
+
+    def __init__(self, node_id: str, address: str) -> None:
+        self.node_id = node_id
+        self._address = address
+        # The incarnation that has reported being caught up; None until then, and after its connection is lost.
+        self._caught_up: str | None = None
+
+    def why_unready(self, membership: Membership, settings: Settings) -> str:
+        """As :func:`why_unready`, for the host's peer. Works in any thread.
+
+        After a disk was replaced, the membership still has the vote of the old incarnation, which does not count.
+        """
+        if not self._is_confirmed(membership):
+            return f"{self.node_id}, the peer of this host, has not joined and caught up yet"
+        return why_unready(self.node_id, membership, (), settings)
+
+    def _is_confirmed(self, membership: Membership) -> bool:
+        record = membership.members.get(self.node_id)
+        return record is not None and record.incarnation == self._caught_up
+
+    @trio.lowlevel.enable_ki_protection
+    async def watch(self, runtime: Runtime, transport: Transport) -> None:
+        """Keep track of whether the host's peer has caught up, until cancelled."""
+        settings, address_book = runtime.settings, runtime.address_book
+        pause_s = first_s = settings.heartbeat_interval_s / 10
+        while True:
+            if self._is_confirmed(runtime.admission.membership):
+                pause_s = first_s
+                with trio.move_on_after(RECHECK_TIMEOUTS * settings.election_timeout_s):
+                    await runtime.driver.connection_lost.wait()
+                await trio.lowlevel.checkpoint()
+                if self.node_id in address_book.dialed and not address_book.connected(self.node_id):
+                    self._caught_up = None
+                continue
+            with contextlib.suppress(OSError, ConfigurationError):
+                channel = await transport.call(self._address, runtime.admission.hello(), settings)
+                await channel.aclose()
+                if channel.hello is None:  # this transport does not pass on the other side's hello
+                    self._caught_up = runtime.admission.known_incarnation(self.node_id)
+                elif channel.hello.node_id == self.node_id and CATCHING_UP not in channel.hello.attributes:
+                    self._caught_up = channel.hello.incarnation
+            await trio.sleep(pause_s)
+            pause_s = min(2 * pause_s, 2 * settings.heartbeat_interval_s)

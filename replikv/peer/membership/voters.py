@@ -10,7 +10,8 @@ gives the vote of a lost voter to a learner that has caught up, as the roles of 
 2.  An odd number of voters never decreases. Without a replacement, a lost voter keeps its vote: it may return, and
     fewer voters tolerate fewer failures. With an even number it is better to remove the vote: four voters with one down
     tolerate no further failure, while the remaining three tolerate one. So of an even number, a voter that is silent
-    for ``SILENT_TIMEOUTS`` becomes a learner. It becomes a voter again when it returns.
+    for ``SILENT_TIMEOUTS`` becomes a learner. It becomes a voter again when it returns. An ephemeral voter is the
+    exception: it is unlikely to return, so it is lost within seconds, and is demoted while ``VOTERS_MIN`` remain.
 3.  Without a quorum nothing is proposed. Every new voter is alive. So if a majority was alive before the change, a
     majority is alive after it.
 
@@ -35,7 +36,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from replikv.logs import get_logger
-from replikv.peer.membership.admission import LEARNER, SILENT, STORAGE, VOLATILE, ZONE, Admission
+from replikv.peer.membership.admission import EPHEMERAL, SILENT, ZONE, Admission, is_durable
 from replikv.raft.errors import ProposalDroppedError
 from replikv.raft.membership import ChangeKind, MemberChange, Membership, MembershipChange
 from replikv.raft.node import RawNode
@@ -69,13 +70,15 @@ class Standing:
     zone: str = ""
     """The zone of the member; members of one zone fail together. Empty: the member is alone in its zone."""
     willing: bool = True
-    """Whether it may become a voter; False for a permanent learner."""
+    """Whether it may become a voter; False for a permanent learner, and for a member that is shutting down."""
     silent_s: float = 0.0
     """The time since its last frame: 0 for the leader itself, infinite without any frame."""
     caught_up: bool = True
     """Whether it has all entries that the leader had an election timeout ago."""
     volatile: bool = False
-    """Whether it keeps its data in memory."""
+    """Whether its data does not outlast it: it is ephemeral, or has no disk."""
+    ephemeral: bool = False
+    """Whether its silence is more likely a deleted pod than a restart."""
     gone: bool = False
     """Whether it has been silent for so long that it is to be removed."""
 
@@ -104,6 +107,7 @@ def appoint(
     voters_max: int,
     replace_after_s: float,
     alive_within_s: float,
+    ephemeral_after_s: float = math.inf,
 ) -> tuple[MemberChange, ...]:
     """The changes of roles that the leader should propose now, in one membership change; empty if there are none.
 
@@ -111,7 +115,8 @@ def appoint(
     are replaced first, beginning with the longest silence. Then the number of voters grows up to ``voters_max``. If
     there are more voters already, none is demoted. Each choice falls on the zone with the fewest voters, and in it on
     the smallest node id, so the order of ``standings`` does not matter. If the result is an even number of voters and
-    no candidate is left, the voter with the longest silence is demoted as well.
+    no candidate is left, the voter with the longest silence is demoted as well. Ephemeral voters are lost after
+    ``ephemeral_after_s`` already.
     """
     voters = [standing for standing in standings if standing.voter]
     alive = {standing.node_id for standing in standings if standing.silent_s < alive_within_s}
@@ -121,7 +126,8 @@ def appoint(
     gone = {
         voter.node_id: voter.silent_s
         for voter in voters
-        if voter.node_id not in alive and voter.silent_s >= replace_after_s
+        if voter.node_id not in alive
+        and (voter.silent_s >= replace_after_s or (voter.ephemeral and voter.silent_s >= ephemeral_after_s))
     }
     candidates = {
         standing.node_id: standing
@@ -138,6 +144,8 @@ def appoint(
         taken[_zone(candidates.pop(node_id))] += 1
         appointed.append(node_id)
     replaced = sorted(gone, key=lambda node_id: (-gone[node_id], node_id))[: len(appointed)]
+    unreplaced = sorted(each.node_id for each in voters if each.ephemeral and each.node_id in gone.keys() - replaced)
+    replaced += unreplaced[: max(0, len(voters) + len(appointed) - len(replaced) - VOTERS_MIN)]
     if not candidates and (len(voters) + len(appointed) - len(replaced)) % 2 == 0:
         silent = [
             (-voter.silent_s, voter.node_id)
@@ -291,6 +299,8 @@ class VoterManager:
         # A member that keeps up has this index: the end of the log one election timeout ago, or at the election. Thesis
         # 4.2.1 requires that the last round of catching up was shorter than an election timeout.
         enough = self._last_indexes[0] if self._last_indexes else raft.log.last_index()
+        # Pods of earlier versions keep their data in memory, and do not say that they are ephemeral.
+        among_pods = EPHEMERAL in self._admission.attributes_of(raft.id)
         standings = []
         for node_id, progress in raft.tracker.progress.items():
             record = membership.members[node_id]
@@ -303,7 +313,8 @@ class VoterManager:
                     node_id=node_id,
                     voter=node_id in membership.voters,
                     zone=record.attributes.get(ZONE, ""),
-                    willing=LEARNER not in record.attributes,
+                    willing=self._admission.is_promotable(node_id),
+                    ephemeral=EPHEMERAL in record.attributes or (among_pods and not is_durable(record.attributes)),
                     silent_s=0.0 if own else silent_ticks * settings.heartbeat_interval_s,
                     caught_up=own or (progress.state is ProgressState.REPLICATE and progress.match >= enough),
                 )
@@ -336,6 +347,18 @@ class VoterManager:
             alive_within_s=self._settings.election_timeout_s,
         )
 
+    def dead_weight(self, after: Membership) -> tuple[MemberChange, ...]:
+        """The demotions of silent ephemeral voters, if the live voters of ``after`` would not be a majority.
+
+        This keeps the quorum when one pod shuts down gracefully soon after another was killed.
+        """
+        voters = [standing for standing in self.standings() if standing.node_id in after.voters]
+        alive = {voter.node_id for voter in voters if voter.silent_s < self._settings.election_timeout_s}
+        if not alive or _is_majority(alive, after.voters):
+            return ()
+        silent = sorted(voter.node_id for voter in voters if voter.ephemeral and voter.node_id not in alive)
+        return tuple(MemberChange(ChangeKind.ADD_LEARNER, node_id) for node_id in silent)
+
     def newcomers(self) -> list[str]:
         """The live learners that become voters when they have the log and there is a place."""
         return [
@@ -352,6 +375,7 @@ class VoterManager:
             self.standings(silent_learners=False),
             voters_max=settings.voters_max,
             replace_after_s=settings.voter_replace_after_s,
+            ephemeral_after_s=settings.ephemeral_voter_replace_after_s,
             alive_within_s=settings.election_timeout_s,
         )
         if not changes:
@@ -376,7 +400,7 @@ class VoterManager:
             hello = self._admission.hello_of(node_id)
             if hello is None or hello.incarnation != record.incarnation:
                 silent_s -= joining_s
-            volatile = record.attributes.get(STORAGE) == VOLATILE
+            volatile = not is_durable(record.attributes)
             gone = silent_s >= removal_after_s(settings, volatile=volatile)
             standings.append(dataclasses.replace(standing, volatile=volatile, gone=True) if gone else standing)
         changes = dismiss(standings, alive_within_s=settings.election_timeout_s)

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Generator, Iterator
+from collections.abc import Awaitable, Callable, Generator, Iterator
 from datetime import UTC, datetime
+from typing import Any
 
 import trio
 
-from replikv.logs import get_logger
 from replikv.machine.replica import Replica
 from replikv.peer.snapshots.taking import chunks_in_slices
 from replikv.storage.backups import Backup, BackupWriter
@@ -21,12 +21,17 @@ __all__ = ["back_up"]
 
 
 async def back_up(
-    replica: Replica, identity: Identity, path: str | os.PathLike[str], *, filesystem: FileSystem | None = None
+    replica: Replica,
+    identity: Identity,
+    path: str | os.PathLike[str],
+    *,
+    filesystem: FileSystem | None = None,
+    run: Callable[..., Awaitable[Any]] = run_in_thread,
 ) -> Backup:
     """Write the replica's state at this call to a file, and return the description in its header.
 
-    A cancelled call leaves nothing behind, and keeps an older file of that name. Raises StorageError, and
-    ConfigurationError if the path is a directory.
+    ``run`` makes the blocking calls. A cancelled call leaves nothing behind, and keeps an older file of that name.
+    Raises StorageError, and ConfigurationError if the path is a directory.
     """
     keyspace = replica.keyspace
     backup = Backup(
@@ -39,15 +44,14 @@ async def back_up(
     )
     # No checkpoint between the description above and this snapshot: both are of the same state.
     with contextlib.closing(_closable(replica.snapshot())) as chunks:
-        writer = await run_in_thread(BackupWriter, filesystem or OsFileSystem(), path, backup)
+        writer = await run(BackupWriter, filesystem or OsFileSystem(), path, backup)
         try:
             while batch := await chunks_in_slices(chunks):
-                await run_in_thread(writer.write, batch)
-            await run_in_thread(writer.commit)
+                await run(writer.write, batch)
+            await run(writer.commit)
         finally:
             with trio.CancelScope(shield=True):
-                await run_in_thread(writer.abort)
-    get_logger("backup").info("backup taken", path=os.fspath(path), revision=backup.revision, keys=backup.keys)
+                await run(writer.abort)
     return backup
 
 

@@ -202,6 +202,9 @@ class Notes(LeaseNotes):
         self._noted = mount.volume.leases.setdefault((directory, incarnation), {})
         self.former = tuple(self._noted)
 
+    def claim(self, origin: str, *, trust_unnamed: bool) -> None:
+        """As :meth:`LeaseNotes.claim`. A simulated volume belongs to one cluster."""
+
     def add(self, lease: int, granted: Collection[int]) -> None:  # noqa: ARG002
         """As :meth:`LeaseNotes.add`."""
         if not self._run.over:

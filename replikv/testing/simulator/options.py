@@ -216,6 +216,7 @@ class Options:
             control_socket="",
             founding_timeout_s=4.0,
             voters_max=self.voters_max,
+            recover_quorum=False,  # the oracle allows no committed entry to be lost
             memory_member_remove_after_s=self.remove_after_s or 45.0,
             member_remove_after_s=self.remove_after_s or None,
             command_bytes_max=2048,

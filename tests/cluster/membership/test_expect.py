@@ -117,7 +117,7 @@ def test_wrong_arguments_are_refused(wrong):
 
 
 @pytest.mark.parametrize("workers", [False, True])
-async def test_the_variables_of_the_manifest_found_a_cluster_in_memory(monkeypatch, tmp_path, workers):
+async def test_the_variables_of_the_manifest_bootstrap_a_cluster(monkeypatch, tmp_path, workers):
     """Over TCP, with addresses in place of the host name."""
     yaml = pytest.importorskip("yaml")
     text = (Path(__file__).parents[3] / "examples/deploy/deployment.yaml").read_text("utf-8")
@@ -125,6 +125,7 @@ async def test_the_variables_of_the_manifest_found_a_cluster_in_memory(monkeypat
     for variable in deployment["template"]["spec"]["containers"][0]["env"]:
         monkeypatch.setenv(variable["name"], variable.get("value", "sixteen bytes or more"))
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("REPLIKV_BACKUP", "backups")
     addresses = [f"{HOST}:{port}" for port in free_ports(deployment["replicas"])]
     network = MemoryNetwork()  # workers would need the next ports, too
     if workers:
@@ -134,6 +135,7 @@ async def test_the_variables_of_the_manifest_found_a_cluster_in_memory(monkeypat
             f"shop-{number}",
             address=address,
             join=addresses,
+            data_dir=f"shop-{number}",
             workers=workers,
             transport=MemoryTransport(network) if workers else None,
         )
@@ -145,7 +147,8 @@ async def test_the_variables_of_the_manifest_found_a_cluster_in_memory(monkeypat
                 starting.start_soon(nursery.start, cluster.run)
         assert [1, 2, 3] == [await cluster.store.increment("n") for cluster in clusters]
         nursery.cancel_scope.cancel()
-    assert [] == list(tmp_path.rglob("wal"))
+    assert 3 == len(list(tmp_path.rglob("wal")))
+    assert list(tmp_path.glob("backups/*.backup"))
 
 
 @pytest.mark.sampled(every=4)

@@ -1,0 +1,87 @@
+"""Where continuous backups are kept: a directory, or a URL that fsspec can open."""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+import re
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from replikv.errors import ConfigurationError, StorageError
+from replikv.storage.backups import BackupReader
+from replikv.storage.filesystem import FileSystem, OsFileSystem
+
+if TYPE_CHECKING:
+    from replikv.storage.remote import RemoteFileSystem
+
+__all__ = ["BackupLocation"]
+
+
+class BackupLocation:
+    """A flat collection of files. The constructor does no I/O; the methods block, and raise StorageError.
+
+    Raises ConfigurationError if the location is malformed, or needs a package that is not installed.
+    """
+
+    def __init__(self, location: object) -> None:
+        text: object = os.fspath(location) if isinstance(location, str | os.PathLike) else ""
+        if not isinstance(text, str) or not text.strip() or not text.isprintable():
+            raise ConfigurationError(
+                f"backup must be a directory or a URL such as s3://bucket/app, not {location!r:.100}"
+            )
+        text = text.removeprefix("file://")
+        self._remote: RemoteFileSystem | None = None
+        if "://" in text:
+            self.name = re.sub(r"//[^/]*@|\?.*", lambda match: "//" if match[0][0] == "/" else "", text).rstrip("/")
+            """The location as shown in messages, without credentials."""
+            self._remote = _remote(text, self.name)
+            self.path = Path(self.name)
+        elif re.match(r"[a-z][a-z0-9]+:/", text):  # what pathlib makes of a URL
+            raise ConfigurationError(f"backup={text!r} looks like a URL with a slash missing: pass a URL as a str")
+        else:
+            self.path = Path(os.path.expanduser(text)).absolute()
+            self.name = str(self.path)
+        self.files: FileSystem = self._remote or OsFileSystem()
+        """Reads and writes the files below ``path``."""
+
+    def names(self) -> list[str]:
+        """The names of its files. An object store may report a missing bucket as empty: see :meth:`touch`."""
+        if self._remote is not None:
+            return self._remote.list_directory(self.path)
+        try:
+            # Missing parents are not created: they are more likely a typo, or a volume that is not mounted.
+            self.path.mkdir(exist_ok=True)
+            return os.listdir(self.path)
+        except OSError as exc:
+            reason = "its parent directory does not exist" if isinstance(exc, FileNotFoundError) else exc.strerror
+            raise StorageError(f"cannot read the directory {self.path}: {reason}") from exc
+
+    def touch(self, name: str) -> None:
+        """Create an empty file, durably, and check that it is listed."""
+        self.files.open(self.path / name, create=True).close()
+        self.files.sync_directory(self.path)
+        if name not in self.names():
+            raise StorageError(f"{self.name} does not list a file that was just written to it")
+
+    def remove(self, name: str) -> None:
+        """Delete a file, unless another peer already has."""
+        try:
+            self.files.unlink(self.path / name)
+        except StorageError:
+            if name in self.names():
+                raise
+
+    def read(self, name: str) -> BackupReader:
+        """Open a backup."""
+        path = self.path / name
+        return BackupReader(path, None if self._remote is None else self._remote.open(path))
+
+
+def _remote(url: str, name: str) -> RemoteFileSystem:
+    extra, package = ("s3", "s3fs") if url.startswith(("s3://", "s3a://")) else ("backup", "fsspec")
+    if importlib.util.find_spec(package) is None:
+        raise ConfigurationError(f"the backup location {name} needs the package {package}: install replikv[{extra}]")
+    from replikv.storage.remote import RemoteFileSystem  # noqa: PLC0415  # it needs the extra
+
+    return RemoteFileSystem(url, name)

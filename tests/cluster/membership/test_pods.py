@@ -1,0 +1,210 @@
+"""Ephemeral members keep their data and their quorum while workers and pods are replaced."""
+
+from __future__ import annotations
+
+import random
+import shutil
+
+import pytest
+import trio
+from structlog.testing import capture_logs
+from support.pods import deployment, logged, until
+
+from replikv import Cluster
+
+
+@pytest.mark.parametrize("workers", [1, 2])
+async def test_replacing_a_worker_in_every_pod_at_once_loses_nothing(autojump_clock, tmp_path, workers):
+    """As with gunicorn's --max-requests behind an even balancer. Every pod gets its vote back."""
+    async with deployment(tmp_path) as pods:
+        await pods.begin(workers=workers)
+        origin = pods["a"].status().origin
+        for _ in range(3):
+            await pods.replace_workers("abc")
+            await pods.check(within_s=5)
+        await until(lambda: pods.voters() == "abc", 5)
+        assert [(origin, [])] * len(pods.all) == [(one.status().origin, one.doctor()) for one in pods.all]
+
+
+async def test_restarting_every_container_loses_nothing(autojump_clock, tmp_path):
+    async with deployment(tmp_path) as pods:
+        await pods.begin()
+        await pods.crash("abc")
+        pods.start("abc")
+        await pods.check(within_s=6)
+        assert [] == pods["a"].doctor()
+
+
+async def test_a_lock_has_one_holder_while_the_only_pod_replaces_its_first_worker(autojump_clock, tmp_path):
+    """The peer of the pod moves to another worker, so this is not the last copy stopping."""
+    with capture_logs() as logs:
+        async with deployment(tmp_path, expect=1) as pods:
+            await pods.begin("a")
+            pods.start("a")
+            await pods.ready()
+            async with pods.workers["a"][1].lock("x"):
+                await pods.replace_workers("a")
+                await pods.check()
+                with trio.move_on_after(3):
+                    async with pods.workers["a"][1].lock("x"):
+                        pytest.fail("two holders")
+            assert [] == logged(logs, "the last copy of the data is stopping")
+
+
+async def test_a_rollout_that_kills_the_old_pods_keeps_the_quorum(autojump_clock, tmp_path):
+    """The old pods outlive the rollout by their grace period, and are then killed 5 s apart."""
+    async with deployment(tmp_path) as pods:
+        pods.change_settings(recover_quorum=False)
+        await pods.begin()
+        for new in "def":
+            pods.start(new)
+            await pods.ready()
+        for old in "abc":
+            await pods.kill(old)
+            await trio.sleep(5)
+        assert "def" == pods.voters()
+        await pods.check(within_s=1)
+
+
+async def test_a_graceful_stop_right_after_a_kill_keeps_the_quorum(autojump_clock, tmp_path):
+    async with deployment(tmp_path) as pods:
+        pods.change_settings(recover_quorum=False)
+        await pods.begin()
+        await pods["c"].transfer_leadership("c")
+        await pods.kill("a")
+        await trio.sleep(1.5)
+        await pods.delete("b")
+        await pods.check(within_s=3)
+
+
+async def test_a_durable_member_keeps_its_vote_when_it_stops(autojump_clock, tmp_path):
+    """That is what ``expect=`` with a directory means unless it is declared ephemeral."""
+    async with deployment(tmp_path, ephemeral=None) as pods:
+        await pods.begin()
+        await pods.stop("c")
+        await trio.sleep(6)
+        assert "abc" == pods.voters()
+
+
+@pytest.mark.sampled(every=7)
+@pytest.mark.parametrize("seed", range(12))
+async def test_pods_that_stop_together_leave_the_vote_to_the_one_that_stays(autojump_clock, tmp_path, seed):
+    """Learners that are shutting down get no vote. Odd seeds keep the data in memory."""
+    chance, names = random.Random(seed), "abcdefg"
+    in_memory = {"workers": False, "data_dir": None} if seed % 2 else {}
+    async with deployment(tmp_path, seed, **in_memory) as pods:
+        await pods.begin(names)
+        staying = chance.choice(names)
+
+        async def delete(name):
+            async with pods[name].store.lease(10):
+                await trio.sleep(0.2 + chance.uniform(0, chance.choice([0.01, 0.3])))
+            await pods.delete(name)
+
+        async with trio.open_nursery() as nursery:
+            for name in names.replace(staying, ""):
+                nursery.start_soon(delete, name)
+        await pods.check(within_s=3)
+        assert staying == pods.voters()
+
+
+async def test_a_worker_is_ready_only_once_its_host_votes_again(autojump_clock, tmp_path):
+    """Disks are replaced one after the other, each as soon as ``wait_ready()`` has returned."""
+    members = {name: f"{name}:7000" for name in "abc"}
+    async with deployment(tmp_path, members=members, join=True, expect=None, ephemeral=None) as pods:
+        await pods.begin(workers=2)
+        for name in "abc":
+            await pods.stop(name)
+            shutil.rmtree(tmp_path / name)
+            pods.start(name * 2)
+            await until(lambda name=name: all(worker._peer for worker in pods.workers[name]))
+            worker = pods.workers[name][1]
+            await (worker.wait_ready() if name != "b" else until(worker.ready))
+            (host,) = [one._machine_peer for one in pods.workers[name] if one._machine_peer._peer]
+            assert (15, "voter") == (host.store["discount"], worker.status().members[name].role)
+        await pods.check()
+
+
+async def test_lease_notes_of_an_earlier_cluster_revoke_nothing(autojump_clock, tmp_path):
+    """A new cluster grants the same lease ids again. Notes of the same cluster still free a lock at once."""
+    async with deployment(tmp_path, expect=1) as pods:
+        await pods.begin("a")
+        pods.start("a")
+        await pods.ready()
+        lease = await pods.workers["a"][1].store.grant_lease(600)
+        await pods.workers["a"][1]._peer.hold_lease(lease)
+        await pods.crash("a")
+        saved = shutil.copytree(tmp_path / "a/workers/2", tmp_path / "notes")
+        pods.start("aa")
+        await pods.ready()
+        await until(lambda: not pods["a"].metrics().leases, 2)
+
+        await pods.crash("a")
+        for name in ("wal", "snapshots"):
+            shutil.rmtree(tmp_path / "a" / name)
+        (tmp_path / "a/meta").unlink()
+        for name in ("leases", "origin"):
+            shutil.copy(saved / name, tmp_path / "a/workers/2")
+        pods.start("a")
+        await pods.ready()
+        async with pods["a"].lock("x", ttl_s=30) as held:
+            assert lease == held.lease.id
+            pods.start("a")
+            await trio.sleep(3)
+
+
+async def test_an_empty_bootstrap_and_the_stop_of_the_last_copy_are_logged(autojump_clock, tmp_path, monkeypatch):
+    """The first warning names the data of a single-host cluster."""
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / ".replikv/local/wal").mkdir(parents=True)
+    with capture_logs() as logs:
+        async with deployment(tmp_path) as pods:
+            await pods.begin()
+            pods.start("d")
+            await pods.ready()
+            warnings = logged(logs, "cluster bootstrapped empty")
+            assert 3 == len(warnings)
+            assert all(str(tmp_path / ".replikv/local") in warning for warning in warnings)
+            for name in "abc":
+                await pods.delete(name)
+            assert [] == logged(logs, "the last copy of the data is stopping")
+            await pods.delete("d")
+    (warning,) = logged(logs, "the last copy of the data is stopping")
+    assert "REPLIKV_BACKUP" in warning
+
+
+async def test_a_worker_that_the_leader_cannot_reach_names_its_port(autojump_clock, tmp_path):
+    async with deployment(tmp_path) as pods:
+        await pods.begin()
+        await pods["a"].transfer_leadership("a")
+        pods.network.cut("a", "b.1")
+        await trio.sleep(8)
+        assert "b:7001" in pods["b"].doctor()[0]
+
+
+async def test_a_name_without_addresses_is_explained(autojump_clock, tmp_path):
+    async with deployment(tmp_path) as pods:
+        pods.start("a")
+        pods.listed.clear()
+        await trio.sleep(5)
+        assert any("publishNotReadyAddresses" in finding for finding in pods["a"].doctor())
+
+
+@pytest.mark.parametrize(
+    ("variables", "ephemeral"),
+    [
+        ({}, True),
+        ({"DATA_DIR": "data"}, False),
+        ({"DATA_DIR": "data", "EPHEMERAL": "True"}, True),
+        ({"EPHEMERAL": "0"}, False),
+    ],
+)
+@pytest.mark.parametrize(("given", "address"), [("[127.0.0.1]:7001", "127.0.0.1:7001"), ("[::1]:7001", "[::1]:7001")])
+async def test_the_variables_decide_whether_a_pod_is_ephemeral(
+    autojump_clock, monkeypatch, variables, ephemeral, given, address
+):
+    """Either way it has a directory, and brackets work with both kinds of IP address."""
+    for name, value in {"ADDRESS": given, "JOIN": "shop:7001", "EXPECT": "3", **variables}.items():
+        monkeypatch.setenv(f"REPLIKV_{name}", value)
+    startup = Cluster.from_env()._startup
+    assert (ephemeral, address, True) == (startup._ephemeral, startup._address, startup.data_dir is not None)
