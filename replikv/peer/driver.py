@@ -781,8 +781,11 @@ class Driver:
             return f"the disk of {self.node_id} is full"
         if self.disk_waits_ticks >= self.settings.election_ticks:
             return f"the disk of {self.node_id} hangs"
+        if raft.leader == NO_NODE and missing:
+            return f"no leader; {absent}"
         if raft.leader == NO_NODE:
-            return f"no leader; {absent}" if missing else "no leader yet: an election is under way"
+            restoring = raft.awaits_log and not raft.log.last_index()
+            return f"no leader yet: {'waiting for the backup location' if restoring else 'an election is under way'}"
         if missing:
             return f"{raft.leader} leads, as far as {self.node_id} knows; {absent}"
         if raft.leader != self.node_id and raft.leader_silence >= self.settings.election_ticks:

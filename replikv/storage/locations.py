@@ -46,7 +46,7 @@ class BackupLocation:
         """Reads and writes the files below ``path``."""
 
     def names(self) -> list[str]:
-        """The names of its files. An object store may report a missing bucket as empty: see :meth:`touch`."""
+        """The names of its files. Some URL protocols report a missing location as empty: see :meth:`touch`."""
         if self._remote is not None:
             return self._remote.list_directory(self.path)
         try:

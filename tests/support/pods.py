@@ -27,6 +27,8 @@ class Pods:
         self.network.set_faults(delay_s=(0.0005, 0.002))
         self.directory = directory
         self.workers = {}
+        self.node_ids = {}
+        """For pods whose node id is not their name: they have the address of an earlier pod."""
         self.listed = []
         """The pods that the name "shop:7000" lists."""
         self.arguments = {"join": "shop:7000", "expect": 3, "ephemeral": True, "settings": QUICK, **arguments}
@@ -52,7 +54,8 @@ class Pods:
 
         for name in names:
             given = {"data_dir": self.directory / name, "workers": True, **self.arguments, **arguments}
-            worker = Cluster(name, address=f"{name}:7000", transport=Transport(self.network), **given)
+            node_id = self.node_ids.get(name, name)
+            worker = Cluster(node_id, address=f"{name}:7000", transport=Transport(self.network), **given)
             self.workers.setdefault(name, []).append(worker)
             if name not in self.listed:
                 self.listed.append(name)
@@ -85,7 +88,7 @@ class Pods:
 
     def peers_of(self, names):
         """The node ids of these pods and their workers."""
-        return [name + suffix for name in names for suffix in ("", ".1", ".2", ".3")]
+        return [self.node_ids.get(name, name) + suffix for name in names for suffix in ("", ".1", ".2", ".3")]
 
     @contextlib.contextmanager
     def partitioned(self, *sides):

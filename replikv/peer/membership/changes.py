@@ -9,7 +9,7 @@ is forced. It rejects a change of an operator while another one is under way. Jo
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from typing import Final, TypeVar
 
 import trio
@@ -24,11 +24,13 @@ from replikv.errors import (
 from replikv.logs import get_logger
 from replikv.peer.driver import Driver
 from replikv.peer.membership.admission import (
+    EPHEMERAL,
     FORMER,
     LEARNER,
     NAME,
     ORIGIN,
     REPLACES,
+    SILENT,
     Refused,
     is_durable,
     other_name,
@@ -359,11 +361,13 @@ class MembershipChanges:
             membership = raft.tracker.membership
             if self._fulfilled(membership, request):
                 return self._accepted()
-            mistake = mistake_in(membership, request.changes) or self._not_to_be_dialed(request.changes)
+            evicted = self._former_owners(membership, join) if join else []
+            mistake = mistake_in(membership, request.changes, evicted) or self._not_to_be_dialed(request.changes)
             if mistake is not None:
                 return Denied(Denial.MISTAKE, mistake)
             patient = trio.current_time() < patient_until
             changes = granted(membership, request.changes)
+            changes += tuple(MemberChange(ChangeKind.REMOVE, each, attributes={SILENT: "yes"}) for each in evicted)
             try:
                 after = changer.apply_change(membership, MembershipChange(changes), 0)
                 if len(after.voters) < len(membership.voters):
@@ -393,6 +397,19 @@ class MembershipChanges:
                 pass  # temporary: a change of the leader itself, a transfer, or too many entries
             await trio.sleep(self._settings.heartbeat_interval_s)
         return denied
+
+    def _former_owners(self, membership: Membership, request: JoinRequest) -> list[str]:
+        """The members to remove because a new pod has been given the IP address of their deleted one."""
+        if EPHEMERAL not in self._driver.admission.attributes_of(self._identity.node_id):
+            return []
+        return [
+            node_id
+            for node_id, record in membership.members.items()
+            if record.address == request.address
+            and node_id not in (request.node_id, self._identity.node_id)
+            and not is_durable(record.attributes)
+            and not self._transport.is_connected(node_id)
+        ]
 
     async def _wait_final(self, index: int, term: int) -> Answer:
         driver = self._driver
@@ -464,9 +481,9 @@ def fulfilled(membership: Membership, changes: Iterable[MemberChange]) -> bool:
     return True
 
 
-def mistake_in(membership: Membership, changes: Iterable[MemberChange]) -> str | None:
-    """Why the changes are invalid; None if they may be proposed."""
-    addresses = {record.address: node_id for node_id, record in membership.members.items()}
+def mistake_in(membership: Membership, changes: Iterable[MemberChange], evicted: Collection[str] = ()) -> str | None:
+    """Why the changes are invalid; None if they may be proposed. The addresses of ``evicted`` members are free."""
+    addresses = {record.address: node_id for node_id, record in membership.members.items() if node_id not in evicted}
     for change in changes:
         node_id = change.node_id
         record = membership.members.get(node_id)

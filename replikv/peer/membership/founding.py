@@ -103,8 +103,10 @@ class Founding:
         """As :meth:`missing`, for a peer that has a backup location."""
         if self.restore_obstacle or not self.possible:
             return self.restore_obstacle or self.missing()
-        if self.restorer == self._node_id or trio.current_time() - self._since < PATIENCE_S:
+        if trio.current_time() - self._since < PATIENCE_S:
             return ""
+        if self.restorer == self._node_id:
+            return f"{self._node_id} is reading its backup location: the cluster starts once that is done"
         return (
             f"{self._node_id} has no data, and is waiting for {self.restorer} to restore the newest backup: start"
             f" {self.restorer} if it is down, or check its log"

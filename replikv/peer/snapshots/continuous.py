@@ -197,7 +197,7 @@ class ContinuousBackup:
         """
         generations = generations_in(await self._call(self.location.names))
         if (newest := newest_backup(generations)) is None:
-            # Only a write tells an empty location from a missing bucket.
+            # Only a write tells an empty location from one that is missing or read-only.
             probe = f"probe-{uuid.uuid4().hex}"
             await self._call(self.location.touch, probe)
             await self._call(self.location.remove, probe)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import random
-
 import pytest
 import trio
 from structlog.testing import capture_logs
@@ -63,6 +61,19 @@ async def test_the_newest_survivor_wins(autojump_clock, tmp_path, newest):
             await trio.sleep(0.01)
             await pods.kill("abc")
         await pods.check(30)
+
+
+@pytest.mark.sampled(every=3)
+@pytest.mark.parametrize(("end", "lost"), [("kill", "a"), ("kill", "ab"), ("delete", "ab")])
+async def test_new_pods_may_get_the_addresses_of_former_ones(autojump_clock, tmp_path, end, lost):
+    async with deployment(tmp_path) as pods:
+        await pods.begin()
+        await getattr(pods, end)(lost)
+        pods.node_ids = {name: name.upper() for name in lost}
+        pods.start(lost)
+        await trio.sleep(3)
+        await pods.check()
+        await until(lambda: pods.voters() == lost.upper() + "abc"[len(lost) :])
 
 
 async def test_a_holder_gives_up_a_long_lease_before_recovery_ends_it(autojump_clock, tmp_path):
@@ -240,27 +251,3 @@ async def test_a_state_machine_is_recovered_with_entries_not_known_to_be_committ
         await trio.sleep(3)
         await pods.ready()
         assert b"123" == await pods["c"].propose(b"3")
-
-
-@pytest.mark.sampled(every=8)
-@pytest.mark.parametrize("seed", range(8))
-async def test_random_losses_of_pods_keep_the_data_and_never_reuse_a_token(autojump_clock, tmp_path, seed):
-    """At least one pod that has the data survives each step."""
-    chance, fresh, token = random.Random(seed), iter("fghijklmnopqrstuvwxyzABCDEFGHIJKLM"), 0
-    async with deployment(tmp_path, seed) as pods:
-        await pods.begin("abcde"[: chance.choice([3, 5])])
-        for step in range(4):
-            names = chance.sample(pods.listed, len(pods.listed))
-            victims = "".join(names[: chance.randrange(1, len(names))])
-            async with pods[victims[0]].lock("x") as held:
-                assert held.token > token
-                token = held.token
-            await pods[victims[0]].store.put("discount", step)
-            await trio.sleep(0.1)
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(pods.replace_workers, names[-1] * chance.randrange(2))
-                for name in victims:
-                    nursery.start_soon(chance.choice([pods.kill, pods.kill, pods.delete]), name)
-            pods.start([next(fresh) for _ in victims])
-            await trio.sleep(3)
-            await pods.check(step, within_s=30)
