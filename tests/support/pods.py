@@ -15,6 +15,9 @@ from support.clusters import QuickDisk
 QUICK = Settings(founding_timeout_s=2.0, control_socket="")
 """Quorum recovery starts after 8 s instead of 36 s. Virtual time costs processor time, too."""
 
+NOTICED_S = 4.5
+"""A lost quorum is noticed by then: the leader needs up to two election timeouts, and its followers two more."""
+
 RECOVERY_S = 20.0
 """With these settings, a cluster that may recover has done so by then."""
 

@@ -8,7 +8,7 @@ import string
 
 import pytest
 import trio
-from support.pods import deployment
+from support.pods import NOTICED_S, deployment
 
 
 class Churn:
@@ -87,5 +87,5 @@ async def test_the_data_survives_and_tokens_grow(autojump_clock, tmp_path, seed)
             await pods[names[0]].store.put("discount", step)
             await trio.sleep(0.1)
             await chance.choice(disturbances)(names)
-            await trio.sleep(3)
+            await trio.sleep(NOTICED_S)
             await pods.check(step, within_s=45)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 from structlog.testing import capture_logs
-from support.pods import RECOVERY_S, deployment, logged, until
+from support.pods import NOTICED_S, RECOVERY_S, deployment, logged, until
 from support.tiers import slow
 
 from replikv import CompactedError, LeaseExpiredError, Settings, StateMachine, UnavailableError
@@ -71,7 +71,7 @@ async def test_new_pods_may_get_the_addresses_of_former_ones(autojump_clock, tmp
         await getattr(pods, end)(lost)
         pods.node_ids = {name: name.upper() for name in lost}
         pods.start(lost)
-        await trio.sleep(3)
+        await trio.sleep(NOTICED_S)
         await pods.check()
         await until(lambda: pods.voters() == lost.upper() + "abc"[len(lost) :])
 
@@ -214,7 +214,7 @@ async def test_pods_that_were_wrongly_unlisted_rejoin_the_recovered_cluster(auto
         with pods.partitioned("ab", "c"):
             pods.listed[:] = "c"
             await pods["a"].store.put("discount", 20)
-            await trio.sleep(3)
+            await trio.sleep(NOTICED_S)
             await until(pods["c"].ready)
             await pods["c"].store.put("discount", 30)
         pods.listed[:] = "abc"
@@ -248,6 +248,6 @@ async def test_a_state_machine_is_recovered_with_entries_not_known_to_be_committ
         await pods["a"].propose(b"2")
         assert pods["c"].status().commit_index < pods["c"].status().last_index
         await pods.kill("ab")
-        await trio.sleep(3)
+        await trio.sleep(NOTICED_S)
         await pods.ready()
         assert b"123" == await pods["c"].propose(b"3")
