@@ -47,6 +47,7 @@ async def read(location):
         return dict(cluster.store.items())
 
 
+@pytest.mark.sampled(every=4)
 @pytest.mark.parametrize("kind", KINDS)
 async def test_a_new_cluster_has_everything_from_before_a_clean_shutdown(autojump_clock, tmp_path, location, kind):
     """No process sees the map empty, and every member votes again. Keys with a TTL are kept."""
@@ -86,6 +87,7 @@ async def test_a_change_is_saved_within_ten_seconds_by_one_peer(autojump_clock, 
         await pods.check()
 
 
+@pytest.mark.slow
 async def test_a_follower_steps_in_for_a_leader_without_a_location(autojump_clock, tmp_path, location):
     """As in the rollout that introduces the variable."""
     async with deployment(tmp_path) as pods:
@@ -140,7 +142,8 @@ def repair_location(location):
     shutil.move(f"{location}-away", location)
 
 
-@pytest.mark.parametrize("kind", ["pods", "members"])
+@pytest.mark.sampled(every=2)
+@pytest.mark.parametrize("kind", ["members", "pods"])
 async def test_an_unreadable_location_blocks_the_bootstrap_until_it_works(autojump_clock, tmp_path, location, kind):
     await write(location, discount=15)
     break_location(location)
@@ -154,6 +157,7 @@ async def test_an_unreadable_location_blocks_the_bootstrap_until_it_works(autoju
         await pods.check()
 
 
+@pytest.mark.slow
 async def test_the_other_founders_restore_if_the_first_is_deleted(autojump_clock, tmp_path, location):
     await write(location, discount=15)
     break_location(location)
@@ -180,6 +184,7 @@ async def test_a_cluster_never_starts_empty_or_older_by_mistake(autojump_clock, 
     assert {"discount": 15} == await read(location)
 
 
+@pytest.mark.slow
 async def test_failures_are_reported_on_every_worker_and_do_not_block_new_pods(autojump_clock, tmp_path, location):
     async with deployment(tmp_path, backup=location) as pods:
         await pods.begin(workers=2)
@@ -215,6 +220,7 @@ async def test_an_unrelated_cluster_leaves_the_location_alone(autojump_clock, tm
     assert before == sorted(location.iterdir())
 
 
+@pytest.mark.slow
 async def test_a_running_cluster_takes_its_location_back_from_a_second_one(autojump_clock, location):
     """Staging was started with production's manifest."""
     async with Cluster("production", backup=location) as production:
@@ -243,6 +249,7 @@ async def test_a_cluster_that_was_replaced_does_not_take_the_location_back(autoj
     assert 20 == (await read(location))["discount"]
 
 
+@pytest.mark.slow
 async def test_recovery_uses_a_backup_that_is_newer_than_every_survivor(autojump_clock, tmp_path, location):
     async with deployment(tmp_path, backup=location) as pods:
         await pods.begin()

@@ -95,6 +95,7 @@ async def test_a_leader_without_room_hands_over(monkeypatch: pytest.MonkeyPatch,
             await cluster.shutdown()
 
 
+@pytest.mark.slow
 async def test_a_leader_whose_disk_hangs_hands_over(monkeypatch, tmp_path):
     """Leases of healthy peers are renewed, puts continue, and the doctors report the disk, also that of a follower."""
     disks = Disks()

@@ -78,7 +78,7 @@ def run(system: str, *command: str | Path, timeout_s: float = 60.0) -> str:
 systems = pytest.mark.parametrize("system", ["windows", "macos"])
 
 
-@pytest.mark.sampled(every=2)
+@pytest.mark.slow
 @systems
 def test_peers_share_a_map_and_keep_it(system: str, tmp_path: Path) -> None:
     """They use TCP and disks, and the commands for directories and backups work, too."""
@@ -114,6 +114,7 @@ def test_the_storage_suite_passes(system: str) -> None:
     run(system, "-m", "pytest", "-q", "-n0", "-p", "no:cacheprovider", "-k", "OfTinySegments and not half_a", suite)
 
 
+@pytest.mark.slow
 def test_snapshot_that_is_read_is_removed_later() -> None:
     """Windows does not delete an open file. A later snapshot deletes it."""
     suite = TESTS / "storage" / "test_snapshotter.py"

@@ -87,7 +87,7 @@ def wait_for_both_workers(port, discount):
 
 @pytest.mark.parametrize(
     "server",
-    [UVICORN, PRELOADED, pytest.param(GUNICORN, marks=pytest.mark.slow)],
+    [UVICORN, pytest.param(PRELOADED, marks=pytest.mark.slow), pytest.param(GUNICORN, marks=pytest.mark.slow)],
     ids=["uvicorn", "preload", "gunicorn"],
 )
 def test_all_workers_see_a_setting_and_one_runs_the_job(tmp_path, server):

@@ -23,7 +23,8 @@ def test_backups_are_thinned_out_by_hours_and_days():
     names = []
     for number in range(7 * 144):
         written = Generation(1, ONE, number + 1, START + number * timedelta(minutes=10))
-        names = [*(name for name in names if name not in obsolete(names, written, 3)), written.name]
+        deleted = obsolete(names, written, 3)
+        names = [*(name for name in names if name not in deleted), written.name]
     assert ["05 23:50", "06 23:50", "07 21:50", "07 22:50", "07 23:30", "07 23:40", "07 23:50"] == [
         f"{each.created:%d %H:%M}" for each in generations_in(names)
     ]

@@ -33,6 +33,7 @@ ENOUGH = {"operations ok": 1000, "locks held": 20, "leases held": 30, "stream ev
 """The least numbers for two minutes on a busy machine. A run with less would prove little."""
 
 
+@pytest.mark.slow
 async def test_a_short_run_has_no_violation(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """A short run of three peers has no violation, and other tools can check its history."""
     report = await run(Options(directory=tmp_path / "run", peers=3, seconds=SHORT_S, seed=SEED, rest=0.5))

@@ -77,6 +77,7 @@ def test_the_plugin_imports_neither_peers_nor_trio() -> None:
     assert done.stdout == "set()\n"
 
 
+@pytest.mark.slow
 def test_the_fixture_finds_mistakes_and_shows_the_seed(users_tests: Path) -> None:
     """The example finds the mistake in the simple lock, and none in that of replikv. The seed of a failed test repeats
     its random choices, from the environment, too."""

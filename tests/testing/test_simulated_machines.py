@@ -92,6 +92,7 @@ def options_with(machine: type[StateMachine], seed: int = 1) -> Options:
     return Options.draw(seed).with_values({**SHORT, "machine": f"{__name__}:{machine.__name__}"})
 
 
+@pytest.mark.slow
 def test_a_machine_that_keeps_the_contract_passes() -> None:
     """Its commands are applied, restarts and snapshots included. Log lines may have the time."""
     for seed in (1, 2, 3):

@@ -148,6 +148,7 @@ def test_a_run_does_not_depend_on_the_hash_seed() -> None:
     assert here["digest"] == found.strip()
 
 
+@pytest.mark.slow
 def test_a_failing_run_is_reported_with_the_command_that_repeats_it(capsys: pytest.CaptureFixture[str]) -> None:
     """The report has the violation, the command that repeats it, and the same for a simpler run with its transcript."""
     quiet = {name for group in FAULT_GROUPS for name in group} - {"crashes"}
@@ -166,6 +167,7 @@ def test_a_failing_run_is_reported_with_the_command_that_repeats_it(capsys: pyte
     assert {"2 seeds, 2 failed"} == {line.partition(";")[0] for line in told if " failed; " in line}
 
 
+@pytest.mark.slow
 def test_a_failing_run_is_shrunk() -> None:
     """``shrink`` removes what the failure does not need, and the same invariant fails."""
     with planted("acknowledge-before-sync"):
@@ -233,6 +235,7 @@ def test_a_file_that_cannot_be_written_is_rejected(
     assert "" == told.out
 
 
+@pytest.mark.slow
 def test_a_transcript_and_its_files_come_from_the_same_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """``--transcript`` and ``--history`` together give the results of the same run."""
     path = tmp_path / "history.jsonl"
@@ -289,6 +292,7 @@ def test_the_history_is_written(tmp_path: Path) -> None:
     assert check(read_history(path)).outcome == "ok"
 
 
+@pytest.mark.slow
 def test_the_watch_streams_are_written(tmp_path: Path) -> None:
     """``--watches`` writes valid streams, and one stream of all changes."""
     path = tmp_path / "streams.jsonl"
@@ -302,6 +306,7 @@ def test_the_watch_streams_are_written(tmp_path: Path) -> None:
     assert all(stream.events for stream in streams[:1])
 
 
+@pytest.mark.slow
 def test_the_history_suits_other_checkers() -> None:
     """The history has distinct times and unique values per key. Each client has one operation at a time.
 
@@ -355,6 +360,7 @@ def test_unknown_outcomes_are_settled() -> None:
     assert counts["outcomes settled as not applied"]
 
 
+@pytest.mark.slow
 def test_leases_are_held_and_lost() -> None:
     """Holders take locks one after the other while leaders are deposed, and all leases end."""
     told = {"depositions": "0.5", "stalls": "0.3", "holders": "4", "lease_ttl_s": "1.0", "drift": "0.04"}
@@ -367,6 +373,7 @@ def test_leases_are_held_and_lost() -> None:
     assert {"leases kept alive", "leases expired", "leases revoked", "locks taken"} <= counts.keys()
 
 
+@pytest.mark.slow
 def test_the_summary_has_operations_and_faults_by_kind(capsys: pytest.CaptureFixture[str]) -> None:
     """The summary has the seeds, the simulated time, and the counts of operations and faults."""
     assert main(["simulate", "--seeds", "1..2", "--jobs", "1", "--set", "chaos_s=3", "--set", "partitions=1"]) == 0

@@ -208,6 +208,7 @@ def with_disk(node_id: str, peers: Peers, data_dir: Path) -> Cluster:
     )
 
 
+@pytest.mark.slow
 async def test_a_peer_comes_back_with_its_disk(tmp_path: Path) -> None:
     """The same directory has the same incarnation, so the peer is admitted and catches up."""
     async with running(absent="c", heartbeat_interval_s=0.02, election_timeout_s=0.2) as peers:
@@ -217,6 +218,7 @@ async def test_a_peer_comes_back_with_its_disk(tmp_path: Path) -> None:
                 assert value == await c.store.get("key")
 
 
+@pytest.mark.slow
 async def test_an_answer_to_the_previous_process_confirms_no_read(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -256,6 +258,7 @@ async def test_an_answer_to_the_previous_process_confirms_no_read(
             assert ["new"] == found
 
 
+@pytest.mark.slow
 async def test_a_refusal_to_the_previous_process_fails_no_new_command(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -9,11 +9,12 @@ import pytest
 import trio
 from structlog.testing import capture_logs
 from support.pods import deployment, logged, until
+from support.tiers import slow
 
 from replikv import Cluster
 
 
-@pytest.mark.parametrize("workers", [1, 2])
+@pytest.mark.parametrize("workers", [1, slow(2)])
 async def test_replacing_a_worker_in_every_pod_at_once_loses_nothing(autojump_clock, tmp_path, workers):
     """As with gunicorn's --max-requests behind an even balancer. Every pod gets its vote back."""
     async with deployment(tmp_path) as pods:
@@ -26,6 +27,7 @@ async def test_replacing_a_worker_in_every_pod_at_once_loses_nothing(autojump_cl
         assert [(origin, [])] * len(pods.all) == [(one.status().origin, one.doctor()) for one in pods.all]
 
 
+@pytest.mark.slow
 async def test_restarting_every_container_loses_nothing(autojump_clock, tmp_path):
     async with deployment(tmp_path) as pods:
         await pods.begin()
@@ -51,6 +53,7 @@ async def test_a_lock_has_one_holder_while_the_only_pod_replaces_its_first_worke
             assert [] == logged(logs, "the last copy of the data is stopping")
 
 
+@pytest.mark.slow
 async def test_a_rollout_that_kills_the_old_pods_keeps_the_quorum(autojump_clock, tmp_path):
     """The old pods outlive the rollout by their grace period, and are then killed 5 s apart."""
     async with deployment(tmp_path) as pods:
@@ -77,6 +80,7 @@ async def test_a_graceful_stop_right_after_a_kill_keeps_the_quorum(autojump_cloc
         await pods.check(within_s=3)
 
 
+@pytest.mark.slow
 async def test_a_durable_member_keeps_its_vote_when_it_stops(autojump_clock, tmp_path):
     """That is what ``expect=`` with a directory means unless it is declared ephemeral."""
     async with deployment(tmp_path, ephemeral=None) as pods:
@@ -86,7 +90,7 @@ async def test_a_durable_member_keeps_its_vote_when_it_stops(autojump_clock, tmp
         assert "abc" == pods.voters()
 
 
-@pytest.mark.sampled(every=7)
+@pytest.mark.sampled(every=12)
 @pytest.mark.parametrize("seed", range(12))
 async def test_pods_that_stop_together_leave_the_vote_to_the_one_that_stays(autojump_clock, tmp_path, seed):
     """Learners that are shutting down get no vote. Odd seeds keep the data in memory."""
@@ -108,6 +112,7 @@ async def test_pods_that_stop_together_leave_the_vote_to_the_one_that_stays(auto
         assert staying == pods.voters()
 
 
+@pytest.mark.slow
 async def test_a_worker_is_ready_only_once_its_host_votes_again(autojump_clock, tmp_path):
     """Disks are replaced one after the other, each as soon as ``wait_ready()`` has returned."""
     members = {name: f"{name}:7000" for name in "abc"}
@@ -173,6 +178,7 @@ async def test_an_empty_bootstrap_and_the_stop_of_the_last_copy_are_logged(autoj
     assert "REPLIKV_BACKUP" in warning
 
 
+@pytest.mark.slow
 async def test_a_worker_that_the_leader_cannot_reach_names_its_port(autojump_clock, tmp_path):
     async with deployment(tmp_path) as pods:
         await pods.begin()

@@ -50,7 +50,8 @@ async def test_the_survivor_of_three_pods_recovers_within_a_minute(autojump_cloc
     assert 6 == len(logged(logs, "quorum recovered"))
 
 
-@pytest.mark.parametrize("newest", ["d", slow("e")])
+@pytest.mark.slow
+@pytest.mark.parametrize("newest", ["d", "e"])
 async def test_the_newest_survivor_wins(autojump_clock, tmp_path, newest):
     async with deployment(tmp_path) as pods:
         await pods.begin("abcde")
@@ -108,6 +109,7 @@ async def test_a_partition_never_triggers_recovery(autojump_clock, tmp_path, sid
     assert [] == logged(logs, "recovering the quorum")
 
 
+@pytest.mark.slow
 async def test_a_stale_list_does_not_trigger_recovery(autojump_clock, tmp_path):
     """The only pod got two neighbors just before it was partitioned, and its name server has not heard of them."""
     with capture_logs() as logs:
@@ -124,6 +126,7 @@ async def test_a_stale_list_does_not_trigger_recovery(autojump_clock, tmp_path):
     assert [] == logged(logs, "recovering the quorum")
 
 
+@pytest.mark.slow
 async def test_a_pod_that_is_not_listed_itself_does_not_recover(autojump_clock, tmp_path):
     """It was force-deleted or relabelled, and can reach only a new pod."""
     async with deployment(tmp_path) as pods:
@@ -135,6 +138,7 @@ async def test_a_pod_that_is_not_listed_itself_does_not_recover(autojump_clock, 
         await assert_stays_leaderless(pods, "every address must answer")
 
 
+@pytest.mark.slow
 async def test_a_container_that_is_down_blocks_recovery_and_loses_nothing(autojump_clock, tmp_path):
     async with deployment(tmp_path) as pods:
         await pods.begin()
@@ -146,6 +150,7 @@ async def test_a_container_that_is_down_blocks_recovery_and_loses_nothing(autoju
         assert "recovered" not in " ".join(pods["a"].doctor())
 
 
+@pytest.mark.slow
 async def test_with_a_list_of_addresses_lost_voters_must_be_back_as_new_incarnations(autojump_clock, tmp_path):
     async with deployment(tmp_path, join=[f"{name}:7000" for name in "abc"]) as pods:
         await pods.begin()
@@ -179,6 +184,7 @@ async def test_a_cluster_with_a_durable_member_never_recovers(autojump_clock, tm
         await assert_stays_leaderless(pods, "no leader")
 
 
+@pytest.mark.slow
 async def test_recovery_happens_although_workers_keep_being_replaced(autojump_clock, tmp_path):
     """No process of the surviving pod lives as long as recovery has to wait."""
     with capture_logs() as logs:
@@ -192,6 +198,7 @@ async def test_recovery_happens_although_workers_keep_being_replaced(autojump_cl
             await pods.check()
 
 
+@pytest.mark.slow
 async def test_a_pod_that_was_waiting_to_rejoin_recovers(autojump_clock, tmp_path):
     """It was removed for its silence, learned of that, and then all others were killed."""
     async with deployment(tmp_path, workers=False) as pods:
@@ -207,6 +214,7 @@ async def test_a_pod_that_was_waiting_to_rejoin_recovers(autojump_clock, tmp_pat
         assert 1 == len(logged(logs, "recovering the quorum"))
 
 
+@pytest.mark.slow
 async def test_pods_that_were_wrongly_unlisted_rejoin_the_recovered_cluster(autojump_clock, tmp_path):
     """Force-deleting running pods breaks the assumption, but when they return there is one cluster again."""
     async with deployment(tmp_path) as pods:
