@@ -54,6 +54,7 @@ from replikv.peer.rest import Rest
 from replikv.peer.sizes import Sizes
 from replikv.peer.snapshots.receiving import ReceivedSnapshot
 from replikv.peer.snapshots.taking import SnapshotTaker, compactable_index, keepable_index
+from replikv.raft.elections import lacks_log
 from replikv.raft.entries import NO_NODE, Entry, EntryKind, SnapshotMetadata
 from replikv.raft.membership import Membership
 from replikv.raft.messages import AppendEntries, InstallSnapshot, Message
@@ -784,8 +785,8 @@ class Driver:
         if raft.leader == NO_NODE and missing:
             return f"no leader; {absent}"
         if raft.leader == NO_NODE:
-            restoring = raft.awaits_log and not raft.log.last_index()
-            return f"no leader yet: {'waiting for the backup location' if restoring else 'an election is under way'}"
+            why = "waiting for the backup location" if lacks_log(raft) else "an election is under way"
+            return f"no leader yet: {why}"
         if missing:
             return f"{raft.leader} leads, as far as {self.node_id} knows; {absent}"
         if raft.leader != self.node_id and raft.leader_silence >= self.settings.election_ticks:
