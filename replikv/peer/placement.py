@@ -1,10 +1,11 @@
 """Moves leadership away from a process whose application computes: there, it would slow down the puts of all.
 
 1.  A busy leader says BUSY to the voters, twice in an election timeout.
-2.  A voter that had time between three of these answers IDLE. The leader transfers leadership to one of those. So
-    nothing moves when all are busy.
+2.  A voter that had time between three of these answers IDLE. The leader transfers leadership to one of those, if it
+    keeps up with the log: a process whose disk hangs is idle, too. So nothing moves when all are busy.
 3.  A peer that has given leadership away does not answer for a while, and for longer each time. So leadership comes to
-    rest also if the application computes wherever ``is_leader`` is true.
+    rest also if the application computes wherever ``is_leader`` is true. A leader whose transfer fails waits as long
+    before the next one, because it accepts no writes during a transfer.
 4.  ``Cluster.transfer_leadership`` says STAY to the successor, which then keeps the leadership of that term.
 
 The load of the application is the processor time of the process, less a generous estimate of the peer's own work.
@@ -67,6 +68,8 @@ class Placement:
         self._looked: tuple[float, float] | None = None
         self._idle_looks = 0
         self._idle_voters: set[str] = set()
+        # The commit index at the last look, and the term of the last transfer.
+        self._committed = self._moved_in_term = 0
         self._stays_in_term = 0
         self._silent_until = -float("inf")
         self._pause_timeouts = PAUSE_TIMEOUTS
@@ -75,13 +78,18 @@ class Placement:
     def look(self, successor: Callable[[Collection[str]], str]) -> None:
         """Called twice in an election timeout while this peer leads."""
         raft = self._node.raft
-        idle, self._idle_voters = self._idle_voters, set()
+        progress = raft.tracker.progress
+        idle = [voter for voter in self._idle_voters if voter in progress and progress[voter].match >= self._committed]
+        self._idle_voters, self._committed = set(), raft.log.committed
         if not self._settings.move_busy_leader or self._stays_in_term == raft.term or raft.transferee:
+            return
+        if self._moved_in_term == raft.term and trio.current_time() < self._silent_until:
             return
         if (share := self._share()) is None or share < BUSY_SHARE:
             return
         if idle and (chosen := successor(idle)) and self._node.transfer_leadership(chosen):
             self._log.info("busy leader hands over", successor=chosen)
+            self._moved_in_term = raft.term
             self._silent_until = trio.current_time() + self._pause_timeouts * self._settings.election_timeout_s
             self._pause_timeouts = min(2 * self._pause_timeouts, PAUSE_TIMEOUTS_MAX)
             return
