@@ -159,7 +159,7 @@ class PeerLifetime:
             ZONE: settings.zone,
             VERSION: version,
             STORAGE: VOLATILE if isinstance(storage, VolatileStorage) else "",
-            LEASE: f"{settings.election_timeout_s:g}" if settings.lease_reads else "",
+            LEASE: f"{settings.election_ticks} {settings.heartbeat_interval_s:g}" if settings.lease_reads else "",
             COMMANDS: str(self.replica.known.commands),
             NAME: settings.cluster_name,
             MACHINE: str(self.replica.known.machine) if machine is not None else "",
