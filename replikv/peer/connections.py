@@ -83,8 +83,6 @@ class Connections:
             )
             log = self._log.info if settles or reason.startswith(Refused.REJOINING) else self._log.warning
             log("peer refused", peer=hello.node_id, reason=reason)
-            if settles:
-                runtime.decisions.met_emptied_member()
         runtime.note_admission(hello.node_id, reason)
         return reason
 
@@ -106,7 +104,7 @@ class Connections:
         """As :meth:`Receiver.connected`."""
         runtime = self._runtime()
         runtime.refusals.pop(node_id, None)
-        if EMPTY not in runtime.admission.attributes_of(node_id):
+        if runtime.founding and not runtime.founding.asks and EMPTY not in runtime.admission.attributes_of(node_id):
             runtime.driver.founding = False  # a member with data has admitted this peer: the cluster exists
         runtime.driver.connected(node_id)
 

@@ -57,7 +57,7 @@ from replikv.peer.snapshots.taking import SnapshotTaker, compactable_index, keep
 from replikv.raft.elections import lacks_log
 from replikv.raft.entries import NO_NODE, Entry, EntryKind, SnapshotMetadata
 from replikv.raft.membership import Membership
-from replikv.raft.messages import AppendEntries, InstallSnapshot, Message
+from replikv.raft.messages import AppendEntries, InstallSnapshot, Message, RequestVote
 from replikv.raft.node import RawNode
 from replikv.raft.roles import Role
 from replikv.settings import Settings
@@ -148,6 +148,8 @@ class Driver:
         """Whether this peer has known a leader since it was started."""
         self.founding = False
         """Whether this peer has no data and waits for the start of a new cluster, without elections (founding.py)."""
+        self.accepts: Callable[[Message], bool] = lambda _: True
+        """While ``founding``, whether a message may be handled."""
         self.outdated = False
         """Whether the disk went back in time: then this peer takes no part in consensus (setbacks.py)."""
         self.leader_changes = 0
@@ -440,7 +442,10 @@ class Driver:
     def _step(self, message: Message) -> None:
         if self.outdated:
             return
-        self.founding = False
+        if self.founding:
+            if not self.accepts(message):
+                return
+            self.founding = isinstance(message, RequestVote) and message.pre_vote
         if self.rest.scope is not None and message.sender == self.node.raft.leader:
             self.rest.heard()
         if (evidence := self._setback_check.inspect(message)) is None:
@@ -465,7 +470,9 @@ class Driver:
         self.ticks += 1
         if not self.persister.outstanding:
             self._written_ticks = self.ticks
-        if not (self.founding or self.outdated):
+        if self.founding:
+            self.node.raft.leader_silence += 1  # with lease_reads, it grants no vote for an election timeout
+        elif not self.outdated:
             self.node.tick(quiet=self.dozing)
         now, election_ticks = trio.current_time(), self.settings.election_ticks
         leads = self.node.raft.role is Role.LEADER

@@ -11,6 +11,7 @@ import random
 import re
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 
 import trio
 
@@ -94,8 +95,8 @@ class Runtime:
         self._transport = transport
         self._release_leases = release_leases
         image = storage.image
-        snapshot = image.snapshot()
-        self.admission = Admission(self.identity, snapshot.membership, snapshot.index, attributes)
+        snapshot, asks = image.snapshot(), start.replaces and not start.expect
+        self.admission = Admission(self.identity, snapshot.membership, snapshot.index, attributes, waits_for_all=asks)
         for entry in image.entries(image.first_index(), image.last_index() + 1):
             if entry.kind == EntryKind.MEMBERSHIP:
                 self.admission.note(entry)
@@ -132,13 +133,9 @@ class Runtime:
         if storage.unused and (
             start.replaces or start.restores or snapshot.membership.voters != {self.identity.node_id}
         ):
-            self.founding = Founding(
-                self.identity.node_id,
-                snapshot.membership,
-                settings.founding_timeout_s,
-                asks=start.replaces and not start.expect,
-            )
+            self.founding = Founding(self.identity.node_id, snapshot.membership, settings.founding_timeout_s, asks=asks)
             self.driver.founding = True
+            self.driver.accepts = partial(self.founding.accepts, admitted_by=self.address_book.connected)
         self.admission.is_empty = self._is_empty
         # Whether this peer holds the first election of a new cluster.
         self._campaigns_first = False

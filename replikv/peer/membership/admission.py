@@ -8,7 +8,8 @@ so the origin is recorded when all voters know the attribute.
 A new data directory gets a random incarnation, and the membership binds it to the node id. A peer whose incarnation is
 not the bound one has lost its disk. It may have forgotten votes and acknowledged entries, so it must not vote again
 under that id. Of two incarnations, the one bound at the higher log index is newer. So a peer that lags behind does not
-reject a member that was removed and has joined again.
+reject a member that was removed and has joined again. A binding that is not applied yet may never be committed, so it
+bars only peers that have no binding of their own.
 """
 
 from __future__ import annotations
@@ -89,8 +90,8 @@ VOLATILE: Final = "memory"
 ZONE: Final = "zone"
 """The attribute with the zone of a member (``settings.zone``)."""
 LEASE: Final = "lease"
-"""The attribute with the seconds for which a member grants no vote after it has answered a leader. Set with
-``settings.lease_reads``."""
+"""With ``settings.lease_reads``, the attribute that says how long a member grants no vote after it answers a leader:
+its election timeout in ticks, and the length of a tick. Both matter, because the promise may be one tick short."""
 SAYS: Final = "says:"
 """What the names of the attributes begin with that a running member adds (``announcements.py``)."""
 VERSION: Final = "version"
@@ -203,7 +204,11 @@ class Admission:
         membership: Membership,
         applied_index: int = 0,
         attributes: Mapping[str, str] | None = None,
+        *,
+        waits_for_all: bool = False,
     ) -> None:
+        """``waits_for_all``: an empty peer of this cluster casts no vote before that is safe (``founding.py``)."""
+        self._waits_for_all = waits_for_all
         self._identity = identity
         self._attributes = dict(attributes or {})
         self._membership = membership
@@ -287,18 +292,27 @@ class Admission:
         if hello is None or not (theirs := hello.attributes.get(ORIGIN)):
             return True
         self.origin = self.origin or theirs
-        return theirs == self.origin or self.recognizes(hello)
+        return theirs == self.origin
 
     def contradicted(self, node_id: str) -> bool:
         """Whether a peer that was admitted would be rejected now, as the log binds another incarnation."""
-        told = self._told.get(node_id)
-        bound = self._bound(node_id)
-        return bound is not None and told is not None and told[1] != bound[1] and told[0] <= bound[0]
+        if (told := self._told.get(node_id)) is None:
+            return False
+        bound = self._binding_against(node_id, told[0])
+        return bound is not None and told[1] != bound[1] and told[0] <= bound[0]
+
+    def _applied(self, node_id: str) -> tuple[int, str] | None:
+        """(log index, incarnation) of a node's binding in the applied membership."""
+        record = self.membership.members.get(node_id)
+        return (record.bound_index, record.incarnation) if record is not None and record.incarnation else None
+
+    def _binding_against(self, node_id: str, bound_index: int) -> tuple[int, str] | None:
+        """The binding that a peer is checked against, if it claims to be bound at this index."""
+        return self._applied(node_id) or (None if bound_index else self._bound(node_id))
 
     def _bound(self, node_id: str) -> tuple[int, str] | None:
-        """(log index, incarnation) of the newest known binding of a node."""
-        record = self.membership.members.get(node_id)
-        applied = (record.bound_index, record.incarnation) if record is not None and record.incarnation else None
+        """(log index, incarnation) of the newest known binding of a node, committed or not."""
+        applied = self._applied(node_id)
         logged = self._logged.get(node_id)
         if logged is not None and logged[0] <= self.applied_index:
             logged = None
@@ -410,12 +424,16 @@ class Admission:
         return bound[1] if bound is not None else self._told.get(node_id, (0, ""))[1]
 
     def recognizes(self, hello: Hello) -> bool:
-        """Whether the peer surely belongs to this cluster: it has our origin, or an incarnation that our log binds."""
-        bound = self._bound(hello.node_id)
-        return hello.cluster_id == self._identity.cluster_id and (
-            (bool(self.origin) and hello.attributes.get(ORIGIN) == self.origin)
-            or (bound is not None and bound[1] == hello.incarnation)
-        )
+        """Whether the peer surely belongs to this cluster: it has our origin.
+
+        While one of the two does not know its origin, an incarnation that our log binds is proof enough.
+        """
+        if hello.cluster_id != self._identity.cluster_id:
+            return False
+        if self.origin and (origin := hello.attributes.get(ORIGIN)):
+            return origin == self.origin
+        bindings = filter(None, (self._applied(hello.node_id), self._bound(hello.node_id)))
+        return any(incarnation == hello.incarnation for _, incarnation in bindings)
 
     def other_cluster(self, hello: Hello) -> str | None:
         """Why the peer counts as one of another cluster; None if it belongs to this one, or may."""
@@ -474,7 +492,9 @@ class Admission:
         if node_id not in self.membership.ids and hello.bound_index <= self.applied_index:
             return self._no_member(hello)
         # The incarnation that is bound at the higher index is the newer one.
-        index, known = self._bound(node_id) or self._told.get(node_id, (0, hello.incarnation))
+        # Before the bootstrap, a member that comes back empty has lost nothing, and must not be locked out.
+        told = None if self._waits_for_all and self.is_empty() else self._told.get(node_id)
+        index, known = self._binding_against(node_id, hello.bound_index) or told or (0, hello.incarnation)
         if hello.bound_index > index:
             known = hello.incarnation
         if hello.incarnation != known:

@@ -4,6 +4,9 @@ raft/changer.py).
 A request names the configuration to reach, not a step. So it may be repeated, which also tells the result of a request
 whose answer was lost. The leader makes one change at a time. It rejects a change that would cost the quorum, unless it
 is forced. It rejects a change of an operator while another one is under way. Joining peers wait for their turn.
+
+A voter whose disk hangs still answers heartbeats, and a change cannot be taken back once it is in the log. So before it
+changes the voters, the leader appends an empty entry, and counts only the voters that have stored it.
 """
 
 from __future__ import annotations
@@ -259,7 +262,7 @@ class MembershipChanges:
         voters = self._driver.node.raft.tracker.membership.voters
         present = [each for each in voters if each == self._identity.node_id or self._transport.is_connected(each)]
         if request.node_id in voters and 2 * len(present) <= len(voters):
-            # The change would stay in the log uncommitted, and bar the former disk, which may yet restore the majority.
+            # The change would take the vote from the former disk, which may yet restore the majority.
             return Denied(Denial.LATER, f"no majority of the voters is there to replace {request.node_id!r}")
         return None
 
@@ -356,16 +359,22 @@ class MembershipChanges:
             trio.current_time() + PATIENCE_TIMEOUTS * self._settings.election_timeout_s,
             deadline - 2 * self._settings.heartbeat_interval_s,  # early enough for the reason to be sent
         )
+        probe = 0
         while (denied := self._not_leading() or (self._barred(join) if join else None)) is None:
             raft = driver.node.raft
             membership = raft.tracker.membership
             if self._fulfilled(membership, request):
                 return self._accepted()
+            patient = trio.current_time() < patient_until
             evicted = self._former_owners(membership, join) if join else []
+            if any(map(self._transport.is_connected, evicted)):
+                if patient:  # the next heartbeat may show that the connection is dead
+                    await trio.sleep(self._settings.heartbeat_interval_s)
+                    continue
+                evicted = []
             mistake = mistake_in(membership, request.changes, evicted) or self._not_to_be_dialed(request.changes)
             if mistake is not None:
                 return Denied(Denial.MISTAKE, mistake)
-            patient = trio.current_time() < patient_until
             changes = granted(membership, request.changes)
             changes += tuple(MemberChange(ChangeKind.REMOVE, each, attributes={SILENT: "yes"}) for each in evicted)
             try:
@@ -376,7 +385,10 @@ class MembershipChanges:
                         after = changer.apply_change(membership, MembershipChange(changes), 0)
                     changes += driver.voter_manager.successors(after)
                     after = changer.apply_change(membership, MembershipChange(changes), 0)
-                objection = None if request.forced else self._objection(membership, after)
+                objection, probed = None, probe
+                if not request.forced and after.voters != membership.voters:
+                    probe = probe or self._probe()
+                    objection = self._objection(after, probe)
                 waits = patient and not request.forced and self._lacks_voter(membership, after)
                 if objection is None and not waits:
                     if self._hands_over(membership, after):
@@ -387,7 +399,7 @@ class MembershipChanges:
                     driver.wake()
                     self._log.info("changing the membership", changes={c.node_id: str(c.kind) for c in changes})
                     return index, raft.term
-                if objection is not None and not patient:
+                if objection is not None and not patient and probed:
                     return Denied(Denial.LATER, objection)
             except InvalidChangeError as exc:
                 # The only voter may go as soon as a newcomer votes.
@@ -408,7 +420,6 @@ class MembershipChanges:
             if record.address == request.address
             and node_id not in (request.node_id, self._identity.node_id)
             and not is_durable(record.attributes)
-            and not self._transport.is_connected(node_id)
         ]
 
     async def _wait_final(self, index: int, term: int) -> Answer:
@@ -449,14 +460,20 @@ class MembershipChanges:
         wanted = min(len(membership.voters), self._settings.voters_max)
         return len(after.voters) < wanted and not after.ids.isdisjoint(self._driver.voter_manager.newcomers())
 
-    def _objection(self, membership: Membership, after: Membership) -> str | None:
-        """Why the change has to wait, or is rejected; None if it may be proposed."""
-        if after.voters == membership.voters:
-            return None
+    def _probe(self) -> int:
+        """The index of an entry that no majority has stored yet. Raises ProposalDroppedError."""
+        node = self._driver.node
+        if node.raft.log.committed == node.raft.log.last_index():
+            node.propose(b"")
+            self._driver.wake()
+        return node.raft.log.last_index()
+
+    def _objection(self, after: Membership, probe: int) -> str | None:
+        """Why a change of the voters has to wait, or is rejected; None if it may be proposed."""
         voter_manager = self._driver.voter_manager
         if not voter_manager.settled:
             return f"{self._identity.node_id} is a new leader, and does not know yet which members are alive: try again"
-        return voter_manager.objection(after.voters)
+        return voter_manager.objection(after.voters, stored=probe)
 
 
 def fulfilled(membership: Membership, changes: Iterable[MemberChange]) -> bool:

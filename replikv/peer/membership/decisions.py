@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -66,6 +67,8 @@ class Decisions:
         self._removed_before = runtime.storage.abandoned
         # When this peer last had a leader, or began to look for one. None before the first tick.
         self._led_at: float | None = None
+        # Since when the applied membership has bound this incarnation; minus infinity if it did from the start.
+        self._bound_at: float | None = None
         self.decision: Decision = None
         self._decided = trio.Event()
         self._log = get_logger("peer", node=self._node_id)
@@ -95,6 +98,13 @@ class Decisions:
         follows = raft.leader != NO_NODE and raft.leader_silence < self._runtime.settings.election_ticks
         if follows or raft.role is Role.LEADER or self._led_at is None:
             self._led_at = trio.current_time()
+        self._note_binding()
+
+    def _note_binding(self) -> None:
+        runtime = self._runtime
+        record = None if self._bound_at is not None else runtime.admission.membership.members.get(self._node_id)
+        if record is not None and record.incarnation == runtime.identity.incarnation:
+            self._bound_at = trio.current_time() if runtime.founding else -math.inf
 
     @property
     def leaderless_s(self) -> float:
@@ -109,7 +119,6 @@ class Decisions:
             volatile=volatile,
             addressed=bool(self._start.addresses),
             replaces=self._start.replaces,
-            gathers=bool(self._start.expect),
             expires=settings.member_remove_after_s is not None,
             removed_before=self._removed_before,
             unused=runtime.unused,
@@ -117,6 +126,7 @@ class Decisions:
             alone=runtime.admission.membership.ids == {self._node_id},
             founding=runtime.driver.founding,
             has_followed=runtime.driver.has_followed,
+            unbound=runtime.driver.has_followed and self._bound_at is None,
             leaderless=leaderless_s >= election_s,
             silent=runtime.admission.removed_for_silence(self._node_id)
             or leaderless_s + election_s >= removal_after_s(settings, volatile=volatile or self._start.ephemeral),
@@ -137,6 +147,11 @@ class Decisions:
         # A late refusal may be about this peer's previous incarnation: the sentence names the refused one.
         if not runtime.running or (other_data and f"not {runtime.identity.incarnation[:8]}" not in reason):
             return
+        # Or it may be about a hello from before this peer was bound. A valid refusal is repeated at the next dial.
+        self._note_binding()
+        late = self._bound_at is not None and trio.current_time() < self._bound_at + runtime.settings.connect_timeout_s
+        if late and reason.startswith((Refused.INCARNATION, Refused.REMOVED)):
+            return
         hello = runtime.admission.hello_of(node_id)  # a dialer admits the other side before it can be refused
         recognized = hello is not None and runtime.admission.recognizes(hello)
         sentence = f"{node_id} refused {self._node_id}: {reason}"
@@ -152,10 +167,6 @@ class Decisions:
             and lifecycle.believes_caller(self._situation(), recognized=admission.recognizes(hello))
         ):
             runtime.address_book.dial_newer(hello)
-
-    def met_emptied_member(self) -> None:
-        """This peer has refused a member for its incarnation."""
-        self._decide(lifecycle.judge_emptied_member(self._situation()))
 
     @property
     def ends_by_removal(self) -> bool:

@@ -1,20 +1,23 @@
 """The first start of a cluster: the conditions under which its members may elect a leader.
 
-A peer without data cannot distinguish a new cluster from a running one: it may have lost its disk, or have been
-removed. Two such peers of three would elect a leader and accept writes, while the third has the data of the cluster. So
-a peer that has never voted takes no part in elections until one of these conditions holds:
+An empty peer cannot tell a new cluster from a running one: it may have lost its disk, or have been removed. Two such
+peers of three would elect a leader and accept writes, while the third has the data of the cluster.
 
-- Every listed member has reported that it has no data. Members that joined later may have data when all listed members
-  have lost their disks. So with ``join=`` a peer first calls the addresses given there. It does not found a cluster
-  while no host name can be resolved, because then a missing answer says nothing.
-- A member with data has admitted this peer, or has sent it a Raft message: both belong to the same cluster.
-- Without ``join=``: a majority has reported that it has no data, and the other members have been silent for
-  ``settings.founding_timeout_s``. So a cluster can be founded while a machine is missing. Half of that time is enough
-  when the first member by name has reported: clusters are usually scaled down from the other end, so the first member
-  is the most likely one to have data. This rule is a guess.
+**With ``join=``**, only the first member by name starts an election while it is empty. It does so once every listed
+member has reported that it is empty, and no peer at the addresses of ``join=`` has data. A report may be stale, but no
+cluster can have started since, because that takes this very member. Any other empty peer votes only if:
 
-A report stays valid here. A member that gets data later gets it from the cluster of this peer, or from a cluster at the
-addresses in its arguments, which this peer calls, too.
+- the first member asks for a pre-vote while it is empty, so there has been no election that this peer could have
+  forgotten;
+- a member that has applied the incarnations of the members admits it, and so knows that it is the original;
+- or every listed member is empty or has admitted it. The first election was interrupted, and nobody objects.
+
+It follows a leader at once. It does not campaign, because a member with data exists in all these cases, or is about to.
+
+**Without ``join=``**, an empty peer takes part in elections once all listed members have reported that they are empty,
+or once a member with data has admitted it. A majority of reports is enough after ``settings.founding_timeout_s``, so a
+cluster can start while a host is missing. Half of that time is enough when the first member by name has reported:
+clusters are usually scaled down from the other end, so it is the most likely one to have data. This rule is a guess.
 
 With a backup location, no founder campaigns until the first one by name has looked there (``seeding.py``).
 """
@@ -22,11 +25,13 @@ With a backup location, no founder campaigns until the first one by name has loo
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 
 import trio
 
 from replikv.peer.membership.admission import BACKUP, EMPTY
 from replikv.raft.membership import Membership
+from replikv.raft.messages import Message, RequestVote
 from replikv.transport.base import Hello
 
 __all__ = ["Founding"]
@@ -42,6 +47,10 @@ class Founding:
         """With ``asks``, the cluster is founded by all listed members only, and after ``asked`` has been set."""
         self._voters = membership.voters
         self._node_id = node_id
+        self.asks = asks
+        # Member with data -> whether it has applied its own binding, and with it those of the other first members.
+        self._with_data: dict[str, bool] = {}
+        self._invited = False
         self.heard = {node_id}
         """The members that have no data."""
         self.complete = trio.Event()
@@ -60,12 +69,24 @@ class Founding:
 
     def note_hello(self, hello: Hello) -> None:
         """Take the report in the hello of a peer."""
-        if EMPTY in hello.attributes and hello.node_id in self._voters:
+        if EMPTY not in hello.attributes:
+            self._with_data[hello.node_id] = hello.bound_index > 0
+        elif hello.node_id in self._voters:
+            self._with_data.pop(hello.node_id, None)
             self.heard.add(hello.node_id)
             self.without_backup.discard(hello.node_id)
             if BACKUP not in hello.attributes:
                 self.without_backup.add(hello.node_id)
             self._check_complete()
+
+    def accepts(self, message: Message, admitted_by: Callable[[str], bool]) -> bool:
+        """Whether this peer, while it is empty, may handle a message."""
+        if not self.asks or not isinstance(message, RequestVote):
+            return True
+        self._invited |= message.pre_vote and message.term == 1 and message.sender == self.initiator
+        admitting = {node_id for node_id in self._with_data if admitted_by(node_id)}
+        vouched = any(self._with_data[node_id] for node_id in admitting)
+        return self._invited or vouched or (bool(admitting) and self.heard | admitting >= self._voters)
 
     def _check_complete(self) -> None:
         if self.heard == self._voters:
@@ -75,7 +96,7 @@ class Founding:
     def possible(self) -> bool:
         """Whether the cluster may be founded now."""
         if self.complete.is_set():
-            return self.asked
+            return self.asked and (self.first or not self.asks)
         late = trio.current_time() >= self._since + self._patience_s
         return late and 2 * len(self.heard) > len(self._voters)
 
@@ -95,21 +116,21 @@ class Founding:
         return self._node_id == min(self.heard)
 
     @property
-    def restorer(self) -> str:
-        """The only founder that may restore a backup."""
+    def initiator(self) -> str:
+        """The first member by name: the only one that may restore a backup, or with ``join=`` start the cluster."""
         return min(self._voters)
 
     def missing_backup(self) -> str:
         """As :meth:`missing`, for a peer that has a backup location."""
-        if self.restore_obstacle or not self.possible:
+        if self.restore_obstacle or not (self.possible or (self.complete.is_set() and self.asked)):
             return self.restore_obstacle or self.missing()
         if trio.current_time() - self._since < PATIENCE_S:
             return ""
-        if self.restorer == self._node_id:
+        if self.initiator == self._node_id:
             return f"{self._node_id} is reading its backup location: the cluster starts once that is done"
         return (
-            f"{self._node_id} has no data, and is waiting for {self.restorer} to restore the newest backup: start"
-            f" {self.restorer} if it is down, or check its log"
+            f"{self._node_id} has no data, and is waiting for {self.initiator} to restore the newest backup: start"
+            f" {self.initiator} if it is down, or check its log"
         )
 
     def missing(self) -> str:
@@ -118,7 +139,12 @@ class Founding:
         if waited_s < PATIENCE_S:
             return ""
         if self.complete.is_set() and self.can_ask:
-            return ""
+            if self.first or not self.asks:
+                return ""
+            return (
+                f"{self._node_id} has no data, and is waiting for {self.initiator} to start the first election: start"
+                f" {self.initiator} if it is down, or check its log"
+            )
         if self.complete.is_set():
             return (
                 f"{self._node_id} has no data, and cannot ask whether a cluster runs: no host name of join= or"

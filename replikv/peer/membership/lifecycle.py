@@ -4,6 +4,7 @@
 what happens                                what the peer does
 ==========================================  ============================================================================
 a refusal by a peer that may be a stranger  stays if it has a leader, or if its cluster has an origin; else as below
+a refusal before it has its own binding     stays if it has a leader: the other peer lags behind; else joins again
 it was removed for its silence              joins again
 it was removed on request                   joins again if this start asks for that; else ends with RemovedError
 it was removed, and nobody remembers why    with ``expires``, a start with addresses joins again; else as on request
@@ -13,7 +14,6 @@ its node id is bound to other data          in memory: joins again. With an empt
 it lacks entries that it has acknowledged   joins again; as one of two voters, stays and causes an election
 it lacks the StateMachine                   ends with UpgradeRequiredError
 before the founding, it meets a cluster     joins that one, if it has the same name
-a member that it has met lost its data      stays; if this peer is empty, in memory and without a leader: begins anew
 ``join=`` leads to another cluster only     stays if it has a leader and other members; else ends with WrongClusterError
 a peer that dials it refuses it             dials back to hear the refusal there, if :func:`believes_caller`
 anything else                               stays: the reason may pass
@@ -39,7 +39,6 @@ __all__ = [
     "Situation",
     "believes_caller",
     "has_begun",
-    "judge_emptied_member",
     "judge_meeting",
     "judge_other_cluster",
     "judge_refusal",
@@ -59,8 +58,6 @@ class Situation:
     """Its arguments name other members."""
     replaces: bool = False
     """It has ``members=`` and ``join=``: these arguments ask it to continue or to join, as needed."""
-    gathers: bool = False
-    """It has ``expect=``: the founders were fixed when they met, and cannot found a second time."""
     expires: bool = False
     """By its settings, silent members with disks are removed."""
     removed_before: bool = False
@@ -79,6 +76,8 @@ class Situation:
     """It waits for the start of a new cluster."""
     has_followed: bool = False
     """It has known a leader since its start."""
+    unbound: bool = False
+    """It has known a leader, but has not applied the entry that binds its incarnation. So its hello lacks that."""
     leaderless: bool = False
     """It has had no leader for longer than an election takes. A leader without a majority steps down."""
     silent: bool = False
@@ -120,6 +119,11 @@ def judge_refusal(situation: Situation, reason: str, sentence: str, *, recognize
     """A peer that this one has dialed refuses it. ``recognized``: that peer surely belongs to the same cluster."""
     if not (recognized or situation.unused) and (situation.has_origin or not situation.leaderless):
         return None
+    if situation.unbound and reason.startswith((Refused.REMOVED, Refused.INCARNATION)):
+        if not situation.leaderless:
+            return None
+        if situation.may_join:
+            return Rejoin("this peer has lost its leader before it had caught up")
     if reason.startswith(Refused.REMOVED):
         return judge_removal(situation, sentence)
     if reason.startswith(Refused.MACHINE):
@@ -146,18 +150,6 @@ def judge_meeting(situation: Situation, who: str) -> Rejoin | None:
     """At a given address there is a cluster with another id that :func:`has_begun`."""
     if situation.founding and situation.may_join:
         return Rejoin(f"{who} belongs to a cluster that exists already", other_cluster=True)
-    return None
-
-
-def judge_emptied_member(situation: Situation) -> Rejoin | None:
-    """The peer refuses a member that comes with another incarnation than before.
-
-    If all members in memory have started again, this peer knows the former incarnation only from a hello of the old
-    process, and would prevent the founding for ever. So it forgets that, and first looks for a peer with data.
-    """
-    may_found = situation.replaces and not situation.gathers
-    if may_found and situation.volatile and situation.unused and situation.leaderless:
-        return Rejoin("another member has lost its state, and this peer has none")
     return None
 
 

@@ -94,7 +94,7 @@ class Seeder:
             if (
                 founding
                 and founding.possible
-                and founding.restorer == runtime.identity.node_id
+                and founding.initiator == runtime.identity.node_id
                 and self._is_new(runtime)
             ):
                 origin = self._new_id()
@@ -143,7 +143,9 @@ class Seeder:
         while True:
             survivors = await self._recovery.wait()
             runtime = self._runtime()
-            origin = runtime.admission.origin or self._new_id()
+            # Peers of different origins refuse each other, and this one may not have applied the entry with the origin.
+            known = (survivor.hello.attributes.get(ORIGIN, "") for survivor in survivors)
+            origin = runtime.admission.origin or max(known) or self._new_id()
             if self._backup is None or survivors[0].last_index:
                 return partial(self._recover, runtime, survivors, origin, None)
             try:  # no survivor has any data, so this is a bootstrap after all
@@ -265,8 +267,8 @@ async def _write(
         return
     write = Write(hard_state=HardState(term, NO_NODE, index), snapshot=metadata)
     await blocking(storage, storage.write, [write])
-    storage.image.apply(write)
     await blocking(storage, storage.release, index)
+    storage.image.apply(write)  # last: until it is replaced, the stopped runtime reads its log from the image
 
 
 async def _write_snapshot(storage: Storage, metadata: SnapshotMetadata, state: Replica) -> None:

@@ -199,6 +199,13 @@ def objection(standings: Sequence[Standing], voters_after: Collection[str], *, a
             f"the change would cost the quorum: after it {_count(alive, voters_after)} and {down(voters_after)}:"
             " first start the members that are down, or use force=True"
         )
+    for voters in (voters_before, voters_after):
+        if not _is_majority(alive - lagging, voters):
+            return (
+                f"the change would cost the quorum, which needs {', '.join(sorted(alive & lagging & set(voters)))} to"
+                " store new entries: check for a disk that hangs or is full, wait until it has caught up, or use"
+                " force=True"
+            )
     return None
 
 
@@ -291,20 +298,24 @@ class VoterManager:
             self.heard.get(node_id, 0) > self._since for node_id in others
         )
 
-    def standings(self, *, silent_learners: bool = True) -> list[Standing]:
-        """The state of each member. Silent learners may be many, and cannot become voters."""
+    def standings(self, *, silent_learners: bool = True, stored: int = 0) -> list[Standing]:
+        """The state of each member. Silent learners may be many, and cannot become voters.
+
+        With ``stored``, a member counts as caught up if it has the entry at that index on its disk.
+        """
         raft = self._node.raft
         membership = raft.tracker.membership
         settings = self._settings
         # A member that keeps up has this index: the end of the log one election timeout ago, or at the election. Thesis
         # 4.2.1 requires that the last round of catching up was shorter than an election timeout.
-        enough = self._last_indexes[0] if self._last_indexes else raft.log.last_index()
-        # Pods of earlier versions keep their data in memory, and do not say that they are ephemeral.
+        enough = stored or (self._last_indexes[0] if self._last_indexes else raft.log.last_index())
+        # Pods of earlier versions keep their data in memory, and do not say that they are ephemeral. Neither has a
+        # founder said so that was deleted before its first connection.
         among_pods = EPHEMERAL in self._admission.attributes_of(raft.id)
         standings = []
         for node_id, progress in raft.tracker.progress.items():
             record = membership.members[node_id]
-            own = node_id == raft.id
+            own, unheard = node_id == raft.id, bool(record.incarnation) and not record.attributes
             silent_ticks = self._ticks - max(self.heard.get(node_id, 0), self._since)
             if not silent_learners and not own and progress.is_learner and silent_ticks > settings.election_ticks:
                 continue
@@ -314,27 +325,30 @@ class VoterManager:
                     voter=node_id in membership.voters,
                     zone=record.attributes.get(ZONE, ""),
                     willing=self._admission.is_promotable(node_id),
-                    ephemeral=EPHEMERAL in record.attributes or (among_pods and not is_durable(record.attributes)),
+                    ephemeral=EPHEMERAL in record.attributes
+                    or (among_pods and (unheard or not is_durable(record.attributes))),
                     silent_s=0.0 if own else silent_ticks * settings.heartbeat_interval_s,
-                    caught_up=own or (progress.state is ProgressState.REPLICATE and progress.match >= enough),
+                    caught_up=progress.match >= enough and (own or progress.state is ProgressState.REPLICATE),
                 )
             )
         return standings
 
-    def objection(self, voters_after: Collection[str]) -> str | None:
+    def objection(self, voters_after: Collection[str], *, stored: int = 0) -> str | None:
         """Why a change to these voters would cost the quorum; None when it does not."""
-        return objection(self.standings(), voters_after, alive_within_s=self._settings.election_timeout_s)
+        return objection(self.standings(stored=stored), voters_after, alive_within_s=self._settings.election_timeout_s)
 
     def successors(self, after: Membership) -> tuple[MemberChange, ...]:
         """The changes that promote learners in place of the voters that ``after`` lacks.
 
-        They are part of the same membership change, so the number of voters does not decrease in between.
+        They are part of the same membership change, so the number of voters does not decrease in between. They are
+        needed most if a remaining voter is down, so that does not prevent them.
         """
         before = self._node.raft.tracker.membership
         standings = [
             dataclasses.replace(
                 standing,
                 voter=standing.node_id in after.voters,
+                silent_s=0.0 if standing.node_id in after.voters else standing.silent_s,
                 willing=standing.willing and standing.node_id not in before.voters,
             )
             for standing in self.standings()
@@ -400,7 +414,7 @@ class VoterManager:
             hello = self._admission.hello_of(node_id)
             if hello is None or hello.incarnation != record.incarnation:
                 silent_s -= joining_s
-            volatile = not is_durable(record.attributes)
+            volatile = standing.ephemeral or not is_durable(record.attributes)
             gone = silent_s >= removal_after_s(settings, volatile=volatile)
             standings.append(dataclasses.replace(standing, volatile=volatile, gone=True) if gone else standing)
         changes = dismiss(standings, alive_within_s=settings.election_timeout_s)

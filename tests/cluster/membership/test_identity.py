@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from pathlib import Path
 
 import pytest
@@ -18,7 +19,6 @@ from replikv import (
     WrongClusterError,
 )
 from replikv.peer.protocol import Forwarded, decode, encode_refusal
-from replikv.raft.entries import Entry, EntryKind
 from replikv.raft.membership import ChangeKind, MemberChange, MembershipChange
 from replikv.raft.messages import ReadIndexResponse
 from replikv.transport.base import Hello
@@ -131,12 +131,12 @@ async def test_a_peer_bound_to_another_disk_is_ignored(autojump_clock: trio.abc.
         await bound(peers)
         leader = await peers.leader()
         await leader.store.put("key", 1)
-        others = peers.without(leader)
-        for index, other in enumerate(others, start=1000):
-            change = MemberChange(ChangeKind.UPDATE, id_of(other), incarnation="elsewhere")
-            peer_of(leader)._alive.admission.note(
-                Entry(index, 1, MembershipChange((change,)).encode(), EntryKind.MEMBERSHIP)
-            )
+        admission = peer_of(leader)._alive.admission
+        replaced = {
+            name: dataclasses.replace(admission.membership.members[name], incarnation="elsewhere", bound_index=1000)
+            for name in map(id_of, peers.without(leader))
+        }
+        admission.membership = admission.membership.with_records(replaced)
         with pytest.raises(OutcomeUnknownError):
             await leader.store.put("key", 2)
         assert not leader.is_leader

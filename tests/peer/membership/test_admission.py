@@ -139,17 +139,18 @@ def binding(index: int, incarnation: str) -> Entry:
         (("", 0), ("b1", 5), hello(incarnation="b1"), None),
         (("", 0), ("b1", 5), hello(incarnation="b2"), Refused.INCARNATION),
         (("", 0), ("b1", 5), hello(incarnation="b2", bound=6), None),
-        # It has joined again; what is applied says so, or does not yet.
-        (("b1", 5), ("b2", 9), hello(incarnation="b1", bound=5), Refused.INCARNATION),
-        (("b1", 5), ("b2", 9), hello(incarnation="b2"), None),
+        # Its replacement may never be committed. The new incarnation comes with proof that it was.
+        (("b1", 5), ("b2", 9), hello(incarnation="b1", bound=5), None),
+        (("b1", 5), ("b2", 9), hello(incarnation="b2", bound=9), None),
+        (("b1", 5), ("b2", 9), hello(incarnation="b3"), Refused.INCARNATION),
         (("b2", 9), ("b1", 5), hello(incarnation="b1", bound=5), Refused.INCARNATION),
         (("b2", 9), ("b1", 5), hello(incarnation="b2"), None),
     ],
 )
-def test_a_binding_counts_once_it_is_appended(
+def test_an_appended_binding_bars_only_peers_without_a_committed_one(
     applied: tuple[str, int], logged: tuple[str, int], told: Hello, refused: Refused | None
 ) -> None:
-    """Votes are cast before what is in the log is known to be committed: the newest binding counts, applied or not."""
+    """Votes are cast before the log is applied, so a first binding counts at once."""
     admission = Admission(US, membership(b=applied))
     admission.note(binding(logged[1], logged[0]))
     assert refused == word(admission.admit(told))
@@ -172,17 +173,27 @@ async def test_a_peer_that_starts_knows_the_bindings_in_its_log(incarnation: str
         (hello(incarnation="b2"), ("b1", 5), True),
         # We lag behind: what our log says is older than what it was admitted for.
         (hello(incarnation="b2", bound=6), ("b1", 5), False),
-        (hello(incarnation="b2", bound=6), ("b3", 7), True),
+        (hello(incarnation="b2", bound=6), ("b3", 7), False),
     ],
 )
 def test_a_later_binding_overrides_an_admission(told: Hello, logged: tuple[str, int], contradicted: bool) -> None:
-    """By a binding that comes later: of another incarnation, and newer than the one that it claimed to have."""
+    """By a binding of another incarnation, unless the peer has a committed one."""
     admission = Admission(US, membership())
     assert not admission.contradicted("b")
     assert admission.admit(told) is None
     assert not admission.contradicted("b")
     admission.note(binding(logged[1], logged[0]))
     assert contradicted == admission.contradicted("b")
+
+
+def test_another_origin_is_refused_even_with_a_bound_incarnation() -> None:
+    admission = Admission(US, membership(b=("b1", 5)))
+    assert admission.admit(hello(bound=5, origin="theirs")) is None
+    admission.origin = "ours"
+
+    assert not admission.listens_to("b")
+    assert not admission.recognizes(hello(bound=5, origin="theirs"))
+    assert Refused.CLUSTER == word(admission.admit(hello(bound=5, origin="theirs")))
 
 
 def test_the_first_incarnation_seen_counts_until_one_is_bound() -> None:

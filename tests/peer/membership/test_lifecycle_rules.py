@@ -22,7 +22,10 @@ REFUSALS = [
     # (reason or any, facts that hold or with "-" do not, outcome); the first row that fits counts.
     (None, "-recognized -unused -leaderless", "stays"),
     (None, "-recognized -unused has_origin", "stays"),
+    *((reason, "unbound -leaderless", "stays") for reason in (SILENT, Refused.REMOVED, Refused.INCARNATION)),
     (SILENT, "", "joins"),
+    *((reason, "unbound addressed -volatile", "joins") for reason in (Refused.REMOVED, Refused.INCARNATION)),
+    *((reason, "unbound addressed replaces", "joins") for reason in (Refused.REMOVED, Refused.INCARNATION)),
     (Refused.REMOVED, "silent", "joins"),
     (Refused.REMOVED, "-addressed", RemovedError),
     (Refused.REMOVED, "volatile -replaces", RemovedError),
@@ -78,14 +81,6 @@ def test_only_a_founder_changes_its_cluster_and_only_to_a_given_one() -> None:
         assert (situation.founding and situation.may_join) == bool(lifecycle.judge_meeting(situation, "x"))
         if situation.unused and situation.replaces:
             assert not lifecycle.believes_caller(situation, recognized=False)
-
-
-def test_only_an_empty_peer_in_memory_forgets_a_member() -> None:
-    """And only with ``join=`` and without a leader: then it asks for a cluster before it founds one."""
-    for each in SITUATIONS:
-        forgets = each.volatile and each.unused and each.replaces and each.leaderless and not each.gathers
-        expected = "joins" if forgets else "stays"
-        assert expected == outcome(lifecycle.judge_emptied_member(each))
 
 
 def test_no_removal_for_silence_costs_the_majority() -> None:

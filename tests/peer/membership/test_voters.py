@@ -208,8 +208,13 @@ def test_voters_are_spread_over_the_zones(standings: Sequence[Standing], voters_
         pytest.param((voter("a"), voter("b"), voter("c", 9.0)), "abc", None, id="keep a dead one"),
         pytest.param((*THREE, voter("d", 9.0), voter("e", 9.0)), "abc", None, id="remove two dead ones"),
         pytest.param(THREE, "a", None, id="down to one that is alive"),
+        pytest.param((*THREE, dataclasses.replace(voter("d"), caught_up=False)), "abd", None, id="one that lags stays"),
         pytest.param(
-            (voter("a"), dataclasses.replace(voter("b"), caught_up=False)), "ab", None, id="a voter that lags stays"
+            (voter("a"), voter("b"), dataclasses.replace(voter("c"), caught_up=False)),
+            "ac",
+            "the change would cost the quorum, which needs c to store new entries: check for a disk that hangs or is"
+            " full, wait until it has caught up, or use force=True",
+            id="the quorum would need one that lags",
         ),
         pytest.param(
             (*THREE, learner("d", 3.21)),
@@ -343,7 +348,8 @@ def test_role_changes_keep_a_live_majority(standings: list[Standing], voters_max
     changes = changes_of(standings, voters_max)
     if changes:
         after = voters_of(changed(standings, changes))
-        assert objection(standings, after, alive_within_s=ALIVE_WITHIN_S) is None
+        keeping_up = [dataclasses.replace(one, caught_up=True) if one.voter else one for one in standings]
+        assert objection(keeping_up, after, alive_within_s=ALIVE_WITHIN_S) is None
 
 
 @given(clusters(), VOTERS_MAX)
