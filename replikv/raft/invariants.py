@@ -38,7 +38,7 @@ from typing import Final
 from replikv.errors import InternalError
 from replikv.raft.core import Raft
 from replikv.raft.entries import NO_NODE, Entry, EntryKind
-from replikv.raft.membership import Membership
+from replikv.raft.membership import Membership, MembershipChange
 from replikv.raft.messages import AppendEntriesResponse, Message, RequestVote, RequestVoteResponse
 from replikv.raft.progress import Progress
 from replikv.raft.quorum import VoteResult, joint_vote_result
@@ -103,6 +103,8 @@ class Invariants:
         self._matches: dict[tuple[str, str], tuple[Progress, int]] = {}
         # Index of a change, or of the first snapshot -> the membership from that index on.
         self._memberships: dict[int, Membership] = {}
+        # Node id -> the index of the first entry that records its address.
+        self._addressed: dict[str, int] = {}
 
     # -- observations --------------------------------------------------------------------------------------------------
 
@@ -190,6 +192,10 @@ class Invariants:
     def observe_applied(self, node_id: str, entries: Iterable[Entry]) -> None:
         """Check the entries that a state machine receives."""
         for entry in entries:
+            if entry.kind == EntryKind.MEMBERSHIP:
+                for change in MembershipChange.decode(entry.data).changes:
+                    if change.address is not None:
+                        self._addressed.setdefault(change.node_id, entry.index)
             if self._committed.get(entry.index) != entry.term:
                 _broken(
                     "state machine safety",
@@ -388,7 +394,7 @@ class Invariants:
         before = max((known for known in self._memberships if known <= index), default=None)
         if before is None:
             self._memberships[index] = membership
-        elif _agreed(self._memberships[before]) != _agreed(membership):  # a snapshot repeats that of the last change
+        elif not self.is_membership_at(index, membership):  # a snapshot repeats that of the last change
             if before == index or max(self._memberships) > index:
                 _broken(
                     "one configuration", f"{raft.id} has {membership} from entry {index} on, other nodes have another"
@@ -397,11 +403,18 @@ class Invariants:
                 _broken("quorum overlap", f"majorities may not overlap at entry {index}: {membership} follows {before}")
             self._memberships[index] = membership
 
+    def is_membership_at(self, index: int, membership: Membership) -> bool:
+        """Whether this is the membership that was observed at the index.
 
-def _agreed(membership: Membership) -> Membership:
-    """Without the addresses that no entry has recorded yet: those come from the arguments of each peer."""
-    first = {name: one for name, one in membership.members.items() if not (one.attributes or one.bound_index)}
-    return membership.with_records({name: dataclasses.replace(one, address="") for name, one in first.items()})
+        Addresses that no entry has recorded yet are not compared: each peer takes them from its own arguments.
+        """
+
+        def agreed(one: Membership) -> Membership:
+            given = [name for name in one.members if self._addressed.get(name, index + 1) > index]
+            return one.with_records({name: dataclasses.replace(one.members[name], address="") for name in given})
+
+        since = max((known for known in self._memberships if known <= index), default=None)
+        return since is None or agreed(self._memberships[since]) == agreed(membership)
 
 
 def _check_change_alone(raft: Raft, index: int) -> None:

@@ -25,6 +25,7 @@ from replikv.testing.linearizability import write_history
 from replikv.testing.simulator.chaos import FAULTS
 from replikv.testing.simulator.options import FIELDS, Options
 from replikv.testing.simulator.planted import CATALOGUE, planted
+from replikv.testing.simulator.reach import RULES
 from replikv.testing.simulator.shrinking import shrink
 from replikv.testing.simulator.simulation import Report, Simulation, run
 from replikv.testing.simulator.workers import begin_work, run_seed
@@ -104,6 +105,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         " etcd's specification covers: no restarts, repetitions, snapshots, pre-votes or joint changes. --set comes"
         " after that",
     )
+    simulate.add_argument("--all-rules", action="store_true", help="fail if the seeds never reach one of the rules")
     simulate.add_argument("--no-shrink", action="store_true", help="do not simplify a failing run")
     checking = commands.add_parser(
         "check-trace",
@@ -269,7 +271,10 @@ def _simulate(seeds: range, values: dict[str, str], options: argparse.Namespace)
     for report in failures[:_FAILURES_MAX]:
         _print_failure(report, options, small=not (options.no_shrink or stopped))
     _print_summary(done, simulated_s, time.monotonic() - began, counts, len(failures))
-    return INTERRUPTED if stopped else int(bool(failures))
+    unreached = sorted(name for name in RULES if not counts[name]) if options.all_rules else []
+    if unreached:
+        sys.stdout.write(f"never reached: {'; '.join(unreached)}\n")
+    return INTERRUPTED if stopped else int(bool(failures or unreached))
 
 
 @contextlib.contextmanager
@@ -325,11 +330,16 @@ def _print_summary(
 
 
 def _grouped(counts: collections.Counter[str]) -> dict[str, list[str]]:
-    """Group the names of counts into operations, faults and others."""
+    """Group the names of counts into operations, faults, rules and others. Rules are listed even at zero."""
     operations = sorted(name for name in counts if name.startswith(_OPERATION))
     faults = sorted(name for name in counts if name in FAULTS)
-    others = sorted(name for name in counts if name not in FAULTS and not name.startswith(_OPERATION))
-    return {"operations of clients": operations, "faults": faults, "other events": others}
+    others = sorted(counts.keys() - FAULTS - RULES - set(operations))
+    return {
+        "operations of clients": operations,
+        "faults": faults,
+        "rules reached": sorted(RULES),
+        "other events": others,
+    }
 
 
 if __name__ == "__main__":

@@ -1,8 +1,11 @@
 """A dead leader is replaced at once, a busy one hands over, and a quiet cluster rests."""
 
+import math
+
 import pytest
 import trio
 from support.clusters import id_of, peer_of, running
+from support.simulated import can_write, machines, start
 
 from replikv import Settings, UnavailableError
 
@@ -95,6 +98,21 @@ async def test_a_busy_leader_stays(autojump_clock, reason):
             compute(cluster)
         await trio.sleep(60)
         assert term == leader.status().term
+
+
+@pytest.mark.parametrize("writing", [True, False])
+def test_a_busy_leader_does_not_keep_transferring_to_a_voter_whose_disk_hangs(writing):
+    """That voter is idle. Without writes, nothing shows that it hangs, and one transfer fails."""
+    with machines(busy=1.0) as (simulation, hosts):
+        leader, _, hung = start(simulation, hosts)
+        hung.processes[0].busy = False
+        hung.node.driver.placement.cpu_s = lambda: 0.0
+        hung.volume.hang(simulation.now, math.inf)
+        for _ in range(20):
+            assert not writing or can_write(simulation, leader, 0.3)
+            simulation.advance(0.4)
+
+        assert (not writing) == simulation.counts["transfers by busy leaders"]
 
 
 async def test_leadership_moves_ever_less_often_if_the_load_follows_it(autojump_clock):

@@ -8,6 +8,7 @@ from collections import Counter
 import pytest
 import trio
 from support.clusters import id_of, running
+from support.simulated import machines, start
 
 from replikv import Cluster, Settings, UnavailableError
 
@@ -104,3 +105,14 @@ async def test_differing_promises_disable_lease_reads(autojump_clock: trio.abc.C
         assert peers["a"].is_leader
         with pytest.raises(UnavailableError):
             await peers["a"].store.get("k")
+
+
+@pytest.mark.parametrize(("heartbeat_s", "leased"), [(0.1, True), (0.25, False)])
+def test_a_leader_uses_no_lease_if_followers_have_another_heartbeat_interval(heartbeat_s, leased):
+    """Their promises may be one of their own ticks short, although the election timeouts are equal."""
+    with machines(lease_reads=True) as (simulation, hosts):
+        for host in hosts[1:]:
+            host.settings = dataclasses.replace(host.settings, heartbeat_interval_s=heartbeat_s)
+        start(simulation, hosts)
+
+        assert leased == bool(simulation.counts["read leases extended"])

@@ -29,7 +29,7 @@ from replikv.testing.watch_validation import read_streams
 from replikv.testing.watch_validation.__main__ import main as validate_files
 
 SEEDS = range(1, 9)
-"""Few, since .ci/run simulates 60 larger clusters."""
+"""Few, since .ci/run simulates 112 larger clusters."""
 LONG_SEEDS = range(1, 2001)
 SHORT = {"chaos_s": "3", "clients": "3", "think_s": "0.2", "disaster": "none", "late_starts": "0"}
 BLOCK = 2

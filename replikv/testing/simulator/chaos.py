@@ -3,19 +3,33 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable, Iterable
+import math
+import sys
+from collections.abc import Callable
 from typing import Final
 
+from replikv.control.jobs import steer_job
+from replikv.testing.simulator.deploys import Deployer
 from replikv.testing.simulator.disks import Volume
 from replikv.testing.simulator.host import Host, Site
+from replikv.testing.simulator.network import between
 from replikv.testing.simulator.operators import Operator
 from replikv.testing.simulator.options import RATES
 from replikv.testing.simulator.oracle import Node
 from replikv.testing.simulator.process import Process
+from replikv.testing.simulator.world import Computer, Script
 
 __all__ = ["FAULTS", "Chaos", "between"]
 
 _CUTS: Final = frozenset({"partitions", "one_way", "bridges", "flaps", "depositions"})
+_STATE_CHANGES: Final = frozenset(
+    {
+        *("became leader", "busy leader hands over", "founding a cluster", "joining", "joined", "rejoining cluster"),
+        *("changing voters", "changing the membership", "removing silent members"),
+        *("snapshot installed", "disk went back in time", "job begun"),
+    }
+)
+"""The events that an ambush may follow. All but the last are log events."""
 
 FAULTS: Final = frozenset(
     {
@@ -24,49 +38,122 @@ FAULTS: Final = frozenset(
         *("power cuts", "power cuts in the middle of a call", "power cuts while starting", "programs upgraded"),
         *("frames cut off", "frames late", "frames lost", "frames not taken", "frames repeated"),
         *("membership changes proposed", "operations cancelled", "starts at another address", "pods replaced"),
+        "ambushes",
     }
 )
 """The counters that are faults, for the summary."""
 
 
-def between(some: Iterable[Host], others: list[Host]) -> list[tuple[str, str]]:
-    """Return the links between two groups: each one there, and then back."""
-    pairs = [(one.name, other.name) for one in some for other in others if one is not other]
-    return [link for one, other in pairs for link in ((one, other), (other, one))]
-
-
 class Chaos:
-    """Starts the machines, and injects faults at random times until :meth:`end`. Each rate has a method here."""
+    """Starts the machines, and injects faults from :meth:`begin` to :meth:`end`. Each rate has a method here."""
 
     def __init__(self, site: Site) -> None:
         self.site = site
         self.world = world = site.world
         self.network = site.network
         self.operator = Operator(site)
+        self._deployer = Deployer(site)
+        self._begun = False
+        site.jobs.on_run = lambda host: self.logged(host, "job begun")
         self.random = random = world.random("chaos")
         options = world.options
+        if random.random() < options.late_starts:
+            site.network.nameless_until = random.random() * options.chaos_s
+        if options.straggler and options.start != "expect" and len(site.first) >= 3:
+            world.play(self._straggle(*random.sample(site.first[random.random() < 0.8 :], 2)))
+        for host in site.hosts:
+            if host in site.first or options.start == "expect":
+                late = random.random() < options.late_starts
+                world.after(random.random() * (0.7 * options.chaos_s if late else 0.3), self._start, host)
+                if late and random.random() < 0.5:  # a pod is listed while its image is being pulled
+                    host.down = True
+                    host.want()
+
+    def _start(self, host: Host) -> None:
+        if host.wanted:
+            host.down = False
+        if not host.deleted:
+            host.want()
+
+    def begin(self) -> None:
+        """Begin the faults."""
+        options = self.world.options
+        self._begun = True
         for name in RATES:
             if rate := getattr(options, name):
                 self._again(rate, getattr(self, f"_{name}"), name)
         if options.drift:
             self._again(0.1, self._drift, "clocks that change")
-        for host in site.hosts:
-            world.after(random.uniform(0.1, 0.9) * options.chaos_s, self._upgrade, host)
-            if host in site.first or options.start == "expect":
-                late = random.random() < options.late_starts
-                world.after(random.random() * (0.7 * options.chaos_s if late else 0.3), host.want)
+        if self.site.jobs.jobs:
+            self._again(0.8, self._steer_job, "jobs steered")
+        for host in self.site.hosts:
+            self.world.after(self.random.uniform(0.1, 0.9) * options.chaos_s, self._upgrade, host)
 
     def end(self) -> None:
         """End all faults."""
         self.world.calm = True
         self.world.log("calm")
         self.network.heal()
+        self.network.nameless_until = 0.0
         for host in self.site.hosts:
+            host.down = False
             host.volume.disk.heal()
             host.volume.disk.capacity_bytes = None
             self._set_clock(host, 1.0)
             self._upgrade(host)
             host.start()
+
+    def logged(self, host: Computer, event: str) -> None:
+        """Perhaps follow a change of state with a fault, while its consequences are still under way."""
+        if self._begun and event in _STATE_CHANGES and self.random.random() < self.world.options.ambushes:
+            self.world.after(self.random.choice((0.001, 0.02, 0.15)) * self.random.random(), self._ambush, host)
+
+    def _ambush(self, computer: Computer) -> None:
+        host = next((host for host in self.site.hosts if host is computer), self.site.hosts[0])
+        for _ in range(self.random.choice((1, 1, 2))):
+            victim = self.random.choice((host, host, self._leading() or host, self.random.choice(self.site.hosts)))
+            if victim.processes and not self.world.calm:
+                self.world.counts["ambushes"] += 1
+                faults = (self._restart, self._restart, self._isolate, self._stalls, self._snapshots, self._lost_disks)
+                self.random.choice(faults)(victim)
+
+    def _restart(self, host: Host) -> None:
+        if self._can_end(host):
+            self.world.counts["kills"] += 1
+            host.kill()
+            self.world.after(0.05, host.start)
+
+    def _isolate(self, host: Host) -> None:
+        seconds = self.site.settings.election_timeout_s * self.random.uniform(1.5, 3)
+        self._part(between([host], self.site.hosts), seconds, "isolation")
+
+    def _straggle(self, straggler: Host, victim: Host) -> Script:
+        """Cut a first member off after its first hellos. It returns when the victim has lost its data."""
+        world, random, hosts = self.world, self.random, self.site.hosts
+        victim.down = random.random() < 0.5
+
+        def has_met() -> bool:
+            other = next(host.node for host in hosts if host not in (straggler, victim))
+            return other is not None and other.driver.admission.hello_of(straggler.node_id) is not None
+
+        yield from world.until(has_met, 4.0, 0.002)
+        yield random.choice((0.01, 0.1)) * random.random()
+        if world.calm:
+            return
+        reconnect = self.network.part(between([straggler], hosts), math.inf, "straggler")
+        victim.down = False
+        victim.start()
+        yield from world.until(
+            lambda: victim.node and victim.node.raft.term and self.site.oracle.can_spare(victim.node), 6.0
+        )
+        yield random.random()
+        if victim.node and victim.node.raft.term and self.site.oracle.can_spare(victim.node) and not world.calm:
+            world.counts["stragglers that meet an empty peer"] += 1
+            victim.lose_disk()
+            others = [host for host in hosts if host not in (straggler, victim)]
+            self._part(between(others, [straggler, victim]), random.choice((0.0, 4.0, 4.0)), "all others")
+            victim.start()
+        reconnect()
 
     def _again(self, rate: float, fault: Callable[[Host], None], name: str) -> None:
         self.world.after(self.random.expovariate(rate), self._strike, rate, fault, name)
@@ -167,11 +254,11 @@ class Chaos:
                 self.site.publish()
 
     def _stops(self, host: Host) -> None:
-        if self._can_end(host):
-            self.world.log(f"{host.name} is to stop a process")
-            if self.world.options.in_memory and host.node is not None:
-                self.site.oracle.lost.add(host.node.incarnation)
-            self.random.choice(list(host.processes.values())).stop()
+        if self._deployer.may_stop([host]):
+            host.stop(self.random.choice(list(host.processes.values())))
+
+    def _deploys(self, host: Host) -> None:
+        self._deployer.deploy(host)
 
     def _upgrade(self, host: Host) -> None:
         if host.old:
@@ -190,6 +277,13 @@ class Chaos:
     def _stall(self, host: Host, process: Process) -> None:
         seconds = 0.0 if self.world.calm else self._seconds()
         process.stalled_until = self.world.now + seconds
+        options = self.world.options
+        if options.lease_reads and not (
+            options.holders or options.users or options.jobs or host.workers or options.disposable
+        ):
+            self.world.counts["machines suspended"] += 1  # the holders of other leases do not notice that
+            host.offset_s -= seconds * host.rate
+            host.asleep_s += seconds * host.rate
         self.world.log(f"{process.name} stands still until {process.stalled_until:.3f}")
         if self.random.random() < 0.3:  # then it cannot learn what has changed
             self._part(between([host], self.site.hosts), seconds + self.random.uniform(0.1, 1.5), "beyond a pause")
@@ -217,7 +311,7 @@ class Chaos:
         self.world.after(self._seconds(), setattr, disk, "capacity_bytes", None)
 
     def _hanging_disks(self, host: Host) -> None:
-        host.volume.hangs_until = self.world.now + self._seconds()
+        host.volume.hang(self.world.now, self._seconds())
         self.world.log(f"{host.name} has a disk that hangs until {host.volume.hangs_until:.3f}")
 
     def _failing_syncs(self, host: Host) -> None:
@@ -249,6 +343,36 @@ class Chaos:
         if host.volume.incarnation and self._can_lose(host):
             host.lose_disk()
 
+    def _late_mounts(self, host: Host) -> None:
+        if self.world.options.start != "members" and host.volume.incarnation and self._can_lose(host):
+            self.world.play(self.mount_late(host, self._seconds()))
+
+    def mount_late(self, host: Host, seconds: float) -> Script:
+        """Run a machine on an empty directory for some time, and then on its disk again."""
+        real, oracle = host.volume, self.site.oracle
+        away = real.drawn - oracle.lost
+        host.lose_disk()
+        empty = host.volume
+        host.start()
+        yield seconds
+
+        def unneeded() -> bool:
+            return not (host.node and oracle.is_member(host.node)) or oracle.can_spare(host.node)
+
+        yield from self.world.until(unneeded, 1.0)
+        if host.volume is empty and unneeded() and not (host.deleted or oracle.closed):
+            self.world.log(f"{host.name} gets its real disk back")
+            self.world.counts["disks that return"] += 1
+            host.kill()
+            oracle.lost = (oracle.lost | empty.drawn) - away
+            record = oracle.membership.members.get(host.node_id)
+            if record is None or record.incarnation != real.incarnation:
+                oracle.reverted(real.incarnation, host.node_id, sys.maxsize)
+            real.disk.heal()
+            real.disk.capacity_bytes = None
+            host.insert(real)
+            host.start()
+
     def _old_disks(self, host: Host) -> None:
         """Copy a disk now, and go back to the copy later."""
         node, oracle = host.node, self.site.oracle
@@ -267,17 +391,17 @@ class Chaos:
             leader is None
             or leader.node_id == node.node_id
             or leader.raft.pending_membership_index > leader.raft.log.applied
-            or not oracle.can_spare(host.node)
+            or not (oracle.can_spare(host.node) or (len(oracle.membership.voters) == 2 and not oracle.lost))
             or not all(
                 oracle.holds(voter, last, term) for voter in oracle.membership.voters | oracle.membership.outgoing
             )
             or last > oracle.committed_index
         ):
-            self.world.after(0.1, self._revert, host, node, copy, index)
+            self.world.after(0.03, self._revert, host, node, copy, index)
             return
         host.cut_power()
         host.insert(copy)
-        oracle.reverted(node, term)
+        oracle.reverted(node.incarnation, node.node_id, term)
         self.world.counts["disks reverted"] += 1
         self.world.log(f"{host.name} gets an old copy of its disk")
 
@@ -287,8 +411,16 @@ class Chaos:
         self.operator.change()
 
     def _transfers(self, _: Host) -> None:
-        to = self.random.choice(self.site.hosts).node_id
-        self.operator.ask(f"hand over to {to}", lambda cluster: cluster.transfer_leadership(to))
+        to = self.random.choice(self.site.hosts)
+        self.operator.ask(f"hand over to {to.node_id}", lambda cluster: cluster.transfer_leadership(to.node_id))
+        if to.processes and self.random.random() < self.world.options.ambushes:
+            self._stalls(to)
+
+    def _steer_job(self, _: Host) -> None:
+        jobs = self.site.jobs.jobs
+        job = self.random.choice([*jobs, *(job for job in jobs if job.state.paused)])
+        action = "resume" if job.state.paused else self.random.choice(("run", "pause"))
+        self.operator.ask(f"{action} {job.name}", lambda cluster: steer_job(cluster.store, job.name, action))
 
     def _snapshots(self, _: Host) -> None:
         self.operator.ask("take a snapshot", lambda cluster: cluster.snapshot())

@@ -139,7 +139,7 @@ class Client(Actor):
         if overdue_ticks > _OVERDUE_TICKS_MAX:
             broken("answered in time", f"{self.name} waits for {process.name} longer than request_timeout_s")
         overdue = not process.stalled and process.current_time() > began + options.request_timeout_s
-        tick_s = options.heartbeat_s / process.computer.rate + options.turn_s
+        tick_s = process.node.driver.settings.heartbeat_interval_s / process.computer.rate + options.turn_s
         self.world.after(tick_s, self._check_time, process, number, began, overdue_ticks + 1 if overdue else 0)
 
     def _end(self, status: str, result: Any, revision: int | None) -> None:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-from collections.abc import Callable
 from typing import Any, Final
 
 import trio
@@ -16,9 +15,9 @@ import trio
 from replikv.cluster import Cluster
 from replikv.errors import OutcomeUnknownError, UnavailableError, WrongClusterError
 from replikv.testing.simulated_disk import SimulatedDisk
-from replikv.testing.simulator.chaos import between
 from replikv.testing.simulator.disks import DIRECTORY, Volume
 from replikv.testing.simulator.host import Host, Site
+from replikv.testing.simulator.network import between
 from replikv.testing.simulator.process import Process
 from replikv.testing.simulator.transport import SimulatedTransport
 from replikv.testing.simulator.world import broken
@@ -40,7 +39,7 @@ class Disasters:
         self._world = self._site.world
         self._options = self._world.options
         self._random = self._world.random("disaster")
-        self._hosts = [host for host in self._site.hosts if host.wanted]
+        self._hosts = self._site.wanted()
         self._origin = self._site.processes()[0].node.driver.admission.origin
         # Process -> the origin of the cluster that has acknowledged its write; empty until then.
         self._written: dict[Process, str] = {}
@@ -72,14 +71,31 @@ class Disasters:
         """A process with an empty disk asks to join: with the name of another cluster, or the node id of a member."""
         settings, node_id = self._site.settings, self._random.choice(self._hosts).node_id
         self._world.advance(_SETTLED_S)
-        if self._random.random() < 0.5:
+        arguments: dict[str, Any] = {"join": [self._site.service]}
+        if self._random.random() < 0.4:
             settings, node_id = dataclasses.replace(settings, cluster_name="other"), "intruder"
-        volume, join = Volume(SimulatedDisk(self._random)), [self._site.service]
-        self._refuse("intruders end", volume, node_id=node_id, join=join, settings=settings)
+        elif self._options.start == "expect":
+            arguments["expect"] = self._options.peers  # so it may replace a member that has lost its disk
+        self._refuse(
+            "intruders end", Volume(SimulatedDisk(self._random)), node_id=node_id, settings=settings, **arguments
+        )
         return True
 
     def _refuse(self, invariant: str, volume: Volume, **arguments: Any) -> None:
         """Check that a process on another machine ends before its block begins, and that the cluster works on."""
+        _, errors = self._try_start(volume, self._options.calm_s, **arguments)
+        if not errors or not isinstance(errors[0], WrongClusterError):
+            broken(invariant, f"the process has not ended with WrongClusterError: {errors}")
+        self._expect(self._hosts, self._origin)
+
+    def _hesitate(self, addresses: list[str]) -> None:
+        """Check that an empty peer waits while its addresses lead to two clusters."""
+        volume, settings = Volume(SimulatedDisk(self._random)), self._site.settings
+        if self._options.fast and self._try_start(volume, 1.0, node_id="n0", join=addresses, settings=settings)[0]:
+            broken("one cluster", "a new peer has joined one of the two clusters that its addresses lead to")
+
+    def _try_start(self, volume: Volume, limit_s: float, **arguments: Any) -> tuple[bool, list[BaseException | None]]:
+        """Run a process on another machine for some time. Returns whether its block has begun, and how it has ended."""
         site, errors = self._site, list[BaseException | None]()
         host = Host(site, 0)
         process = Process(host, "n0", volume, site.oracle, core={}, old=False)
@@ -92,12 +108,10 @@ class Disasters:
         )
         process.start(process.main, errors.append)
         try:
-            self._until(lambda: process.is_open or bool(errors), self._options.calm_s, 0.01)
+            self._world.advance_until(lambda: process.is_open or bool(errors), limit_s, 0.01)
+            return process.is_open, errors
         finally:
             process.finish()
-        if not errors or not isinstance(errors[0], WrongClusterError):
-            broken(invariant, f"the process at {host.address} has not ended with WrongClusterError: {errors}")
-        self._expect(self._hosts, self._origin)
 
     def majority(self) -> bool:
         """All machines but one lose their data, and that one is cut off at first. They must not found a cluster."""
@@ -139,14 +153,14 @@ class Disasters:
     def rolled(self) -> bool:
         """The machines stop in good order and start again, one after the other. No data is lost, even in memory."""
         slow = 30 * (self._options.delay_s + self._options.jitter_s) > self._site.settings.election_timeout_s
-        if self._options.in_memory and (len(self._hosts) < 3 or slow or self._options.voters_max < 3):
+        if self._options.disposable and (len(self._hosts) < 3 or slow or self._options.voters_max < 3):
             return False
         for host in self._hosts:
             self._expect(self._hosts, self._origin)
             stopping = list(host.processes.values())
             for process in stopping:
                 process.stop()
-            self._until(lambda: all(process.over for process in stopping), self._options.calm_s)  # noqa: B023
+            self._world.advance_until(lambda: all(process.over for process in stopping), self._options.calm_s)  # noqa: B023
             host.start()
         self._expect(self._hosts, self._origin)
         return True
@@ -162,6 +176,7 @@ class Disasters:
             host.old = False
             host.want()
         theirs = self._expect(other.first, None)
+        self._hesitate([self._hosts[0].address, other.first[0].address])
         number = self._random.randrange(self._options.peers)
         pair = self._site.first[number], other.first[number]
         for host, address in zip(pair, (pair[1].address, pair[0].address), strict=True):
@@ -179,7 +194,7 @@ class Disasters:
         options, site, world = self._options, self._site, self._world
         timeout_s = site.settings.election_timeout_s
         slow = 12 * (options.delay_s + options.jitter_s + options.turn_s + options.write_s) > timeout_s
-        if slow or options.lease_reads or options.busy or options.workers:
+        if slow or options.lease_reads or options.busy or options.workers or options.own_timing:
             return False
         world.advance(_SETTLED_S)
         leader, voters = site.leader(), site.oracle.membership.voters
@@ -198,7 +213,7 @@ class Disasters:
             broken("stable leader", f"{leader.node_id} has lost term {term}, although a majority has heard it")
         own.wanted = False
         own.kill()
-        if not self._until(lambda: site.leader() is not None, 0.75 * timeout_s, 0.01):
+        if not self._world.advance_until(lambda: site.leader() is not None, 0.75 * timeout_s, 0.01):
             broken("fast failover", f"{leader.node_id} was killed, and the others wait for their timeout")
         return True
 
@@ -213,12 +228,6 @@ class Disasters:
         if any(process.cluster.ready() for process in host.processes.values()) or not host.complaints():
             broken("member or reason", f"{host.name} is cut off, but ready() or doctor() does not say so")
         return True
-
-    def _until(self, condition: Callable[[], bool], limit_s: float, step_s: float = 0.25) -> bool:
-        deadline = self._world.now + limit_s
-        while not (reached := condition()) and self._world.now < deadline:
-            self._world.advance(step_s)
-        return reached
 
     def _waiting(self, hosts: list[Host]) -> list[Host]:
         """Let each process write. Return the machines where one has not succeeded yet."""
@@ -241,7 +250,7 @@ class Disasters:
 
     def _expect(self, hosts: list[Host], origin: str | None) -> str:
         """Check that all processes get their writes acknowledged by one cluster, and return its origin."""
-        if not self._until(lambda: not self._waiting(hosts), self._options.calm_s):
+        if not self._world.advance_until(lambda: not self._waiting(hosts), self._options.calm_s):
             host = self._waiting(hosts)[0]
             broken("liveness", f"{host.name} cannot write after the disaster: {host.complaints()}")
         origins = {self._written[process] for host in hosts for process in host.processes.values()}
@@ -250,7 +259,9 @@ class Disasters:
         return origins.pop()
 
     def _expect_or_explained(self, hosts: list[Host]) -> None:
-        self._until(lambda: not self._waiting(hosts), _WATCHED_S)
-        if not self._until(lambda: all(host.complaints() for host in self._waiting(hosts)), self._options.calm_s):
+        self._world.advance_until(lambda: not self._waiting(hosts), _WATCHED_S)
+        if not self._world.advance_until(
+            lambda: all(host.complaints() for host in self._waiting(hosts)), self._options.calm_s
+        ):
             silent = [host.name for host in self._waiting(hosts) if not host.complaints()]
             broken("member or reason", f"{', '.join(silent)} cannot write, and doctor() does not say why")

@@ -12,19 +12,23 @@ import trio
 from replikv.peer.persister import FULL_RETRY_S, Persister
 from replikv.raft.entries import NO_NODE, SnapshotMetadata
 from replikv.raft.stable import MemoryStorage, Write
+from replikv.storage.backups import BackupReader
 from replikv.storage.base import Identity, Storage, StorageFullError
 from replikv.storage.disk import DiskStorage
 from replikv.storage.filesystem import File
 from replikv.storage.frames import Tail
 from replikv.storage.lease_notes import LeaseNotes
+from replikv.storage.locations import BackupLocation
 from replikv.storage.replay import scan_log
 from replikv.testing.simulated_disk import PowerCut, SimulatedDisk
 from replikv.testing.simulator.runs import Run
 from replikv.testing.simulator.world import broken
 
-__all__ = ["DIRECTORY", "CheckedStorage", "Mount", "Notes", "Volume", "Writer"]
+__all__ = ["BACKUPS", "DIRECTORY", "Backups", "CheckedStorage", "Mount", "Notes", "Volume", "Writer"]
 
 DIRECTORY: Final = Path("/simulated/data")
+BACKUPS: Final = Path("/simulated/backups")
+_HANG_POLL_S: Final = 0.05
 
 
 class Volume:
@@ -41,8 +45,20 @@ class Volume:
         self.doubtful: Sequence[Write] = ()
         """The writes in progress. They may be on the disk or not."""
         self.flipped = False
-        self.hangs_until = 0.0
+        self.condemned = ""
+        """The incarnation that has marked this disk as outdated."""
+        self.hangs_since = self.hangs_until = 0.0
         self.leases: dict[tuple[Path, str], dict[int, None]] = {}
+
+    def hang(self, now: float, seconds: float) -> None:
+        """Block all calls for some time."""
+        if now >= self.hangs_until:
+            self.hangs_since = now
+        self.hangs_until = max(self.hangs_until, now + seconds)
+
+    def hung_s(self, now: float) -> float:
+        """Return how long the disk has been hanging; 0 if it works."""
+        return now - self.hangs_since if now < self.hangs_until else 0.0
 
     def copy(self, random: Random) -> Volume:
         """Return a copy of the disk as it is now."""
@@ -78,9 +94,34 @@ class Mount:
 
     def delay_s(self) -> float:
         """Draw the time that half of a blocking call takes."""
-        world = self.run.world
-        hangs_s = max(0.0, self.volume.hangs_until - world.now)
-        return hangs_s + self.run.computer.random.random() * world.options.write_s
+        return self.run.computer.random.random() * self.run.world.options.write_s
+
+    @property
+    def hangs(self) -> bool:
+        """Whether calls block."""
+        return self.run.world.now < self.volume.hangs_until and not self.run.over
+
+    async def wait(self) -> None:
+        """Wait for half of a blocking call."""
+        await trio.sleep(self.delay_s())
+        while self.hangs:  # noqa: ASYNC110
+            await trio.sleep(_HANG_POLL_S)
+
+
+class Backups(BackupLocation):
+    """A backup location on a simulated disk that all machines share."""
+
+    def __init__(self, mount: Mount) -> None:
+        super().__init__(BACKUPS)
+        self.files = mount  # type: ignore[assignment]
+
+    def names(self) -> list[str]:
+        """As :meth:`BackupLocation.names`."""
+        return self.files.list_directory(self.path)
+
+    def read(self, name: str) -> BackupReader:
+        """As :meth:`BackupLocation.read`."""
+        return BackupReader(self.path / name, self.files.open(self.path / name))
 
 
 class CheckedStorage(DiskStorage):
@@ -167,7 +208,9 @@ class Writer(Persister):
     def _later(self, step: Callable[[], None], pause_s: float = 0.0) -> None:
         def run() -> None:
             try:
-                if not self._stopping:
+                if self._mount.hangs:
+                    self._later(step, _HANG_POLL_S)
+                elif not self._stopping:
                     step()
             except (Exception, PowerCut) as exc:
                 self._failures.send_nowait(exc)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import itertools
 from functools import partial
 from random import Random
 from typing import Any, Final
@@ -21,12 +22,15 @@ from replikv.errors import (
 )
 from replikv.raft.roles import Role
 from replikv.settings import Settings
+from replikv.store.leases import Lease
 from replikv.testing.simulated_disk import SimulatedDisk
-from replikv.testing.simulator.disks import DIRECTORY, Volume
+from replikv.testing.simulator.disks import BACKUPS, DIRECTORY, Backups, Mount, Volume
+from replikv.testing.simulator.jobs import Jobs
 from replikv.testing.simulator.machines import Machines
 from replikv.testing.simulator.network import Network
 from replikv.testing.simulator.oracle import Node, Oracle
 from replikv.testing.simulator.process import Process
+from replikv.testing.simulator.runs import Run
 from replikv.testing.simulator.transport import SimulatedTransport
 from replikv.testing.simulator.world import Computer, broken
 
@@ -51,23 +55,55 @@ class Site:
         self.oracle = Oracle(world, self.machines)
         self.service = f"{prefix}service:7001"
         """The name that leads to all machines that should run."""
-        self.hosts = [Host(self, number) for number in range(1, options.peers + options.spares + 1)]
+        self.jobs = Jobs(self.oracle)
+        self.backups = Volume(SimulatedDisk(world.random("backups")))
+        self.backups.disk.make_directory(BACKUPS)
+        self.deleted: list[Host] = []
+        """The pods that are gone, and whose addresses are free."""
+        self._numbers = itertools.count(1)
+        self.hosts: list[Host] = []
+        for _ in range(options.peers + options.spares):
+            self.add_host()
         self.first = self.hosts[: options.peers]
+        self.learners: set[str] = set()
+        """The node ids that the operator has added as permanent learners."""
+        self.durable: set[str] = set()
+        """The node ids of durable members among ephemeral ones."""
+        self.long_leases: list[tuple[Process, Lease]] = []
+        """Leases that would outlast the wait for a quorum recovery."""
         self.removals: set[str] = set()
         """The node ids whose removal the operator has asked for."""
         # (time, the addresses behind the name from then on).
         self._listings: list[tuple[float, list[str]]] = [(-1e9, [])]
+        self.resolved: dict[Run | None, list[str]] = {}
+        """Process -> the last answer that the name service gave it."""
         self._random = world.random(self.service)
         network.names[self.service] = self._resolve
 
+    def add_host(self) -> Host:
+        """Add a machine, which does not run yet."""
+        self.hosts.append(host := Host(self, next(self._numbers)))
+        if self.deleted and host.random.random() < 0.3:
+            self.world.counts["addresses reused"] += 1
+            former = self.deleted.pop()
+            former.superseded = True
+            host.move(former.address)
+        return host
+
+    def wanted(self) -> list[Host]:
+        """Return the machines that should run."""
+        return [host for host in self.hosts if host.wanted]
+
     def publish(self) -> None:
-        """Update the name service."""
-        self._listings.append((self.world.now, [host.address for host in self.hosts if host.wanted]))
+        """Update the name service. It lists a terminating pod until its last process has exited."""
+        listed = [host.address for host in self.hosts if host.wanted or host.deleted]
+        self._listings.append((self.world.now, listed))
 
     def _resolve(self) -> list[str]:
         """Each answer may come from a cache of another age."""
         as_of = self.world.now - self._random.random() * self.world.options.name_age_s
-        return next(listed for since, listed in reversed(self._listings) if since <= as_of)
+        answer = self.resolved[Run.current] = next(one for since, one in reversed(self._listings) if since <= as_of)
+        return answer
 
     def processes(self) -> list[Process]:
         """Return the processes whose cluster is open."""
@@ -88,9 +124,15 @@ class Host(Computer):
         self.site = site
         self.node_id = f"n{number}"
         self.processes: dict[int, Process] = {}
-        self.workers = options.workers if number == 1 and not options.in_memory and options.start != "expect" else 0
+        self.workers = options.workers if (number == 1 or options.start == "expect") and not options.in_memory else 0
+        self.ephemeral = options.disposable and options.start == "expect"
+        self.settings = _own_timing(site.settings, self.random) if options.own_timing else site.settings
         self.wanted = False
         """Whether it should run."""
+        self.down = False
+        """Whether it stays down although it should run."""
+        self.deleted = False
+        """Whether it is a pod that disappears with its last process."""
         self.joins = number > options.peers
         """Whether it has only ``join=``, where the first members have only ``members=``."""
         self.emptied = False
@@ -113,6 +155,12 @@ class Host(Computer):
         """Its last peer, which may have ended."""
         return self.site.oracle.nodes.get(self.node_id)
 
+    @property
+    def ready(self) -> bool:
+        """Whether it should run, and all its processes do, and are ready."""
+        running = self.wanted and len(self.processes) >= (self.workers or 1)
+        return running and all(process.ready for process in self.processes.values())
+
     def complaints(self) -> list[str]:
         """Return what ``doctor()`` says in its processes."""
         said: list[str] = []
@@ -133,7 +181,7 @@ class Host(Computer):
     def start(self) -> None:
         """Start the processes that should run and do not."""
         world, random, options = self.world, self.random, self.world.options
-        if not self.wanted:
+        if not self.wanted or self.down:
             return
         if not self.processes and not world.calm:
             if self.starts and random.random() < options.moves:
@@ -160,11 +208,14 @@ class Host(Computer):
             self.node_id,
             **arguments,
             data_dir=None if options.in_memory else DIRECTORY,
+            ephemeral=self.ephemeral,
+            backup=Backups(Mount(site.backups, process)) if options.backup else None,  # type: ignore[arg-type]
             workers=bool(self.workers),
             transport=SimulatedTransport(site.network, process),
             machine=None if site.machines is None or self.old else site.machines.make(),
-            settings=_own_limits(site.settings, random) if options.own_limits else site.settings,
+            settings=_own_limits(self.settings, random) if options.own_limits else self.settings,
         )
+        site.jobs.declare(process)
         self.starts += 1
         self.world.log(f"{name} starts as {self.node_id} with {arguments}")
         process.start(process.main, partial(self._ended, process))
@@ -194,6 +245,33 @@ class Host(Computer):
 
     # -- ends ----------------------------------------------------------------------------------------------------------
 
+    def stop(self, process: Process) -> None:
+        """Shut a process down gracefully. It is started again."""
+        self.world.log(f"{process.name} is to shut down")
+        if self.world.options.in_memory and self.node is not None:
+            self.site.oracle.lost.add(self.node.incarnation)
+        process.stop()
+
+    def reload(self) -> list[Process]:
+        """Start new workers beside the running ones, as gunicorn does after SIGHUP. Returns the old ones."""
+        old = list(self.processes.values())
+        self.processes = {-self.starts - number: process for number, process in enumerate(old, 1)}
+        self.starts += len(old)
+        self.start()
+        return old
+
+    def delete(self, *, gracefully: bool) -> None:
+        """Delete the pod. Its disk and its address go with its last process."""
+        self.world.log(f"{self.name} is deleted {'gracefully' if gracefully else 'at once'}")
+        self.wanted, self.deleted = False, True
+        self.site.oracle.lost |= self.volume.drawn | ({self.node.incarnation} if self.node else set())
+        if gracefully and self.processes:
+            for process in self.processes.values():
+                process.stop()
+        else:
+            self.on = False
+            self.kill()
+
     def kill(self, *processes: Process) -> None:
         """Kill some processes, or all. The system closes their files and connections, and keeps its page cache."""
         for place, process in list(self.processes.items()):
@@ -208,6 +286,11 @@ class Host(Computer):
             self.world.after(self.random.choice((0.1, 0.3, 1.0, 4.0)) * self.random.uniform(0.5, 1.5), self.start)
         if not self.processes:
             self.volume.disk.kill()
+            if self.deleted and self in self.site.hosts:
+                self.on = False
+                self.site.hosts.remove(self)
+                self.site.deleted.append(self)
+                self.site.publish()
         if self.volume.disk.syncs_after_failure and not self.workers:
             broken("failed syncs are final", f"{self.name} syncs again: {self.volume.disk.syncs_after_failure}")
 
@@ -290,6 +373,13 @@ class Host(Computer):
 
     def _empty_volume(self) -> Volume:
         return Volume(SimulatedDisk(Random(self.random.getrandbits(64))))  # noqa: S311  # a function of the seed
+
+
+def _own_timing(settings: Settings, random: Random) -> Settings:
+    """Return settings with a random heartbeat interval, and sometimes a shorter election timeout."""
+    timeout_s = settings.election_timeout_s * random.choice((1.0, 1.0, 1.0, 0.8))
+    ticks = random.choice((4, 5, 10, 20))
+    return dataclasses.replace(settings, election_timeout_s=timeout_s, heartbeat_interval_s=timeout_s / ticks)
 
 
 def _own_limits(settings: Settings, random: Random) -> Settings:

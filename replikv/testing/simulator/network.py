@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import collections
 import functools
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
 import trio
@@ -20,10 +20,16 @@ from replikv.testing.simulator.world import Computer, World
 from replikv.transport.base import Channel
 from replikv.transport.wire import PeerConnectionError
 
-__all__ = ["End", "Network"]
+__all__ = ["End", "Network", "between"]
 
 _RESEND_S: Final = 0.25
 _WINDOW_FRAMES: Final = 16
+
+
+def between(some: Iterable[Computer], others: Collection[Computer]) -> list[tuple[str, str]]:
+    """Return the links between two groups: each one there, and then back."""
+    pairs = [(one.name, other.name) for one in some for other in others if one is not other]
+    return [link for one, other in pairs for link in ((one, other), (other, one))]
 
 
 class Network:
@@ -35,35 +41,43 @@ class Network:
         """Host -> the machine that has it now."""
         self.names: dict[str, Callable[[], list[str]]] = {}
         """The name service: address -> the addresses behind it."""
+        self.nameless_until = 0.0
+        """Until when the name service answers nothing."""
         self.listeners: dict[str, tuple[Run, Callable[[End], None]]] = {}
         self.cut: collections.Counter[tuple[str, str]] = collections.Counter()
         """(sending machine, receiving machine) -> the number of cuts between them."""
+        self._cuts: dict[object, Collection[tuple[str, str]]] = {}
         self._rejected_until: dict[tuple[str, str], float] = {}
         self.ends: dict[End, None] = {}
         """The open ends of connections, the oldest first."""
         self.random_of = functools.cache(world.random)
         world.after(_RESEND_S, self._resend)
 
-    def part(self, links: Collection[tuple[str, str]], seconds: float, what: str) -> None:
-        """Cut links for some time."""
+    def part(self, links: Collection[tuple[str, str]], seconds: float, what: str) -> Callable[[], None]:
+        """Cut links for some time. Returns a function that ends this cut early."""
+        key = object()
+        self._cuts[key] = links
         self.cut.update(links)
         self.world.log(f"network {what}: cut {' '.join('>'.join(link) for link in sorted(links))} for {seconds:.3f} s")
-        self.world.after(seconds, self._join, links)
+        self.world.after(seconds, self._join, key)
+        return functools.partial(self._join, key)
 
     def reject(self, links: Collection[tuple[str, str]], seconds: float) -> None:
         """Reset the connections of these links, and refuse new ones, as a firewall does: each side seems dead."""
         self.world.log(f"network rejects {' '.join('>'.join(link) for link in sorted(links))} for {seconds:.3f} s")
-        self._rejected_until |= dict.fromkeys(links, self.world.now + seconds)
+        for link in links:
+            self._rejected_until[link] = max(self._rejected_until.get(link, 0.0), self.world.now + seconds)
         for end in [end for end in self.ends if end._route in links]:
             end.reset()
 
     def heal(self) -> None:
         """End all cuts and rejections."""
         self.cut.clear()
+        self._cuts.clear()
         self._rejected_until.clear()
 
-    def _join(self, links: Collection[tuple[str, str]]) -> None:
-        self.cut -= collections.Counter(links)
+    def _join(self, key: object) -> None:
+        self.cut -= collections.Counter(self._cuts.pop(key, ()))
 
     def passes(self, one: Computer, other: Computer) -> bool:
         """Return whether packets pass in both directions."""
@@ -205,7 +219,7 @@ class End(Channel):
             self.other._deliver()
             if not self.other.open and not self.other._sent:
                 self._break()
-        elif self._world.now > self._heard_at + self._patience_s:
+        elif self._world.now > self._heard_at + self._patience_s or self.other.run.computer.superseded:
             self._break()
 
     def _post(self, step: Callable[..., object], arguments: tuple[object, ...]) -> None:

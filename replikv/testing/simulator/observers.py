@@ -71,9 +71,14 @@ class Observer(Node):
         if self.oracle.core.read_answered(self.node_id, read):
             self.run.world.counts["reads confirmed"] += 1
 
-    @_check
     def turned(self) -> None:
         """See the protocol."""
+        if self.raft.leader and not self.raft.leader_silence:
+            self.oracle.led_at[self.incarnation] = self.run.world.now
+        self._turned()
+
+    @_check
+    def _turned(self) -> None:
         if self.run.world.with_transcript:
             raft = self.raft
             line = (

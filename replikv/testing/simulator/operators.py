@@ -47,7 +47,7 @@ class Operator:
             return
         membership = leader.raft.membership
         ids = [host.node_id for host in site.hosts if host.node_id in membership.ids]
-        spares = [host for host in site.hosts if not host.wanted]
+        spares = [host for host in site.hosts if not (host.wanted or host.deleted)]
         some = random.sample(ids, min(len(ids), random.choice((1, 1, 2, 3))))
         if self.world.options.plain:
             if len(ids) > 2:
@@ -59,11 +59,12 @@ class Operator:
         elif spares and random.random() < 0.5:
             host = random.choice(spares)
             if random.random() < 0.3:
+                site.learners.add(host.node_id)
                 self.ask(f"add {host.node_id}", lambda cluster: cluster.add_member(host.node_id, host.address, True))
             host.want()
         elif random.random() < 0.4:
             promote = [node_id for node_id in some if node_id in membership.learners]
-            self._request(promote, [node_id for node_id in some if node_id not in promote])
+            self.request(promote, [node_id for node_id in some if node_id not in promote])
         else:
             kinds = (ChangeKind.REMOVE, ChangeKind.ADD_LEARNER, ChangeKind.ADD_LEARNER)
             changes = [
@@ -90,14 +91,15 @@ class Operator:
                 and record
                 and record.incarnation in site.oracle.lost
             ):
-                self._request([], [host.node_id])
+                self.request([], [host.node_id])
             # No protocol helps a removed peer whose addresses are all out of date. It must say so, and gets new ones.
             reachable = {site.service, *(member.address for member in membership.members.values())}
             if self.world.calm and not record and host.listed.isdisjoint(reachable) and host.complaints():
                 self.world.counts["removed peers that reach no member"] += 1
                 host.kill()
 
-    def _request(self, promote: list[str], remove: list[str]) -> None:
+    def request(self, promote: list[str], remove: list[str]) -> None:
+        """Ask for a change of the members."""
         memberships = self.site.oracle.memberships
 
         async def change(cluster: Cluster) -> None:
@@ -107,7 +109,7 @@ class Operator:
             since = max((index for index in memberships if index <= since), default=0)
             seen = [membership for index, membership in memberships.items() if index >= since]
             if not self.site.oracle.closed and not any(
-                one.ids.isdisjoint(remove) and one.voters.issuperset(promote) for one in seen
+                not one.joint and one.ids.isdisjoint(remove) and one.voters.issuperset(promote) for one in seen
             ):
                 broken(
                     "changes take effect",
@@ -120,7 +122,7 @@ class Operator:
 
     def _may_remove(self, node_ids: list[str]) -> bool:
         """Note the wish. The first member in memory stays, as its process has to: see ``Chaos``."""
-        if self.world.options.in_memory and self.site.hosts[0].node_id in node_ids:
+        if self.world.options.disposable and self.site.hosts[0].node_id in node_ids:
             return False
         self.site.removals.update(node_ids)
         return True

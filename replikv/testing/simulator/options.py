@@ -13,6 +13,7 @@ from random import Random
 from typing import Any, Final
 
 from replikv.settings import Settings
+from replikv.testing.simulator.focuses import FOCUSES, focus_of
 
 __all__ = ["DRIFT_ASSUMED", "RATES", "Options"]
 
@@ -24,8 +25,10 @@ _CHOICES: Final = {
     "start": ("members", "both", "expect"),
     "disaster": (
         *("none", "moved", "copied", "intruder", "majority", "together"),
-        *("rolled", "neighbour", "failover", "isolated"),
+        *("rolled", "neighbour", "failover", "isolated", "outnumbered", "recreated"),
     ),
+    "outage": ("none", "crashed", "partitioned", "hung"),
+    "focus": ("none", *FOCUSES),
 }
 
 
@@ -54,6 +57,8 @@ class Options:
     """
 
     seed: int
+    focus: str = "none"
+    """The rule that this run concentrates on: see ``focuses.py``. It decides how the other options are drawn."""
     # -- nodes and clients ---------------------------------------------------------------------------------------------
     peers: int = _one_of([1, 2, 3, 3, 3, 3, 4, 5, 5, 7], default=3)
     """Voters at the start, 1 to 7."""
@@ -63,13 +68,20 @@ class Options:
     """The arguments of the first peers: ``members``; ``both``, which adds ``join=``; ``expect``, with random names."""
     late_starts: float = _maybe(0.1, 0.5, 0.2)
     """The probability that the first start of a machine is late."""
+    warm: bool = _sometimes(0.5)
+    """Whether the faults begin once the cluster is ready, instead of before the first start."""
     name_age_s: float = _maybe(0.1, 2.0)
     """The greatest age of an answer of the name service."""
     in_memory: bool = _sometimes(0.2)
     workers: int = _one_of([0, 0, 0, 0, 0, 0, 1, 2], default=0)
-    """Worker processes on the first machine."""
+    """Worker processes on the first machine; with ``expect``, on every machine."""
+    ephemeral: bool = _sometimes(0.5)
+    """Whether the disks of a start by ``expect`` are deleted with their pods. Such clusters recover their quorum."""
+    backup: bool = _sometimes(0.2)
+    outage: str = _one_of(["none", "none", *_CHOICES["outage"]], default="none")
+    """How a minority stays broken when the other faults end: see ``outages.py``."""
     disaster: str = _one_of(_CHOICES["disaster"], default="none")
-    """What happens at the end: see ``disasters.py``."""
+    """What happens at the end: see ``disasters.py`` and ``recoveries.py``. Several are joined by ``+``."""
     clients: int = _one_of([1, 3, 5, 8], default=4)
     watchers: int = _one_of([1, 2], default=2)
     keys: int = _one_of([1, 3, 6], default=4)
@@ -85,6 +97,10 @@ class Options:
     # -- settings of the cluster ---------------------------------------------------------------------------------------
     heartbeat_s: float = _one_of([0.05, 0.1, 0.1], default=0.1)
     election_heartbeats: int = _one_of([5, 10, 10], default=10)
+    own_timing: bool = _sometimes(0.2)
+    """Whether peers have different heartbeat intervals and election timeouts. The one above is the longest timeout."""
+    founding_timeout_s: float = _one_of([1.0, 4.0], default=4.0)
+    backup_bytes_per_s: int = _one_of([1 << 20, 1 << 20, 500], default=1 << 20)
     lease_reads: bool = _sometimes(0.25)
     message_bytes_max: int = _one_of([100, 1000, 1 << 20], default=1 << 20)
     inflight_messages_max: int = _one_of([2, 8, 256], default=256)
@@ -132,6 +148,12 @@ class Options:
     moves: float = _one_of([0.0, 0.0, 0.3, 1.0], default=0.0)
     """The probability that a process restarts at another address."""
     stops: float = _maybe(0.03, 0.2)
+    deploys: float = _maybe(0.05, 0.3, 0.3)
+    """Reloads of workers, rollouts and scale-downs: see ``deploys.py``."""
+    ambushes: float = _maybe(0.1, 0.5, 0.3)
+    """The probability that a fault follows a change of state, such as an election, within moments."""
+    straggler: bool = _sometimes(0.1)
+    """Whether a first member misses the bootstrap, and returns when another one has lost its data."""
     busy: float = _maybe(0.2, 0.6, 0.2)
     """The probability that the application of a process computes all the time."""
     stalls: float = _maybe(0.03, 0.2)
@@ -147,6 +169,8 @@ class Options:
     lost_disks: float = _maybe(0.05, 0.3, 0.4)
     old_disks: float = _maybe(0.1, 0.5, 0.4)
     """Disks that go back to an earlier copy."""
+    late_mounts: float = _maybe(0.05, 0.3, 0.3)
+    """Starts on an empty directory, after which the real disk returns."""
     # -- changes of the cluster ----------------------------------------------------------------------------------------
     changes: float = _maybe(0.1, 0.5)
     transfers: float = _maybe(0.05, 0.2)
@@ -156,6 +180,8 @@ class Options:
     """Clients that hold leases and locks."""
     users: int = _one_of([0, 0, 2, 3], default=0)
     """Clients that use the recipes."""
+    jobs: int = _one_of([0, 0, 0, 0, 1], default=0)
+    """Jobs of a Schedule, which every process declares."""
     locks: int = _one_of([1, 1, 2], default=1)
     lease_ttl_s: float = _one_of([0.8, 1.5, 3.0], default=2.0)
     clock_jumps: float = _maybe(0.03, 0.15, 0.3)
@@ -180,13 +206,17 @@ class Options:
     """Use only what etcd's specification covers: no pre-votes; members leave one at a time, and never return."""
 
     @classmethod
-    def draw(cls, seed: int) -> Options:
-        """Return the options of a seed."""
+    def draw(cls, seed: int, focus: str | None = None) -> Options:
+        """Return the options of a seed, with the focus that the seed determines or with another one."""
+        focus = focus or focus_of(seed)
         random = Random(f"options of {seed}")  # noqa: S311  # a function of the seed
         draws = {field.name: field.metadata["draw"] for field in dataclasses.fields(cls) if field.metadata}
-        drawn = cls(seed=seed, **{name: draw(random) for name, draw in draws.items()})
-        if random.random() < 0.1:  # so quiet that peers rest
-            drawn = dataclasses.replace(drawn, clients=1, think_s=5.0, holders=0, users=0)
+        drawn = cls(seed=seed, focus=focus, **{name: draw(random) for name, draw in draws.items()})
+        if focus != "none":
+            without = {name: type(getattr(drawn, name))(0) for name in _DISTURBANCES}
+            drawn = dataclasses.replace(drawn, **FOCUSES[focus].draw(seed, random, without))
+        elif random.random() < 0.15:  # so quiet that peers rest
+            drawn = dataclasses.replace(drawn, clients=1, think_s=5.0, holders=0, users=0, jobs=0)
         return drawn._with_clocks_as_assumed(random.random())
 
     def _with_clocks_as_assumed(self, chance: float) -> Options:
@@ -197,9 +227,25 @@ class Options:
         drift = self.drift
         if self.lease_reads:
             drift = round(drift * 0.04 / 0.3, 4)
-        elif self.holders and drift > DRIFT_ASSUMED and chance < _ALIKE:
+        elif (self.holders or self.jobs) and drift > DRIFT_ASSUMED and chance < _ALIKE:
             drift = round(drift * DRIFT_ASSUMED / 0.3, 4)
         return dataclasses.replace(self, drift=drift, clock_jumps=0.0 if self.lease_reads else self.clock_jumps)
+
+    @property
+    def disposable(self) -> bool:
+        """Whether members may never come back, so that they give up their votes when they stop."""
+        return self.in_memory or (self.ephemeral and self.start == "expect")
+
+    @property
+    def fast(self) -> bool:
+        """Whether a commit takes a small part of an election timeout, so that tight time limits apply."""
+        step_s = self.delay_s + self.jitter_s + self.turn_s + self.write_s
+        return 30 * step_s <= self.heartbeat_s * self.election_heartbeats and self.inflight_messages_max > 2
+
+    @property
+    def undisturbed(self) -> bool:
+        """Whether nothing but graceful shutdowns happens to a fast cluster. Then no loss of the quorum is excused."""
+        return self.fast and self.outage == "none" and not any(getattr(self, name) for name in _DISTURBANCES)
 
     def settings(self) -> Settings:
         """Return the settings of the peers."""
@@ -214,9 +260,10 @@ class Options:
             value_bytes_max=512,
             key_bytes_max=128,
             control_socket="",
-            founding_timeout_s=4.0,
+            founding_timeout_s=self.founding_timeout_s if self.start == "expect" else 4.0,
+            backup_interval_s=1.0,
+            backup_bytes_per_s=self.backup_bytes_per_s,
             voters_max=self.voters_max,
-            recover_quorum=False,  # the oracle allows no committed entry to be lost
             memory_member_remove_after_s=self.remove_after_s or 45.0,
             member_remove_after_s=self.remove_after_s or None,
             command_bytes_max=2048,
@@ -243,7 +290,8 @@ class Options:
             if name not in FIELDS:
                 raise ValueError(f"there is no option {name!r}: the options are {', '.join(FIELDS)}")
             changes[name] = _read(name, text, type(getattr(self, name)))
-        return dataclasses.replace(self, **changes)
+        base = self if changes.get("focus", self.focus) == self.focus else Options.draw(self.seed, changes["focus"])
+        return dataclasses.replace(base, **changes)
 
     def traceable(self) -> Options:
         """Return these options without anything that a trace cannot contain.
@@ -252,11 +300,13 @@ class Options:
         """
         without = (
             *["duplication", "snapshots", "absences", "remove_after_s", "late_starts", "in_memory", "workers"],
+            *["ambushes", "straggler", "backup", "jobs", "own_timing"],
             *FAULT_GROUPS[1],
             *FAULT_GROUPS[2],
         )
         return dataclasses.replace(
-            self.with_values(dict.fromkeys(without, "0")),
+            self.with_values(dict.fromkeys(without, "0") | {"focus": "none"}),
+            outage="none",
             plain=True,
             start="members",
             disaster="none",
@@ -278,7 +328,7 @@ class Options:
 
     def differences(self) -> dict[str, str]:
         """Return the options that differ from those of the seed, as text."""
-        drawn = Options.draw(self.seed)
+        drawn = dataclasses.replace(Options.draw(self.seed, self.focus), focus=focus_of(self.seed))
         return {name: str(getattr(self, name)) for name in FIELDS if getattr(self, name) != getattr(drawn, name)}
 
     def simpler(self) -> Iterator[Options]:
@@ -288,10 +338,12 @@ class Options:
             smaller = {name: type(getattr(self, name))(0) for name in faults if getattr(self, name)}
             if smaller:
                 yield replace(self, **smaller)
+        if self.outage != "none":
+            yield replace(self, outage="none")
         if self.chaos_s > 2:
             yield replace(self, chaos_s=round(self.chaos_s / 2, 2))
             yield replace(self, chaos_s=round(self.chaos_s * 0.8, 2))
-        for name in ("clients", "watchers", "holders", "spares", "users", "workers", "keys"):
+        for name in ("clients", "watchers", "holders", "spares", "users", "jobs", "workers", "keys"):
             least = int(name in ("clients", "keys"))
             value = getattr(self, name)
             if value > least:
@@ -311,16 +363,16 @@ _SLOW_TRANSFERS: Final[dict[str, Any]] = {
 }
 _SHARES: Final = (
     *("reads", "give_up", "settle", "compactions", "late", "loss", "duplication"),
-    *("drift", "moves", "late_starts", "busy"),
+    *("drift", "moves", "late_starts", "busy", "ambushes"),
 )
 """Options between 0 and 1. All other floats are rates or times."""
-_MAY_BE_NONE: Final = frozenset({"spares", "clients", "watchers", "holders", "users", "workers"})
+_MAY_BE_NONE: Final = frozenset({"spares", "clients", "watchers", "holders", "users", "jobs", "workers"})
 _TRUTHS: Final = {"1": True, "true": True, "yes": True, "0": False, "false": False, "no": False}
 
 
 def _read(name: str, text: str, kind: type) -> str | bool | int | float:
     if kind is str:
-        if text not in _CHOICES.get(name, (text,)):
+        if name in _CHOICES and not set(text.split("+") if name == "disaster" else [text]).issubset(_CHOICES[name]):
             raise ValueError(f"{name} is one of {', '.join(_CHOICES[name])}, not {text!r}")
         return text
     if kind is bool:
@@ -341,8 +393,11 @@ def _read(name: str, text: str, kind: type) -> str | bool | int | float:
 
 _KINDS: Final = (
     ("partitions", "one_way", "bridges", "flaps", "depositions", "resets", "rejections", "absences"),
-    ("crashes", "cuts_in_writes", "stops"),
-    ("full_disks", "hanging_disks", "failing_syncs", "failing_writes", "bit_flips", "lost_disks", "old_disks"),
+    ("crashes", "cuts_in_writes", "stops", "deploys"),
+    (
+        *("full_disks", "hanging_disks", "failing_syncs", "failing_writes", "bit_flips"),
+        *("lost_disks", "old_disks", "late_mounts"),
+    ),
     ("changes", "transfers", "snapshots"),
     ("stalls", "clock_jumps"),
 )
@@ -351,6 +406,12 @@ RATES: Final = tuple(name for kind in _KINDS for name in kind)
 _OTHERS: Final = (
     *("loss", "duplication", "reorder", "late", "drift", "give_up", "settle", "compactions", "own_limits"),
     *("busy", "old_peers", "lease_reads", "apply_look_s", "moves", "late_starts", "name_age_s", "remove_after_s"),
+    *("ambushes", "straggler", "own_timing", "backup"),
+)
+_DISTURBANCES: Final = (
+    *(name for name in RATES if name not in ("stops", "deploys", "snapshots")),
+    *("loss", "duplication", "reorder", "late", "drift", "late_starts", "moves", "busy"),
+    *("ambushes", "straggler", "old_peers", "own_limits", "own_timing"),
 )
 FAULT_GROUPS: Final = (*_KINDS, *((name,) for name in (*_OTHERS, *RATES)))
 FIELDS: Final = tuple(field.name for field in dataclasses.fields(Options) if field.name != "seed")

@@ -1,15 +1,16 @@
 """The invariants of a whole cluster, checked at every event: those of cores, disks, machines and clients.
 
 docs/reliability.md lists them all. Those of the cores are in ``replikv/raft/invariants.py``, those of elections in
-``mandates.py``, those of leases in ``tenures.py``.
+``mandates.py``, those of leases in ``tenures.py`` and ``read_leases.py``, and those of membership in ``rules.py``.
 """
 
 from __future__ import annotations
 
+import collections
 import itertools
 import math
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from replikv.errors import CompactedError
@@ -18,9 +19,9 @@ from replikv.machine.envelope import HEADER, HEADER_BYTES, CommandKind, Status
 from replikv.machine.keyspace import Changes
 from replikv.machine.record import HEAD
 from replikv.peer.driver import Driver
-from replikv.peer.membership.admission import SILENT, STORAGE
+from replikv.peer.membership.admission import SILENT
 from replikv.raft.entries import Entry, EntryKind, SnapshotMetadata
-from replikv.raft.membership import Membership, MembershipChange
+from replikv.raft.membership import ChangeKind, Membership, MembershipChange
 from replikv.raft.messages import AppendEntriesResponse, Message, RequestVote, RequestVoteResponse
 from replikv.raft.roles import Role
 from replikv.raft.stable import MemoryStorage
@@ -29,6 +30,7 @@ from replikv.testing import linearizability
 from replikv.testing.simulator.disks import Mount
 from replikv.testing.simulator.machines import Machines
 from replikv.testing.simulator.mandates import Mandates
+from replikv.testing.simulator.read_leases import ReadLeases
 from replikv.testing.simulator.tenures import Tenures
 from replikv.testing.simulator.world import World, broken
 from replikv.testing.watch_validation import WatchStream
@@ -60,7 +62,10 @@ class Node:
         self.revision = 0
         """The revision up to which its changes are checked."""
         self.digested_index = -1
-        self.changed_index = 0
+        self.committed_before = 0
+        """The cluster's commit index when it began."""
+        self.ticks = 0
+        """Its driver's ticks as of the last turn."""
         self.led = (0, 0)
         """The last term in which it was the leader, and its commit index then."""
 
@@ -74,6 +79,13 @@ class Oracle:
         self.closed = False
         """Whether the checks have ended."""
         self.tenures = Tenures(world)
+        self.read_leases = ReadLeases(world)
+        self.listeners: list[Callable[[int, Changes | None], None]] = []
+        """Called with each new revision and its changes, which are None if they were compacted unseen."""
+        self.removed: dict[str, bool] = {}
+        """Node id whose last committed change is a removal -> whether that was for silence."""
+        self.led_at: dict[str, float] = collections.defaultdict(lambda: -math.inf)
+        """Incarnation -> when it last heard from a leader, or led. Also kept after the checks have ended."""
         self.moments = itertools.count(1)
         """The clock of the history: it counts the calls and returns of clients."""
         self.history: list[linearizability.Operation] = []
@@ -126,12 +138,31 @@ class Oracle:
             self.core.replaced(node.node_id)
         self.core.restarted(node.node_id)
         self.observe(node)
+        self._check_bindings(node)
+        node.committed_before = self.committed_index
 
-    def reverted(self, node: Node, term: int) -> None:
+    def _check_bindings(self, node: Node) -> None:
+        """Check that a peer knows the incarnations in its log from its start: it may vote before it applies them."""
+        image, bound = node.image, dict[str, str]()
+        for entry in image.entries(image.snapshot().index + 1, image.last_index() + 1):
+            if entry.kind == EntryKind.MEMBERSHIP:
+                bound |= {
+                    one.node_id: one.incarnation
+                    for one in MembershipChange.decode(entry.data).changes
+                    if one.incarnation
+                }
+                self.world.counts["starts with an uncommitted membership change"] += (
+                    entry.index > image.hard_state.commit
+                )
+        for node_id, incarnation in bound.items():
+            if node.driver.admission.known_incarnation(node_id) != incarnation:
+                broken("lost disks do not vote", f"{node.node_id} ignores the incarnation of {node_id} in its log")
+
+    def reverted(self, incarnation: str, node_id: str, term: int) -> None:
         """Record that a disk went back in time."""
-        self.lost.add(node.incarnation)
-        self._forgetful[node.incarnation] = max(term, self._forgetful.get(node.incarnation, 0))  # it may happen twice
-        self.core.replaced(node.node_id)
+        self.lost.add(incarnation)
+        self._forgetful[incarnation] = max(term, self._forgetful.get(incarnation, 0))  # it may happen twice
+        self.core.replaced(node_id)
 
     def holds(self, node_id: str, index: int, term: int) -> bool:
         """Return whether a node has made an entry durable."""
@@ -140,21 +171,21 @@ class Oracle:
             for log in self._logs.get(node_id, {}).values()
         )
 
-    def can_decide(self, membership: Membership, without: str | None = None) -> bool:
-        """Return whether a majority of the voters has not lost its data, if this incarnation loses its own."""
-        gone = self.lost | {without}
+    def can_decide(self, membership: Membership, *without: str) -> bool:
+        """Return whether a majority of the voters has not lost its data, if these incarnations lose their own."""
+        gone = self.lost.union(without)
         for voters in filter(None, (membership.voters, membership.outgoing)):
             bound = [membership.members[one].incarnation or next(iter(self._logs.get(one, ())), "") for one in voters]
             if 2 * sum(incarnation not in gone for incarnation in bound) <= len(voters):
                 return False
         return True
 
-    def has_majority(self, without: str | None = None) -> bool:
+    def has_majority(self, *without: str) -> bool:
         """Return :meth:`can_decide` for each membership that a voter with data may go by."""
         intact = [node for node in self.nodes.values() if node.incarnation not in self.lost]
         voters = [node for node in intact if self.membership.is_voter(node.node_id) or not self.memberships]
         return all(
-            self.can_decide(one, without) for one in (self.membership, *(node.raft.membership for node in voters))
+            self.can_decide(one, *without) for one in (self.membership, *(node.raft.membership for node in voters))
         )
 
     def can_spare(self, node: Node | None) -> bool:
@@ -165,11 +196,19 @@ class Oracle:
         if record is None or record.incarnation != node.incarnation:
             return False
         members = [self.nodes.get(node_id) for node_id in self.membership.ids]
-        known = all(
-            one and (one.durable.hard_state.commit >= record.bound_index or one.incarnation in self.lost)
-            for one in members
-        )
-        return known and self.has_majority(node.incarnation)
+        waits = self.world.options.start == "both"  # then an empty peer gets no vote from another empty one
+
+        def knows(one: Node | None) -> bool:
+            if waits and (one is None or not one.durable.last_index()):
+                return True
+            return bool(one and (one.durable.hard_state.commit >= record.bound_index or one.incarnation in self.lost))
+
+        return all(map(knows, members)) and self.has_majority(node.incarnation)
+
+    def is_member(self, node: Node) -> bool:
+        """Return whether the newest membership binds the node's incarnation."""
+        record = self.membership.members.get(node.node_id)
+        return record is not None and record.incarnation == node.incarnation
 
     def _check_cluster(self, node: Node) -> None:
         """Check that all nodes that commit entries belong to one cluster."""
@@ -193,27 +232,6 @@ class Oracle:
         ):
             broken("lost disks do not vote", f"{node.node_id} votes or acknowledges with another disk than its own")
 
-    def _check_removals(self, node: Node) -> None:
-        """Check the removals for silence in the change that a leader has just proposed."""
-        raft, driver, settings = node.raft, node.driver, node.driver.settings
-        index = node.changed_index = raft.pending_membership_index
-        if index <= raft.log.applied:
-            return
-        (entry,) = raft.log.slice(index, index + 1)
-        if entry.kind != EntryKind.MEMBERSHIP or entry.term != raft.term:
-            return
-        for change in MembershipChange.decode(entry.data).changes:
-            if SILENT in (change.attributes or {}):
-                has_disk = STORAGE not in raft.membership.members[change.node_id].attributes
-                limit_s = settings.member_remove_after_s if has_disk else settings.memory_member_remove_after_s
-                ticks = driver.ticks - driver.voter_manager.heard.get(change.node_id, 0)
-                needed = has_disk and change.node_id in raft.membership.voters and len(raft.membership.voters) <= 3
-                if needed or ticks * settings.heartbeat_interval_s < (limit_s or math.inf):
-                    broken(
-                        "removed for a reason",
-                        f"{change.node_id} is removed after {ticks} ticks, of {describe(raft.membership)}",
-                    )
-
     # -- consensus -----------------------------------------------------------------------------------------------------
 
     def _is_bound(self, node: Node) -> bool:
@@ -223,6 +241,9 @@ class Oracle:
     def sending(self, node: Node, message: Message) -> None:
         """Check a message."""
         self.core.note_vote(message)
+        if node.volume is not None and node.volume.condemned == node.incarnation:
+            broken("old disks do not vote", f"{node.node_id} takes part again with a disk that it marked as outdated")
+        self.read_leases.sending(message)
         if self._is_bound(node):
             if isinstance(message, RequestVote):
                 self.observe(node)
@@ -233,7 +254,7 @@ class Oracle:
     def observe(self, node: Node) -> None:
         """Check a core and its commit index."""
         raft = node.raft
-        if node.driver.outdated and node.incarnation not in self.lost:
+        if node.driver.outdated and node.incarnation not in self.lost and self.is_member(node):
             broken("no false alarm", f"{node.node_id} takes its disk for an old one, but it has lost nothing")
         if raft.log.committed:
             self._check_cluster(node)
@@ -248,8 +269,11 @@ class Oracle:
     def after_turn(self, node: Node) -> None:
         """Check a node after a turn."""
         self.observe(node)
-        if node.raft.role is Role.LEADER and node.changed_index != node.raft.pending_membership_index:
-            self._check_removals(node)
+        if node.raft.role is Role.LEADER:
+            self.read_leases.check(node.run, node.driver)
+            if node.ticks != node.driver.ticks and node.raft.term == max(one.raft.term for one in self.nodes.values()):
+                self.tenures.compare_deadlines(node.run, node.driver)
+        node.ticks = node.driver.ticks
         self.core.observe_heard(node.raft, node.driver.ticks, node.driver.voter_manager.heard)
         log = node.raft.log
         applied, durable = node.driver.applier.index, node.durable.last_index()
@@ -259,6 +283,13 @@ class Oracle:
                 f"{node.node_id} has applied {applied}, but its commit index is {log.committed}, and {durable} is on"
                 " its disk",
             )
+        admission = node.driver.admission
+        if admission.applied_index != applied or not (
+            node.raft.log.unstable.snapshot
+            or admission.membership is node.raft.membership
+            or admission.membership == node.raft.membership
+        ):
+            broken("one configuration", f"{node.node_id} admits peers by other members than those at entry {applied}")
         if node.volume is not None:
             node.volume.snapshot_index = node.image.snapshot().index
         self._compare_digest(node)
@@ -301,6 +332,11 @@ class Oracle:
             if entry.index != expected:
                 broken("applied in order", f"{node.node_id} applies {entry.index}, but {expected} is next")
             expected += 1
+            if entry.kind == EntryKind.MEMBERSHIP and entry.index > max(self.memberships, default=0):
+                for change in MembershipChange.decode(entry.data).changes:
+                    self.removed.pop(change.node_id, None)
+                    if change.kind is ChangeKind.REMOVE:
+                        self.removed[change.node_id] = SILENT in (change.attributes or {})
 
     # -- machines ------------------------------------------------------------------------------------------------------
 
@@ -365,6 +401,8 @@ class Oracle:
             self.changes |= dict.fromkeys(range(self.revision + 1, keyspace.revision + 1))
             self.map, self.revision = dict(keyspace.scan()), keyspace.revision
             self.world.counts["changes compacted unseen"] += 1
+            for listener in self.listeners:
+                listener(self.revision, None)
         node.revision = keyspace.revision
 
     def _note_change(self, node: Node, revision: int, changes: Changes) -> None:
@@ -389,12 +427,16 @@ class Oracle:
         self.changes[revision] = changes
         self.revision = revision
         self.world.counts["revisions"] += 1
+        for listener in self.listeners:
+            listener(revision, changes)
 
     def snapshot_seen(self, node: Node, metadata: SnapshotMetadata, digest: bytes) -> None:
         """Check the digest of a snapshot that a node has taken."""
         self.world.counts["snapshots taken"] += 1
         if self._snapshots.setdefault(metadata.index, digest) != digest:
             broken("equal snapshots", f"{node.node_id} has another state at {metadata.index} than others")
+        if not self.core.is_membership_at(metadata.index, metadata.membership):
+            broken("equal snapshots", f"the snapshot of {node.node_id} at {metadata.index} has the wrong members")
 
     def _compare_digest(self, node: Node) -> None:
         applier = node.driver.applier

@@ -16,15 +16,15 @@ from replikv.machine.base import StateMachine
 from replikv.machine.cluster_settings import Versions
 from replikv.machine.replica import Replica
 from replikv.peer.driver import Driver
-from replikv.peer.lease_clock import LeaseClock
+from replikv.peer.membership.admission import is_permanent_learner
 from replikv.peer.system import SYSTEM, System
 from replikv.raft.node import RawNode
 from replikv.storage.base import Storage
 from replikv.testing.simulator.disks import CheckedStorage, Mount, Notes, Volume, Writer
 from replikv.testing.simulator.observers import ObservedApplier, ObservedTaker, Observer
-from replikv.testing.simulator.oracle import Node, Oracle
+from replikv.testing.simulator.oracle import Node, Oracle, describe
 from replikv.testing.simulator.runs import Run
-from replikv.testing.simulator.world import Computer
+from replikv.testing.simulator.world import Computer, broken
 from replikv.threads import SIMULATED_WAIT
 
 __all__ = ["Process"]
@@ -43,7 +43,11 @@ class Process(Run):
         self.nodes: dict[str, Node] = {}
         """Its peers: with workers, it may have two."""
         self.old = old
-        self._oracle = oracle
+        self.oracle = oracle
+        self.busy = computer.random.random() < self.world.options.busy
+        """Whether its application computes all the time."""
+        self.stopping = False
+        """Whether it was told to shut down."""
         self._core = core
         self._stopping = trio.CancelScope()
         self._application: trio.Nursery | None = None
@@ -54,13 +58,27 @@ class Process(Run):
         return self._application is not None and not self.over
 
     @property
+    def ready(self) -> bool:
+        """What a readiness probe would say, which is also checked. A paused process does not answer."""
+        peer = self.cluster._peer
+        if not self.is_open or self.stalled or self.stopping or peer is None or not peer.ready:
+            return False
+        membership = peer._alive.admission.membership
+        node_id = peer._host_peer.node_id if peer._host_peer else peer.node_id
+        record = membership.members.get(node_id)
+        waits = node_id in membership.learners and len(membership.voters) < peer.settings.voters_max
+        if record is None or membership.joint or (waits and not is_permanent_learner(record.attributes)):
+            broken("ready means ready", f"{self.name} is ready before {node_id} votes: {describe(membership)}")
+        return True
+
+    @property
     def node(self) -> Node:
         """The peer that the application uses. That of a worker has the longer name."""
         return self.nodes[max(self.nodes)]
 
     async def main(self) -> None:
         """Run the cluster until it fails or is stopped."""
-        SIMULATED_WAIT.set(lambda: trio.sleep(self.mount.delay_s()))  # noqa: ASYNC105
+        SIMULATED_WAIT.set(self.mount.wait)
         SYSTEM.set(self._system())
         with self._stopping:
             async with self.cluster, trio.open_nursery() as nursery:
@@ -72,6 +90,7 @@ class Process(Run):
 
     def stop(self) -> None:
         """End the process in good order, as SIGTERM does."""
+        self.stopping = True
         self.do(self._stopping.cancel)
 
     def spawn(self, task: Callable[[Process], Awaitable[object]], then: Callable[[], None] = lambda: None) -> None:
@@ -109,8 +128,7 @@ class Process(Run):
             persister=partial(Writer, mount),
             applier=ObservedApplier,
             taker=ObservedTaker,
-            clock=_Clock,
-            cpu_s=self.current_time if random.random() < self.world.options.busy else lambda: 0.0,
+            cpu_s=self.current_time if self.busy else lambda: 0.0,
             observer=self._observer,
         )
 
@@ -121,11 +139,5 @@ class Process(Run):
         return replica
 
     def _observer(self, driver: Driver, storage: Storage) -> Observer:
-        observer = self.nodes[driver.node_id] = Observer(self._oracle, self.mount, driver, storage)
+        observer = self.nodes[driver.node_id] = Observer(self.oracle, self.mount, driver, storage)
         return observer
-
-
-class _Clock(LeaseClock):
-    def now(self) -> float:
-        """A simulated machine does not sleep."""
-        return trio.current_time() / self._tick_s

@@ -63,13 +63,19 @@ class User(Actor):
             tenure = BlockTenure(process, claim.lease)
             try:
                 if tenure.believed():
-                    tenures.believed(tenure)
                     tenures.acquired(name, tenure, claim.token)
                     self.world.counts[f"blocks of a {name}"] += 1
                 await trio.sleep(self.random.expovariate(1 / self._ttl_s))
+                if not claim.lease.remaining_s:
+                    await trio.sleep(0.01)
+                    broken("holders stop in time", f"the block of {process.name} goes on without its lease")
                 if written := await cluster.store.txn([claim.fence], [Put(f"f{name}", claim.token)]):
                     tenures.wrote(name, claim.token, written.revision)
             finally:
+                with trio.CancelScope(shield=True):
+                    await trio.sleep(self.random.choice((0.0, 0.1)))  # a cleanup, which the revocation has to wait for
+                if tenures.was_revoked(claim.lease.id) and not process.over:
+                    broken("holders stop in time", f"the lease of {process.name} was revoked while its block ran")
                 tenure.over = True
 
     async def _use_queue(self, process: Process) -> None:

@@ -1,6 +1,7 @@
 """One run: a pure function of its options.
 
-Faults, then calm, then the checks of all records, then a disaster. No thread and no wall clock takes part.
+Faults, then perhaps the outage of a minority, then calm, then the checks of all records, then a disaster. No
+thread and no wall clock takes part.
 """
 
 from __future__ import annotations
@@ -8,24 +9,36 @@ from __future__ import annotations
 import collections
 import contextlib
 import dataclasses
+import datetime
+import types
+import uuid
 from collections.abc import Iterator
 from typing import Final
 
+from replikv.leadership import candidates
 from replikv.logs import Logger
 from replikv.machine.values import decode_value
-from replikv.peer import health, pulse
-from replikv.peer.snapshots import receiving
+from replikv.peer import health, lease_clock, pulse
+from replikv.peer.membership import seeding
+from replikv.peer.snapshots import backup, continuous, receiving
+from replikv.recipes import runs, schedule
+from replikv.storage import backups, generations
 from replikv.testing.linearizability import Operation, check, check_revisions
 from replikv.testing.simulator.chaos import Chaos
 from replikv.testing.simulator.clients import Client
-from replikv.testing.simulator.disasters import Disasters
 from replikv.testing.simulator.holders import Holder
-from replikv.testing.simulator.host import Site
+from replikv.testing.simulator.host import Host, Site
+from replikv.testing.simulator.jobs import LATE_S
 from replikv.testing.simulator.network import Network
 from replikv.testing.simulator.options import Options
 from replikv.testing.simulator.oracle import Node, describe
+from replikv.testing.simulator.outages import Outage
 from replikv.testing.simulator.patching import Patch
+from replikv.testing.simulator.process import Process
+from replikv.testing.simulator.reach import COUNTED_EVENTS
 from replikv.testing.simulator.recipes import Ledger, User
+from replikv.testing.simulator.recoveries import Recoveries, check_recovery
+from replikv.testing.simulator.rules import Rules
 from replikv.testing.simulator.runs import Run, hosting
 from replikv.testing.simulator.watchers import Watcher, history_of
 from replikv.testing.simulator.world import BrokenInvariantError, World, broken
@@ -38,20 +51,15 @@ EVERYTHING: Final = "everything"
 
 _CHECK_S: Final = 60.0
 """Limit for each linearizability check, on the wall clock. Nothing else in a run depends on the wall clock."""
+_WARM_UP_S: Final = 5.0
 _QUIET_S: Final = 1.5
 _WAITING_MAX: Final = 200_000
 """Events that wait. If frames multiply, simulated time hardly advances, and a run would never end. A sound leader can
 reach 256 * 256 for a follower: where frames overtake each other, each answer to a full window may cause another one."""
-_COUNTED: Final = {
-    "joined": "peers joined",
-    "rejoining cluster": "peers that join again",
-    "disk went back in time": "old disks noticed",
-    "removing silent members": "removals of silent members",
-    "snapshot installed": "snapshots received",
-    "snapshot interrupted": "snapshots that broke off",
-    "founding a cluster": "clusters founded by expect",
-}
-"""Log events of the peers -> their counters."""
+
+
+class _RecoveredError(Exception):
+    """The faults have destroyed a majority, and a survivor rightly restarts the log. The invariants end here."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -85,6 +93,8 @@ class Simulation(World):
         self.oracle = site.oracle
         self._sites = [site]
         self._ledger = Ledger()
+        self._rules = Rules(self)
+        self._chaos: Chaos | None = None
         self.clients = [Client(site, f"c{number + 1}") for number in range(options.clients)]
         self.watchers = [Watcher(site, f"w{number + 1}") for number in range(options.watchers)]
         for number in range(options.holders):
@@ -99,16 +109,21 @@ class Simulation(World):
 
     def run(self) -> None:
         """Run with faults, then without, then check the results. Raises an exception for any violation."""
-        with self.running():
-            chaos = Chaos(self.site)
+        with self.running(), contextlib.suppress(_RecoveredError):
+            chaos = self._chaos = Chaos(self.site)
+            if self.options.warm:
+                self.advance_until(lambda: all(host.ready for host in self.site.first), _WARM_UP_S)
+            chaos.begin()
             self.advance(self.options.chaos_s)
             chaos.end()
+            if self.options.outage != "none":
+                Outage(chaos).run()
             recovered = self.recover()
             self._judge(recovered)
             self.oracle.closed = True
-            if recovered and (name := self.options.disaster) != "none":
+            for name in self.options.disaster.split("+") if recovered and self.options.disaster != "none" else ():
                 self.log(f"disaster: {name}")
-                self.counts[f"disasters: {name}"] += getattr(Disasters(self._sites), name)()
+                self.counts[f"disasters: {name}"] += getattr(Recoveries(self._sites), name)()
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
@@ -121,10 +136,15 @@ class Simulation(World):
                 self.fail(error)
             if event.startswith("malformed"):  # a new attempt would hide the cause
                 self.fail(BrokenInvariantError(f"sound frames: {Run.current.name} logs {event} {fields}"))
-            if event in _COUNTED:
-                self.counts[_COUNTED[event]] += 1
+            if event in COUNTED_EVENTS:
+                self.counts[COUNTED_EVENTS[event]] += 1
             if self.with_transcript:
                 self.log(f"{Run.current.name} logs {event} {fields}")
+            if isinstance(Run.current, Process):
+                try:
+                    self._logged(Run.current, event)
+                except Exception as exc:
+                    self.fail(exc)
 
         with hosting(self), Patch() as patch:
             patch.set(Logger, "_write", write)
@@ -133,6 +153,8 @@ class Simulation(World):
             # Diagnoses compare real clocks, which must not show in a run.
             patch.set(pulse.Pulse, "watched", lambda *_: contextlib.nullcontext())
             patch.set(health, "wall_offset_s", lambda: 0.0)
+            self._replace_wall_clock(patch)
+            self._rules.install(patch)
             try:
                 yield
             finally:
@@ -140,6 +162,47 @@ class Simulation(World):
                 for process in [one for site in self._sites for host in site.hosts for one in host.processes.values()]:
                     process.mount.close()
                     process.finish()
+
+    def _logged(self, process: Process, event: str) -> None:
+        host = process.computer
+        assert isinstance(host, Host)
+        if event == "recovering the quorum":
+            check_recovery(host.site, process.nodes[host.node_id])
+            if not process.oracle.closed:
+                self._excuse_lost_majority()
+                raise _RecoveredError
+        elif not process.oracle.closed:
+            self._rules.logged(process, event)
+            if self._chaos is not None:
+                self._chaos.logged(host, event)
+
+    def _excuse_lost_majority(self) -> None:
+        if self.options.undisturbed:
+            broken(
+                "graceful shutdown", f"graceful shutdowns have cost the quorum of {describe(self.oracle.membership)}"
+            )
+        self.counts["majorities lost for good"] += 1
+
+    def _replace_wall_clock(self, patch: Patch) -> None:
+        """Derive the time of day and the random names of backups and jobs from the seed."""
+        random = self.random("names")
+
+        def time_of_day() -> float:
+            assert Run.current is not None
+            return Run.current.computer.time_of_day()
+
+        def now(zone: datetime.tzinfo) -> datetime.datetime:
+            return datetime.datetime.fromtimestamp(time_of_day(), zone)
+
+        for module in (backup, continuous, generations):
+            patch.set(module, "datetime", types.SimpleNamespace(now=now, strptime=datetime.datetime.strptime))
+        for module in (backups, continuous, runs):
+            patch.set(module, "uuid", types.SimpleNamespace(uuid4=lambda: uuid.UUID(int=random.getrandbits(128))))
+        for module in (health, seeding):
+            patch.set(module, "time", types.SimpleNamespace(time=time_of_day))
+        patch.set(lease_clock, "asleep_s", lambda: Run.current.computer.asleep_s if Run.current else 0.0)
+        patch.set(schedule, "time_of_day", time_of_day)
+        patch.set(schedule, "LATE_S", LATE_S)
 
     def recover(self) -> bool:
         """Check that everything works again within a time limit; False if the faults have destroyed a majority."""
@@ -158,19 +221,30 @@ class Simulation(World):
             reason = "there is no leader" if leader is None else self._unwell(leader, answered, committed)
             if leader is None and not self.oracle.has_majority():
                 if all(host.complaints() for host in self.site.hosts if host.processes):
-                    self.counts["majorities lost for good"] += 1
+                    self._excuse_lost_majority()
                     return False
                 reason = "the majority is lost, and doctor() does not say so everywhere"
+            if reason is None and (job := self.site.jobs.idle(began)):
+                reason = f"the job {job} has not run"
             if leader is None or reason is not None:
                 continue
-            if not leader.replica.map.leases.table:
+            if not (abandoned := self._abandoned_leases(leader)):
                 self.counts["seconds to recover"] += round(self.now - began)
                 return True
             well = max(well, (leader.raft.term, self.now), key=lambda since: since[0])
-            reason = f"lease {min(leader.replica.map.leases.table)} has not expired, although it has no holder"
+            reason = f"lease {min(abandoned)} has not expired, although it has no holder"
             if self.now > well[1] + lease_bound_s:
                 break
         return broken("liveness", f"{self.now - began:.1f} s after the last fault: {reason}")
+
+    def _abandoned_leases(self, node: Node) -> set[int]:
+        """Return the leases of a replica, except those of jobs: all other holders stop when the faults end."""
+        leases = node.replica.map.leases.table.keys()
+        keys = (key for key, _ in node.replica.keyspace.scan() if key.startswith(candidates("job j")[:-1]))
+        held = {
+            lease for process in self.site.processes() for lease in process.cluster._open_peer().lease_blocks.running
+        }
+        return leases - ({int(key.rpartition("/")[2], 16) for key in keys} & held)
 
     def _unwell(self, leader: Node, answered: dict[str, int], committed: int) -> str | None:
         """Return what does not work yet, or None."""
@@ -189,6 +263,11 @@ class Simulation(World):
                     return f"{node.node_id} lags behind: {host.complaints()}"
                 if not record.address.startswith(host.address.partition(":")[0]) or not node.driver.admission.origin:
                     return f"the address or the origin of {node.node_id} is not recorded"
+            if host.wanted and not host.ready:
+                return f"{host.name} is not ready: {host.complaints()}"
+        gone = membership.ids - {node.node_id for node in self.oracle.running()}
+        if gone and self.options.remove_after_s and self.options.disposable:
+            return f"{min(gone)} is gone, and has not been removed"
         unanswered = (client.name for client in self.clients if client.answered <= answered[client.name])
         return next((f"{name} has got no answer" for name in unanswered), None)
 
@@ -212,7 +291,7 @@ class Simulation(World):
         if recovered:
             newest = max(self.site.processes(), key=lambda process: process.node.replica.position)
             self._judge_increments(history, newest.node)
-            if not newest.node.replica.map.leases.table:
+            if not self._abandoned_leases(newest.node):
                 newest.do(self._ledger.judge, newest.cluster.store)
         verdict = check(history, timeout_s=_CHECK_S)
         if verdict.outcome == "violation":

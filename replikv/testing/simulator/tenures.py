@@ -6,17 +6,20 @@ leases last                  only its holder ends a lease before its time, on an
 ended leases are over        no holder gets a positive answer about a lease that had ended before the question
 holders stop in time         when a leader has ended a lease, its holder no longer relies on it; a holder relies on nine
                              tenths of the lease time, on its own clock
+leases end                   the leader has a timer for each lease, or is revoking it
+holders count less           a holder's deadline precedes the leader's, by a tenth of the TTL if clocks are exact
 lock exclusivity             at most one holder relies on a lock at a time
 tokens grow                  each holder of a lock has a greater token than the previous one
 fenced writes                writes with a lock's token take effect in the order of the tokens
 ===========================  ========================================================================================
 
-The third and the fourth need clock rates that differ by less than a tenth. The first is computed for the fastest
-possible clock.
+"Holders stop in time", "holders count less" and "lock exclusivity" need clock rates that differ by less than a tenth.
+"Leases last" is computed for the fastest possible clock.
 """
 
 from __future__ import annotations
 
+from replikv.peer.driver import Driver
 from replikv.store.leases import Lease
 from replikv.testing.simulator.options import DRIFT_ASSUMED
 from replikv.testing.simulator.runs import Run
@@ -92,20 +95,46 @@ class Tenures:
         self.world.counts["leases expired" if by_leader else "leases revoked"] += 1
         if by_leader:
             self._check_lasted(lease, now)
-            if lease in self._tenures:
-                self.believed(self._tenures[lease])
+        if (tenure := self._tenures.pop(lease, None)) is not None:
+            self.believed(tenure)
+
+    def was_revoked(self, lease: int) -> bool:
+        """Return whether a client has ended the lease, and not the leader."""
+        return not self._ended.get(lease, (0.0, True))[1]
 
     def believed(self, tenure: Tenure) -> None:
         """Record that a holder relies on a lease."""
-        self._tenures[tenure.lease] = tenure
-        ended = self._ended.get(tenure.lease)
-        if ended is not None and ended[1] and self._clocks_agree and tenure.believed():
+        if (ended := self._ended.get(tenure.lease)) is None:
+            self._tenures[tenure.lease] = tenure
+        elif self._clocks_agree and tenure.believed():
             broken(
                 "holders stop in time",
                 f"{tenure.process.name} relies on lease {tenure.lease} for another"
                 f" {tenure.expires - tenure.process.current_time():.3f} s on its clock, but it ended at"
                 f" {ended[0]:.3f}",
             )
+
+    def compare_deadlines(self, leader: Run, driver: Driver) -> None:
+        """Check the deadlines of the newest leader, which has just ticked, and those of the holders against them."""
+        server, leases = driver.lease_messages.lease_server, driver.replica.map.leases
+        deadlines, number_of = server._deadlines, leases.number_of
+        log = driver.node.raft.log
+        ending = server._proposed.keys() if server._revocations or log.applied < log.last_index() else set()
+        tracked = {number for _, number in server._heap} | ending
+        for lease, ttl_ms in leases.table.items():
+            if ttl_ms and number_of(lease) <= server._newest and number_of(lease) not in tracked:
+                broken("leases end", f"{leader.name} neither has a timer for lease {lease} nor is revoking it")
+        for lease, tenure in self._tenures.items() if self._clocks_agree else ():
+            if (deadline := deadlines.get(number_of(lease))) is not None and tenure.believed():
+                granted_s = (deadline - leader.current_time()) / leader.computer.rate
+                counted_s = (tenure.expires - tenure.process.current_time()) / tenure.process.computer.rate
+                margin_s = 0.0 if self.world.options.drift else tenure.ttl_s / 10
+                if counted_s + margin_s > granted_s + 1e-6:
+                    broken(
+                        "holders count less",
+                        f"{tenure.process.name} relies on lease {lease} for another {counted_s:.3f} s, and the leader"
+                        f" {leader.name} grants {granted_s:.3f} s",
+                    )
 
     def _check_lasted(self, lease: int, ended: float) -> None:
         if lease not in self._promised:

@@ -82,6 +82,8 @@ class SimulatedTransport(LinkedTransport):
     async def resolve(self, address: str) -> Sequence[str]:
         """As :meth:`Transport.resolve`."""
         await trio.lowlevel.checkpoint()
+        if self._network.world.now < self._network.nameless_until:
+            return []
         return self._network.names[address]() if address in self._network.names else [address]
 
     async def open_channel(self, node_id: str) -> Channel:

@@ -5,13 +5,21 @@ from __future__ import annotations
 import collections
 import heapq
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 from random import Random
-from typing import Any, NoReturn
+from typing import Any, Final, NoReturn, TypeAlias
 
 from replikv.testing.simulator.options import Options
 
-__all__ = ["BrokenInvariantError", "Computer", "World", "broken"]
+__all__ = ["EPOCH", "SKEW_S", "BrokenInvariantError", "Computer", "Script", "World", "broken"]
+
+EPOCH: Final = 1_700_000_000
+"""The Unix time at which each run begins."""
+SKEW_S: Final = 0.2
+"""By how much the time of day of a machine may be wrong."""
+
+Script: TypeAlias = Generator[float, None, None]
+"""A sequence of steps that yields the seconds to wait between them."""
 
 
 class BrokenInvariantError(Exception):
@@ -52,6 +60,23 @@ class World:
         """Schedule an event after some seconds."""
         self.at(self.now + seconds, event, *arguments)
 
+    def play(self, script: Script) -> None:
+        """Run a script alongside all other events."""
+        if (seconds := next(script, None)) is not None:
+            self.after(seconds, self.play, script)
+
+    def until(self, condition: Callable[[], object], limit_s: float, step_s: float = 0.02) -> Script:
+        """A script that waits until the condition holds, or for ``limit_s``."""
+        deadline = self.now + limit_s
+        while not condition() and self.now < deadline:
+            yield step_s
+
+    def advance_until(self, condition: Callable[[], object], limit_s: float, step_s: float = 0.25) -> bool:
+        """Let time pass until the condition holds, or for ``limit_s``. Returns whether it holds."""
+        for seconds in self.until(condition, limit_s, step_s):
+            self.advance(seconds)
+        return bool(condition())
+
     def log(self, line: str) -> None:
         """Add a line to the transcript."""
         if self.with_transcript and self._failure is None:
@@ -83,9 +108,18 @@ class Computer:
         self.random = world.random(name)
         self.on = True
         """Without power it is silent: it neither closes connections nor refuses new ones."""
+        self.superseded = False
+        """Whether it is gone, and another machine has its address and resets its connections."""
         self.rate = self.random.uniform(1 - world.options.drift, 1 + world.options.drift)
         """Seconds of its clock per simulated second."""
         self.offset_s = 1000 + self.random.random() * 100
+        self.asleep_s = 0.0
+        """How long it has been suspended. Its clock does not count that time."""
+        self._skew_s = world.random(f"skew of {name}").uniform(-SKEW_S, SKEW_S)
+
+    def time_of_day(self) -> float:
+        """Return its Unix time, which differs a little from that of other machines."""
+        return EPOCH + self.world.now + self._skew_s
 
     def time(self) -> float:
         """Return the time of its clock."""

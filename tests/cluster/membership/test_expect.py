@@ -10,7 +10,7 @@ import trio
 from replikv import Cluster, ConfigurationError, MemoryNetwork, MemoryTransport
 from replikv.demo.ports import HOST, free_ports
 from replikv.testing.simulator import Options, Simulation, run
-from replikv.testing.simulator.chaos import between
+from replikv.testing.simulator.network import between
 from replikv.testing.simulator.runs import Run
 
 

@@ -2,22 +2,11 @@
 
 from __future__ import annotations
 
-import contextlib
-
 import pytest
+from support.simulated import machines
 
 from replikv.raft.membership import ChangeKind, MemberChange, MembershipChange
-from replikv.testing.simulator import Options, Simulation
-from replikv.testing.simulator.chaos import between
-
-
-@contextlib.contextmanager
-def machines(**options):
-    simulation = Simulation(
-        Options(**{"seed": 1, "start": "both", "spares": 0, "clients": 0, "holders": 0, "watchers": 0} | options)
-    )
-    with simulation.running():
-        yield simulation, simulation.site.hosts
+from replikv.testing.simulator.network import between
 
 
 def test_founders_with_different_addresses_in_their_lists_agree():

@@ -45,6 +45,9 @@ LAGGING: Final = SMALL | {"snapshot_log_entries": 8, "trailing_entries": 1, "thi
 """The same, with followers that need snapshots."""
 
 _USUAL: Final = {
+    **dict.fromkeys(("warm", "deploys", "ambushes", "straggler", "late_mounts", "own_timing", "backup", "jobs"), 0),
+    "focus": "none",
+    "outage": "none",
     "start": "members",
     "disaster": "none",
     "in_memory": 0,

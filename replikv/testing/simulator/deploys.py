@@ -1,0 +1,105 @@
+"""Deployments as gunicorn and Kubernetes make them: reloads, rollouts and scale-downs, all with graceful shutdowns."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from replikv.testing.simulator.host import Host, Site
+from replikv.testing.simulator.world import Script
+
+__all__ = ["Deployer"]
+
+_READY_S: Final = 10.0
+"""How long a deployment waits for a new process before it gives up."""
+_HOSTS_MAX: Final = 7
+
+
+class Deployer:
+    """Makes one deployment at a time."""
+
+    def __init__(self, site: Site) -> None:
+        self._site = site
+        self._world = site.world
+        self._random = site.world.random("deployer")
+        self._busy = False
+
+    def may_stop(self, hosts: list[Host]) -> bool:
+        """Return whether the processes of these machines may shut down at the same time.
+
+        Without other faults, one ready machine is enough. With them, a member may fail to give up its vote.
+        """
+        site, options = self._site, self._world.options
+        if not options.disposable:
+            return True
+        if options.undisturbed:
+            begun = all(record.attributes for record in site.oracle.membership.members.values())
+            return begun and any(host.ready for host in site.hosts if host not in hosts)
+        return len(hosts) == 1 and hosts[0] is not site.hosts[0] and site.oracle.can_spare(hosts[0].node)
+
+    def deploy(self, host: Host) -> None:
+        """Begin a deployment that suits the cluster."""
+        options, scripts = self._world.options, [self._restart()]
+        if host.workers:
+            scripts += [self._reload(host), self._reload(host)]
+        if options.disposable and options.start == "expect":
+            scripts += [self._roll_out(), self._scale(), self._scale()]
+        if not self._busy:
+            self._world.play(self._alone(self._random.choice(scripts)))
+
+    def _alone(self, script: Script) -> Script:
+        self._busy = True
+        for seconds in script:
+            yield seconds
+            if self._world.calm:
+                break
+        self._busy = False
+
+    def _restart(self) -> Script:
+        """Restart some machines at once, or one if the others need it for their majority."""
+        hosts = self._some() if self._world.options.disposable else self._some()[:1]
+        if self.may_stop(hosts):
+            self._world.counts["simultaneous restarts"] += len(hosts) > 1
+            for host in hosts:
+                for process in host.processes.values():
+                    host.stop(process)
+            yield from self._world.until(lambda: all(host.ready for host in hosts), _READY_S)
+
+    def _reload(self, host: Host) -> Script:
+        self._world.counts["reloads"] += 1
+        old = host.reload()
+        for process in old:
+            self._world.after(self._random.choice((0.0, 0.5)), process.stop)
+        yield from self._world.until(lambda: all(process.over for process in old), _READY_S)
+
+    def _roll_out(self) -> Script:
+        """Replace each pod by a new one. The old one stops once the new one is ready, or at once."""
+        surges = self._random.random() < 0.7
+        for old in self._site.wanted():
+            if len(self._site.hosts) > _HOSTS_MAX:
+                return
+            new = self._site.add_host()
+            new.want()
+            if surges:
+                yield from self._world.until(lambda: new.ready, _READY_S)  # noqa: B023
+            if self.may_stop([old]) and old.wanted:
+                self._world.counts["pods rolled"] += 1
+                old.delete(gracefully=True)
+            yield from self._world.until(lambda: new.ready, _READY_S)  # noqa: B023
+
+    def _scale(self) -> Script:
+        """Delete several pods within a moment, and later add as many."""
+        hosts, deleted = self._some(), 0
+        for host in hosts:
+            if self.may_stop([host]) and host.wanted:
+                host.delete(gracefully=True)
+                deleted += 1
+                yield self._random.choice((0.0, 0.01, 0.3)) * self._random.random()
+        self._world.counts["simultaneous scale-downs"] += deleted > 1
+        pause_s = self._random.random()
+        for _ in range(deleted):
+            self._world.after(pause_s, self._site.add_host().want)
+        yield pause_s
+
+    def _some(self) -> list[Host]:
+        hosts = self._site.wanted()
+        return self._random.sample(hosts, self._random.randint(1, max(1, len(hosts) - 1)))

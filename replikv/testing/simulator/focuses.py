@@ -1,0 +1,239 @@
+"""Focused seeds: each concentrates on one rule, with a light load and with the faults that the rule has to survive.
+
+A rule that needs three rare events in a row is hardly ever reached by an even mix of faults. Consecutive seeds take the
+focuses in turn, so every sweep of a few dozen seeds has all of them.
+"""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Any, Final
+
+__all__ = ["FOCUSES", "focus_of"]
+
+_LIGHT: Final[dict[str, Any]] = {
+    **dict.fromkeys(("holders", "users", "jobs", "workers", "spares"), 0),
+    **dict.fromkeys(("in_memory", "ephemeral", "backup", "slow_transfers"), False),
+    "warm": True,
+    "peers": (3, 3, 4, 5),
+    "clients": 1,
+    "watchers": 1,
+    "think_s": 0.3,
+    "chaos_s": 8.0,
+    "remove_after_s": 0.0,
+    "heartbeat_s": 0.1,
+    "disaster": "none",
+    "outage": "none",
+}
+_FAST: Final[dict[str, Any]] = {
+    "delay_s": (0.0005, 0.002),
+    "jitter_s": (0.0005, 0.005),
+    "write_s": (0.001, 0.01),
+    "election_heartbeats": 10,
+    "inflight_messages_max": 256,
+}
+_PODS: Final[dict[str, Any]] = {**_FAST, "start": "expect", "ephemeral": True, "founding_timeout_s": 1.0}
+_OUTAGES: Final = ("crashed", "partitioned", "hung")
+
+
+class Focus:
+    """Options to set, where a tuple offers a choice. Each other drawn fault stays with the probability ``noise``."""
+
+    def __init__(self, base: dict[str, Any] | None = None, /, *, noise: float = 0.25, **options: Any) -> None:
+        self._noise = noise
+        self._options = _LIGHT | (base or {}) | options
+
+    def draw(self, seed: int, random: Random, without: dict[str, Any]) -> dict[str, Any]:
+        """Return the options that replace the drawn ones. ``without`` has the value that turns off each fault."""
+        silenced = {name: off for name, off in without.items() if random.random() >= self._noise}
+        chosen = {name: _deal(seed, name, one) if type(one) is tuple else one for name, one in self._options.items()}
+        return silenced | chosen
+
+
+def _deal(seed: int, name: str, choices: tuple[object, ...]) -> object:
+    """Choose as from a shuffled deck, one card per cycle, so that a short sweep has every choice."""
+    cycle, place = divmod(seed, len(_CYCLE))
+    deck, card = divmod(cycle, len(choices))
+    return Random(f"{name} {place} {deck}").sample(choices, len(choices))[card]  # noqa: S311
+
+
+FOCUSES: Final = {
+    "bootstrap": Focus(
+        start=("both", "both", "both", "members"),
+        in_memory=(False, False, True),
+        backup=(False, False, False, True),
+        warm=False,
+        straggler=True,
+        late_starts=(0.0, 0.0, 0.4),
+        ambushes=(0.0, 0.5),
+        disaster=("none", "majority", "together"),
+    ),
+    "discovery": Focus(
+        start="expect",
+        peers=(2, 3),
+        warm=False,
+        spares=(1, 4),
+        in_memory=(False, True),
+        name_age_s=2.0,
+        late_starts=0.5,
+        partitions=0.6,
+        crashes=0.3,
+        ambushes=0.5,
+        chaos_s=4.0,
+        disaster=("none", "majority", "together"),
+    ),
+    "rollback": Focus(
+        noise=0.1,
+        peers=(2, 3, 5),
+        think_s=0.1,
+        old_disks=3.0,
+        depositions=(0.0, 0.2),
+        ambushes=0.3,
+        changes=0.0,
+        lost_disks=0.0,
+        moves=0.0,
+    ),
+    "replacement": Focus(
+        start=("both", "both", "expect"),
+        spares=(0, 1),
+        lost_disks=0.5,
+        late_mounts=0.8,
+        stalls=0.3,
+        ambushes=0.7,
+        outage=("none", "hung"),
+    ),
+    "membership": Focus(
+        peers=(3, 4, 5),
+        spares=2,
+        changes=1.0,
+        hanging_disks=0.3,
+        absences=0.2,
+        ambushes=0.4,
+        replace_after_s=5.0,
+        snapshot_log_entries=(8, 60),
+        outage=_OUTAGES,
+    ),
+    "silence": Focus(
+        peers=(3, 4, 5),
+        spares=(0, 2),
+        start=("members", "both", "expect"),
+        in_memory=(False, False, True),
+        ephemeral=True,
+        voters_max=(3, 5),
+        election_heartbeats=5,
+        absences=0.3,
+        chaos_s=12.0,
+        moves=(0.0, 0.5),
+        crashes=0.2,
+        remove_after_s=(0.0, 1.0, 3.0),
+        replace_after_s=5.0,
+        ambushes=0.3,
+        outage=_OUTAGES,
+    ),
+    "dead pod": Focus(
+        _PODS,
+        noise=0.1,
+        in_memory=(False, True),
+        spares=(0, 1),
+        voters_max=(3, 5),
+        think_s=5.0,
+        chaos_s=3.0,
+        outage=_OUTAGES[:2],
+    ),
+    "deploy": Focus(
+        _PODS,
+        noise=0.0,
+        start=("expect", "expect", "expect", "both"),
+        in_memory=(False, True),
+        workers=(0, 0, 1, 2),
+        peers=3,
+        spares=(0, 2),
+        voters_max=(3, 5),
+        remove_after_s=(0.0, 6.0),
+        users=(0, 2),
+        deploys=1.0,
+        stops=(0.0, 0.5),
+    ),
+    "recovery": Focus(
+        _PODS,
+        noise=0.1,
+        in_memory=(False, False, True),
+        peers=(2, 3, 4, 5, 5),
+        voters_max=5,
+        workers=(0, 0, 0, 1),
+        backup=(False, True),
+        absences=(0.0, 0.5),
+        chaos_s=3.0,
+        disaster="outnumbered",
+    ),
+    "restore": Focus(
+        _PODS, noise=0.1, start=("expect", "both"), peers=3, backup=True, chaos_s=3.0, disaster="recreated"
+    ),
+    "leases": Focus(
+        peers=3,
+        holders=2,
+        users=3,
+        workers=(0, 0, 2),
+        lease_ttl_s=(0.8, 1.5),
+        drift=(0.0, 0.0, 0.3),
+        stalls=0.4,
+        depositions=0.3,
+        transfers=0.4,
+        hanging_disks=0.3,
+        crashes=0.2,
+        stops=0.2,
+    ),
+    "read leases": Focus(
+        peers=3,
+        clients=3,
+        think_s=0.1,
+        reads=0.7,
+        lease_reads=True,
+        own_timing=(False, False, True),
+        depositions=0.4,
+        one_way=0.4,
+        crashes=0.3,
+        transfers=0.4,
+        ambushes=0.4,
+        late=(0.0, 0.05),
+        stalls=0.5,
+        changes=(0.0, 0.5),
+    ),
+    "jobs": Focus(
+        peers=3, jobs=3, lease_ttl_s=0.8, own_limits=False, crashes=0.2, stops=0.4, ambushes=0.15, chaos_s=10.0
+    ),
+    "busy leader": Focus(_FAST, noise=0.1, busy=0.7, hanging_disks=0.3, transfers=0.1, outage="hung", chaos_s=4.0),
+    "snapshots": Focus(
+        spares=2,
+        clients=3,
+        snapshot_log_entries=8,
+        trailing_entries=1,
+        slow_transfers=(False, True),
+        sessions_max=(2, 1024),
+        one_way=0.5,
+        changes=0.5,
+        crashes=0.3,
+        ambushes=0.4,
+    ),
+    "identity": Focus(
+        _FAST,
+        noise=0.1,
+        peers=3,
+        start=("members", "both", "both", "expect"),
+        think_s=5.0,
+        lease_reads=False,
+        chaos_s=2.0,
+        disaster=("copied+intruder+moved+neighbour", "intruder+isolated+failover", "copied+moved+failover"),
+    ),
+}
+
+_MORE: Final = ("bootstrap", "deploy", "recovery", "identity", "jobs")
+"""The focuses that get a second seed in each cycle, because they have the most variants."""
+_CYCLE: Final = [
+    name for place, focus in enumerate((*FOCUSES, *_MORE)) for name in (focus, *["none"] * (place % 3 == 0))
+]
+
+
+def focus_of(seed: int) -> str:
+    """Return the focus of a seed. A quarter of the seeds has "none", and draws from all faults."""
+    return _CYCLE[seed % len(_CYCLE)]

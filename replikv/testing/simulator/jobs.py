@@ -1,0 +1,173 @@
+"""Scheduled jobs, and the promises of docs/jobs.md: each claim of a run is checked against the runs before it."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+import trio
+
+from replikv.machine.keyspace import Changes
+from replikv.machine.record import value_of
+from replikv.machine.values import decode_value
+from replikv.recipes import Run, Schedule
+from replikv.recipes.job_state import JobKeys, JobState
+from replikv.recipes.schedule import CutOff, Missed
+from replikv.testing.simulator.options import DRIFT_ASSUMED
+from replikv.testing.simulator.oracle import Oracle
+from replikv.testing.simulator.process import Process
+from replikv.testing.simulator.world import EPOCH, SKEW_S, BrokenInvariantError, Computer, broken
+
+__all__ = ["LATE_S", "Jobs"]
+
+LATE_S: Final = 1.0
+"""Replaces the minute after which ``missed="skip"`` skips a run."""
+_SLACK_S: Final = 1e-3
+
+
+@dataclasses.dataclass(slots=True)
+class _Job:
+    name: str
+    period_s: float
+    missed: Missed
+    cut_off: CutOff
+    state: JobState = dataclasses.field(default_factory=JobState)
+    """As of the newest revision."""
+    token: int = 0
+    """The revision of the last claim; 0 if there was none, or if it was not seen."""
+    calls: dict[int, bool] = dataclasses.field(default_factory=dict)
+    """Token of a run whose function was called -> whether it has returned."""
+    active: tuple[Process, Run] | None = None
+    called_at: float = -math.inf
+    resumed_at: float = -math.inf
+
+
+class Jobs:
+    """The jobs that every process of one cluster declares."""
+
+    def __init__(self, oracle: Oracle) -> None:
+        self._oracle = oracle
+        self._world = world = oracle.world
+        self._random = random = world.random("jobs")
+        kinds: list[Missed] = random.sample(("once", "all", "skip"), 3)
+        count = 0 if world.options.own_limits else world.options.jobs  # small limits could starve them
+        self.jobs = [
+            _Job(f"j{number}", random.choice((0.5, 1.5)), kinds[number % 3], random.choice(("skip", "repeat")))
+            for number in range(count)
+        ]
+        self.on_run: Callable[[Computer], None] = lambda _: None
+        oracle.listeners += [partial(self._changed, job, JobKeys(job.name)) for job in self.jobs]
+
+    def declare(self, process: Process) -> None:
+        """Declare the jobs in a process that has not started yet."""
+        schedule = Schedule(process.cluster, ttl_s=self._world.options.lease_ttl_s)
+        for job in self.jobs:
+            every = schedule.every(seconds=job.period_s, name=job.name, missed=job.missed, cut_off=job.cut_off)
+            every(partial(self._work, job, process))
+
+    def idle(self, since: float) -> str | None:
+        """Return the name of a job that should run, and has not since this time."""
+        return next((job.name for job in self.jobs if job.called_at < since and not job.state.paused), None)
+
+    async def _work(self, job: _Job, process: Process, run: Run) -> None:
+        try:
+            if not (process.over or self._oracle.closed):
+                self._called(job, process, run)
+        except Exception as exc:  # the schedule would handle it
+            self._world.fail(exc)
+        try:
+            await trio.sleep(self._random.random() * job.period_s * (0.2 if self._world.calm else 1.2))
+            if not run.remaining_s:
+                await trio.sleep(0.01)
+                self._world.fail(BrokenInvariantError(f"holders stop in time: {job.name} goes on without its lease"))
+            job.calls[run.token] = True
+        finally:
+            if job.active == (process, run):
+                job.active = None
+
+    def _called(self, job: _Job, process: Process, run: Run) -> None:
+        self._world.log(f"{process.name} runs {job.name} with token {run.token}")
+        self._world.counts["runs of jobs"] += 1
+        self.on_run(process.computer)
+        if run.token in job.calls:
+            broken("jobs run once", f"the run of {job.name} with token {run.token} begins twice")
+        if job.active is not None and self._world.options.drift <= DRIFT_ASSUMED:
+            other, earlier = job.active
+            if not other.over and earlier.remaining_s:
+                broken("jobs run once", f"{process.name} begins {job.name} while {other.name} is running it")
+        if run.token < job.token and self._world.options.drift <= DRIFT_ASSUMED:
+            broken("jobs run once", f"{process.name} begins a run of {job.name} after a later one was claimed")
+        job.calls[run.token], job.active, job.called_at = False, (process, run), self._world.now
+
+    def _changed(self, job: _Job, keys: JobKeys, revision: int, changes: Changes | None) -> None:
+        if changes is None:
+            job.token, job.state = 0, JobState()
+        for key, record, previous in changes or ():
+            value = value_of(record)
+            if key == keys.running and value and previous is not None:
+                broken(
+                    "jobs run once", f"a run of {job.name} is claimed at {revision} while another one holds its lease"
+                )
+            if key != keys.state or not value:
+                continue
+            before, job.state = job.state, JobState.of(decode_value(value))
+            if job.state.run != before.run and job.state.outcome == "running":
+                if job.token and (fault := self._fault_of_claim(job, before, job.state)):
+                    broken(
+                        "jobs keep their plan",
+                        f"{job.name} ({job.missed}, {job.cut_off}) {fault}: {before} -> {job.state}",
+                    )
+                job.token = revision
+            elif job.token and job.state.outcome != before.outcome:
+                self._check_outcome(job, before)
+            if job.token and job.state.run == before.run:
+                self._check_plan(job, before)
+
+    def _check_plan(self, job: _Job, before: JobState) -> None:
+        """Between runs, the next one moves only past a pause, or past runs that are too late to begin."""
+        now, moved = EPOCH + self._world.now, job.state.next != before.next
+        if before.resumed and not job.state.resumed:
+            self._world.counts["jobs resumed"] += 1
+            wrong = job.state.next < job.resumed_at - SKEW_S
+        else:
+            wrong = moved and not (job.missed == "skip" and before.next < now - LATE_S + SKEW_S)
+        if job.state.resumed and not before.resumed:
+            job.resumed_at = now
+        if wrong:
+            broken("jobs keep their plan", f"the plan of {job.name} changes from {before} to {job.state}")
+
+    def _check_outcome(self, job: _Job, before: JobState) -> None:
+        outcome, returned = job.state.outcome, job.calls.get(job.token)
+        self._world.counts[f"runs recorded as {outcome}"] += 1
+        # A new holder records a run as cut off without knowing how it has ended. Its own process does know.
+        truth = "not begun" if returned is None else "done" if returned else "cut off"
+        guessed = before.outcome == "running" and outcome == "cut off" and job.state.duration_s < 0
+        if outcome != truth and not guessed:
+            broken("jobs keep their plan", f"the run of {job.name} with token {job.token} is recorded as {outcome}")
+
+    def _fault_of_claim(self, job: _Job, before: JobState, claim: JobState) -> str:
+        late_s = claim.started - claim.due
+        owed = before.outcome == "not begun" or (job.cut_off == "repeat" and before.outcome != "done")
+        if before.asked and not claim.asked and claim.next == before.next:
+            return "" if claim.due != before.due else "forgets a request"
+        if before.paused:
+            return "runs while it is paused"
+        if claim.due == before.due:
+            self._world.counts["runs repeated"] += 1
+            return "" if owed else "repeats a run"
+        if owed and not (job.missed == "skip" and job.cut_off == "skip"):
+            return "drops a run"
+        if claim.due != before.next or late_s < -_SLACK_S:
+            return "runs at the wrong time"
+        if job.missed == "all":
+            return "" if abs(claim.next - claim.due - job.period_s) < _SLACK_S else "skips a run"
+        if job.missed == "skip" and late_s > LATE_S + _SLACK_S:
+            return "begins a run too late"
+        return (
+            ""
+            if 0.9 * job.period_s - _SLACK_S <= claim.next - claim.started <= job.period_s + _SLACK_S
+            else "plans the next run wrongly"
+        )

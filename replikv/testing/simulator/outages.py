@@ -1,0 +1,189 @@
+"""Liveness while a minority stays broken, as in the liveness mode of TigerBeetle's simulator.
+
+When the other faults end, a minority of the voters stays crashed, partitioned or on a disk that hangs. The others must
+accept writes, without long or repeated stalls, and whatever the operator asks for meanwhile.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import math
+from typing import Final
+
+import trio
+
+from replikv.errors import OutcomeUnknownError, UnavailableError
+from replikv.testing.simulator.chaos import Chaos
+from replikv.testing.simulator.host import Host
+from replikv.testing.simulator.network import between
+from replikv.testing.simulator.oracle import describe
+from replikv.testing.simulator.process import Process
+from replikv.testing.simulator.world import broken
+
+__all__ = ["Outage"]
+
+_RESUME_S: Final = 30.0
+"""Limit for the first write. Earlier faults may have left restarts, elections and snapshot transfers to be done."""
+_WATCHED_TIMEOUTS: Final = 6
+_STALL_TIMEOUTS_MAX: Final = 5
+"""The longest stall after that, in election timeouts: two elections, as after a transfer to a voter that hangs."""
+_STALLS_MAX: Final = 2
+"""The number of stalls of about an election timeout or more."""
+
+
+class Outage:
+    """One outage of a minority."""
+
+    def __init__(self, chaos: Chaos) -> None:
+        self._chaos = chaos
+        self._site = site = chaos.site
+        self._world = site.world
+        self._random = site.world.random("outage")
+        self._timeout_s = site.settings.election_timeout_s
+        self._broken: list[Host] = []
+        self._writers: set[Process] = set()
+        self._writes: list[float] = []
+        self._began = site.world.now
+        self._over = False
+
+    def run(self) -> None:
+        """Break a minority, check the others, and heal it."""
+        site, world, membership = self._site, self._world, self._site.oracle.membership
+        voters = [host for host in site.wanted() if host.node_id in membership.voters and host.node is not None]
+        kind = "partitioned" if world.options.in_memory else world.options.outage
+        if len(voters) < 3 or not all(membership.members[voter].incarnation for voter in membership.voters):
+            return
+        self._broken = self._random.sample(voters, self._random.randint(1, (len(voters) - 1) // 2))
+        if not self._is_minority():
+            return
+        world.log(f"outage: {[host.name for host in self._broken]} stay {kind}")
+        if kind == "partitioned":
+            site.network.part(between(self._broken, site.hosts), math.inf, "outage")
+        for host in self._broken:
+            if kind == "hung":
+                host.volume.hang(world.now, math.inf)
+            elif kind == "crashed":
+                host.down = True
+                self._random.choice((host.kill, host.cut_power))()
+        if self._resumes():
+            world.counts[f"outages survived: {kind}"] += 1
+            pods = world.options.disposable and world.options.start == "expect"
+            steps = [self._watch, self._await_successors]
+            step = self._random.choice((self._remove_voter, *[self._stop_voter if pods else self._mount_late] * 2))
+            for one in [step] if pods and self._random.random() < 0.5 else [*steps, step]:
+                one()
+        self._over = True
+        site.network.heal()
+        for host in self._broken:
+            host.down, host.volume.hangs_until = False, 0.0
+            host.start()
+
+    def _is_minority(self) -> bool:
+        """Whether the others are a majority, in each membership that one of them may go by."""
+        oracle = self._site.oracle
+        records = [oracle.membership.members.get(host.node_id) for host in self._broken]
+        incarnations = {host.node.incarnation for host in self._broken if host.node is not None}
+        return oracle.has_majority(*incarnations, *(record.incarnation for record in records if record))
+
+    def _working_voters(self) -> list[Host]:
+        voters = self._site.oracle.membership.voters
+        return [host for host in self._site.wanted() if host.node_id in voters and host not in self._broken]
+
+    def _count_writes(self) -> int:
+        for process in self._site.processes():
+            if process.computer not in self._broken and process not in self._writers:
+                self._writers.add(process)
+                process.spawn(self._write)
+        return len(self._writes)
+
+    async def _write(self, process: Process) -> None:
+        while not self._over:
+            with contextlib.suppress(UnavailableError, OutcomeUnknownError):
+                await process.cluster.store.delete("outage")
+                self._writes.append(self._world.now)
+            await trio.sleep(self._timeout_s * self._random.uniform(0.2, 0.4))
+
+    def _writes_within(self, seconds: float) -> bool:
+        count = len(self._writes) + len(self._writers)  # as many may have been committed before
+        return self._world.advance_until(lambda: self._count_writes() > count, seconds)
+
+    def _resumes(self) -> bool:
+        if self._writes_within(_RESUME_S):
+            return True
+        if self._is_minority():
+            self._fail(f"no write within {_RESUME_S:g} s")
+        return False
+
+    def _fail(self, what: str) -> None:
+        names, membership = [host.name for host in self._broken], describe(self._site.oracle.membership)
+        broken("minority outage", f"{what} while {names} are {self._world.options.outage}, of {membership}")
+
+    def _watch(self) -> None:
+        world, hosts = self._world, self._working_voters()
+        if not world.options.fast:
+            return
+        paused = [process.stalled_until for host in hosts for process in host.processes.values()]
+        world.advance(max(0.0, max([*paused, *(host.volume.hangs_until for host in hosts)], default=0.0) - world.now))
+        if not (world.advance_until(lambda: all(host.ready for host in hosts), 5.0) and self._resumes()):
+            return
+        began = world.now
+        world.advance_until(lambda: self._count_writes() < 0, _WATCHED_TIMEOUTS * self._timeout_s)
+        times = [began, *(time for time in self._writes if time > began), world.now]
+        stalls = [gap for before, after in itertools.pairwise(times) if (gap := after - before) > 0.8 * self._timeout_s]
+        if (
+            (leader := self._site.leader())
+            and leader.volume
+            and leader.volume.hung_s(world.now)
+            and self._is_minority()
+        ):
+            self._fail(f"{leader.node_id} still leads")
+        too_long = max(stalls, default=0.0) > _STALL_TIMEOUTS_MAX * self._timeout_s
+        if (too_long or len(stalls) > _STALLS_MAX) and self._is_minority():
+            self._fail(f"writes stall for {', '.join(f'{gap:.1f} s' for gap in stalls)}")
+
+    def _remove_voter(self) -> None:
+        """A request to remove a working voter is refused, or leaves a quorum."""
+        if hosts := self._working_voters():
+            self._chaos.operator.request([], [self._random.choice(hosts).node_id])
+            self._world.advance(3 * self._timeout_s)
+            if not self._writes_within(_RESUME_S):
+                self._fail("the removal of a voter has cost the quorum")
+
+    def _mount_late(self) -> None:
+        """A working voter starts on an empty directory, and then on its real one."""
+        hosts, options = self._working_voters(), self._world.options
+        if hosts and not options.in_memory and options.start != "members":
+            for seconds in self._chaos.mount_late(self._random.choice(hosts), 3 * self._timeout_s):
+                self._world.advance(seconds)
+            self._resumes()
+
+    def _stop_voter(self) -> None:
+        """A pod that shuts down gracefully takes the vote of a dead pod with it, so the others keep their quorum."""
+        hosts, options = self._working_voters(), self._world.options
+        if not options.fast or options.outage == "hung":
+            self._remove_voter()
+        elif len(hosts) >= 2 and self._world.advance_until(lambda: all(host.ready for host in hosts), 3.0):
+            self._world.counts["graceful shutdowns in an outage"] += 1
+            self._world.advance(1.2 * self._timeout_s)  # until then the leader cannot know that a pod is dead
+            self._random.choice(hosts).delete(gracefully=True)
+            self._world.advance(3 * self._timeout_s)
+            if not self._writes_within(_RESUME_S):
+                self._fail("a graceful shutdown has cost the quorum")
+
+    def _await_successors(self) -> None:
+        """A learner gets the vote of a silent voter. Without one, the leader has time to do something wrong."""
+        site, options = self._site, self._world.options
+        after_s = 3.0 if options.disposable and options.start == "expect" else options.replace_after_s
+
+        def replaced() -> bool:
+            membership = site.oracle.membership
+            able = [host for host in site.hosts if host not in self._broken and host.node_id not in site.learners]
+            idle = any(host.ready and host.node_id in membership.learners for host in able)
+            return not idle or membership.voters.isdisjoint(host.node_id for host in self._broken)
+
+        due_s = min(after_s, options.remove_after_s or math.inf)
+        if options.outage != "hung" and due_s < 10:
+            self._world.advance(max(0.0, self._began + max(due_s, 5 * self._timeout_s) + 1.5 - self._world.now))
+            if after_s < 10 and len(self._broken) == 1 and not self._world.advance_until(replaced, _RESUME_S):
+                self._fail("no learner has replaced the silent voter")

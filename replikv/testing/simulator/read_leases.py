@@ -1,0 +1,85 @@
+"""Invariants of read leases: a leader's lease ends before the promises behind it, and followers keep those promises.
+
+A stale read needs a partition, an election and a read within a tenth of a second. These checks need none of that.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from replikv.peer.driver import Driver
+from replikv.raft.messages import Heartbeat, Message, RequestVote, RequestVoteResponse, TimeoutNow
+from replikv.raft.quorum import VoteResult, joint_vote_result
+from replikv.testing.simulator.runs import Run
+from replikv.testing.simulator.world import World, broken
+
+__all__ = ["ReadLeases"]
+
+_SLACK_S: Final = 1e-6
+
+
+class _Promise(NamedTuple):
+    """A follower grants no vote for a later term for so long."""
+
+    term: int
+    since: float
+    lasts_s: float
+
+
+class ReadLeases:
+    """Tracks the promises in simulated time."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._promises: dict[str, _Promise] = {}
+        # The terms of elections that a leader has asked for, which the promises do not cover.
+        self._transfers: set[int] = set()
+        self._abdicated: set[int] = set()
+        self._checked: dict[str, float] = {}
+
+    def stepped(self, run: Run, driver: Driver, message: Message) -> None:
+        """Record the promise that a follower makes by answering a heartbeat."""
+        settings = driver.settings
+        if settings.lease_reads and isinstance(message, Heartbeat) and message.term == driver.node.raft.term:
+            lasts_s = (settings.election_ticks - 1) * settings.heartbeat_interval_s / run.computer.rate
+            self._promises[driver.node_id] = _Promise(message.term, self._world.now, lasts_s)
+
+    def sending(self, message: Message) -> None:
+        """Check a vote, or a request for votes, against the promise of its sender."""
+        if isinstance(message, RequestVote) and message.transfer:
+            self._transfers.add(message.term)
+        elif isinstance(message, TimeoutNow):
+            self._abdicated.add(message.term)
+        votes = isinstance(message, RequestVote) or (isinstance(message, RequestVoteResponse) and not message.reject)
+        if votes and message.term not in self._transfers and (promise := self._promises.get(message.sender)):
+            after_s = self._world.now - promise.since
+            if message.term > promise.term and after_s < 0.9 * promise.lasts_s:
+                broken("promises are kept", f"{message.sender} votes {after_s:.3f} s after it answered a leader")
+
+    def check(self, run: Run, driver: Driver) -> None:
+        """Check a leader's lease whenever it has been extended."""
+        raft, now = driver.node.raft, self._world.now
+        if not raft.lease.holds(0.0) or self._checked.get(raft.id) == raft.lease.expires:
+            return
+        self._checked[raft.id] = raft.lease.expires
+        self._world.counts["read leases extended"] += 1
+        if raft.term in self._abdicated:
+            broken("read leases are backed", f"{raft.id} has a lease after it has asked another voter to campaign")
+        tick_s, clock_s = (
+            driver.settings.heartbeat_interval_s,
+            driver._clock.now() * driver.settings.heartbeat_interval_s,
+        )
+        if abs(clock_s - run.current_time() - run.computer.asleep_s) > _SLACK_S:
+            broken("read leases are backed", f"the lease clock of {raft.id} has not run while its machine slept")
+        left_s = (raft.lease.expires * tick_s - clock_s) / run.computer.rate
+        share = 1.0 if self._world.options.drift else 0.9  # the rest is the margin for clocks that drift
+        bound = [
+            name for name, one in self._promises.items() if one.since + share * one.lasts_s + _SLACK_S >= now + left_s
+        ]
+        votes = dict.fromkeys((raft.id, *bound), True)
+        result = joint_vote_result(raft.membership.voters, raft.membership.outgoing, votes)
+        if left_s > 0 and result is not VoteResult.WON:
+            broken(
+                "read leases are backed",
+                f"{raft.id} has a lease for {left_s:.3f} s, but only {sorted(votes)} have promised that long",
+            )

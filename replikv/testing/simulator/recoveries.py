@@ -1,0 +1,287 @@
+"""Disasters that only quorum recovery or a backup gets a cluster out of. docs/deployments.md says what survives."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import itertools
+import math
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+import trio
+
+from replikv.errors import ConfigurationError, LeaseExpiredError, OutcomeUnknownError, UnavailableError
+from replikv.peer.membership.gathering import name_age_max_s
+from replikv.testing.simulated_disk import SimulatedDisk
+from replikv.testing.simulator.disasters import Disasters
+from replikv.testing.simulator.disks import Backups, Mount, Volume
+from replikv.testing.simulator.host import Host, Site
+from replikv.testing.simulator.network import between
+from replikv.testing.simulator.oracle import Node
+from replikv.testing.simulator.process import Process
+from replikv.testing.simulator.world import Script, broken
+
+__all__ = ["Recoveries", "check_recovery"]
+
+_LEASE_TTL_S: Final = 120.0
+"""Longer than any wait for a recovery."""
+
+
+def check_recovery(site: Site, node: Node) -> None:
+    """Check the conditions of a quorum recovery that this peer is about to make."""
+    hosts = {host.node_id: host for host in site.hosts if host.wanted or host.deleted}
+    running = [
+        one
+        for host in hosts.values()
+        for process in host.processes.values()
+        if (one := process.nodes.get(host.node_id))
+    ]
+    alive = {one.incarnation for one in running if not one.driver.ended} | {node.incarnation}
+    alive |= {host.volume.incarnation for host in hosts.values() if not host.processes}
+    newest = max((node, *running), key=lambda one: one.raft.membership_index).raft.membership
+    present = {name for name, record in newest.members.items() if record.incarnation in alive}
+    quorum = all(2 * len(half & present) > len(half) for half in (newest.voters, newest.outgoing) if half)
+    if quorum and node.raft.log.last_index():  # founders may be waiting in vain for the one that reads the backup
+        broken("recovery is the last resort", f"{node.node_id} recovers although {sorted(present)} are a quorum")
+    if durable := [name for name in newest.members if name in site.durable]:
+        broken("recovery is the last resort", f"{node.node_id} recovers although {durable} are durable")
+    for other in (node, *running):
+        leaderless_s = site.world.now - site.oracle.led_at[other.incarnation]
+        if leaderless_s < 0.7 * name_age_max_s(node.driver.settings) and not site.world.options.clock_jumps:
+            broken(
+                "recovery is the last resort", f"{other.node_id} had a leader {leaderless_s:.1f} s before a recovery"
+            )
+        if other.raft.log.last_entry_id()[::-1] > node.raft.log.last_entry_id()[::-1]:
+            broken("recovery keeps the newest data", f"{node.node_id} recovers, but {other.node_id} has a newer log")
+    if holders := [process.name for process, lease in site.long_leases if not process.over and lease.remaining_s]:
+        broken("holders stop in time", f"{node.node_id} recovers, which ends all leases, but {holders} rely on theirs")
+
+
+class Recoveries(Disasters):
+    """Adds the disasters that lose a majority, or all members."""
+
+    def __init__(self, sites: list[Site]) -> None:
+        super().__init__(sites)
+        self._intervals_behind = 1.5
+        self._numbers = itertools.count()
+        # Key -> when its put was acknowledged, and at which revision.
+        self._acknowledged: dict[str, tuple[float, int]] = {}
+
+    def outnumbered(self) -> bool:
+        """A majority of the pods is deleted at once. The survivors recover, with all that any of them has."""
+        site, world, random, options = self._site, self._world, self._random, self._options
+        if not options.disposable or options.start != "expect" or options.own_limits or options.old_peers:
+            return False
+        mixed = not options.in_memory and random.random() < 0.15
+        if mixed:
+            durable = site.add_host()
+            durable.ephemeral = False
+            site.durable.add(durable.node_id)
+            durable.want()
+            self._expect([durable], self._origin)
+        world.advance(1.0)
+        hosts, membership = site.wanted(), site.processes()[0].node.raft.membership
+        voters = [host for host in hosts if host.node_id in membership.voters]
+        if len(voters) < 2 or membership.joint:
+            return False
+        victims = random.sample(voters, random.randint((len(voters) + 1) // 2, len(voters) - 1))
+        survivors = [host for host in hosts if host not in victims]
+        if len(voters) >= 3 and random.random() < 0.5:
+            self._depose(survivors)
+        self._spawn(survivors[-1:], self._hold)
+        writers = [self._spawn(victims, self._keep_writing), self._spawn(hosts, self._keep_writing)]
+        world.advance(1.0)
+        site.network.part(between(survivors[: random.randint(0, len(survivors))], victims), math.inf, "survivors lag")
+        world.advance(random.choice((0.3, 2.5)))
+        site.network.part(between(survivors, victims), math.inf, "the majority is unreachable")
+        waited_s = name_age_max_s(site.settings)
+        world.advance(random.choice((0.0, 0.0, waited_s + 3.0)))  # they are listed, so nobody may recover yet
+        for scope in writers:
+            scope()
+        logs = [node for host in survivors for node in self._nodes(host)]
+        kept = self._backed_up(world.now) | {key for key in self._acknowledged if any(_has(node, key) for node in logs)}
+        for host in victims:
+            host.delete(gracefully=False)
+        site.network.heal()
+        if mixed:
+            world.advance(waited_s + 5.0)
+            return True
+        for _ in range(random.randint(0, len(victims))):
+            site.add_host().want()
+        if random.random() < 0.4 and not options.in_memory:  # workers are replaced more often than recovery waits
+            world.play(self._keep_restarting(survivors, until=world.now + 3 * waited_s))
+        before = world.counts["quorum recoveries"]
+        self._written.clear()
+        self._expect(site.wanted(), self._origin)
+        if world.counts["quorum recoveries"] > before + 1:
+            broken("recovery is the last resort", "the cluster was recovered twice")
+        self._check_data(site, kept, renumbered=world.counts["quorum recoveries"] > before)
+        return True
+
+    def _depose(self, survivors: list[Host]) -> None:
+        """Leave a survivor with a long log of an old term, and keep it from learning the new one."""
+        deposed = survivors[0]
+        self._spawn([deposed], lambda process: process.cluster.transfer_leadership(deposed.node_id))
+        self._world.advance(0.3)
+        self._site.network.part(between([deposed], self._site.hosts), math.inf, "deposition")
+        writers = [self._spawn([deposed], self._write_in_vain) for _ in range(3)]
+        self._world.advance(2.5 * self._site.settings.election_timeout_s)
+        for stop_writing in writers:
+            stop_writing()
+
+    async def _write_in_vain(self, process: Process) -> None:
+        while True:
+            with trio.move_on_after(0.02), contextlib.suppress(OutcomeUnknownError, UnavailableError):
+                await process.cluster.store.delete("nothing")
+            await trio.sleep(0.01)
+
+    def recreated(self) -> bool:
+        """All machines are replaced, once or twice. The new ones restore the backup."""
+        site, world, random, options = self._site, self._world, self._random, self._options
+        if not options.backup or options.own_limits or options.old_peers or options.start == "members":
+            return False
+        kept: set[str] = set()
+        for again in range(random.choice((1, 2, 2))):
+            self._written.clear()
+            stop_writing = self._spawn(site.wanted(), self._keep_writing)
+            stepping_in = not again and random.random() < 0.3
+            if stepping_in:
+                self._fail_leaders_backups()
+            world.advance(random.choice((0.3, 0.3, 3.5)) if again else 4.5)
+            if (
+                not (again or stepping_in)
+                and options.start == "expect"
+                and options.backup_bytes_per_s > 1000
+                and random.random() < 0.6
+            ):
+                self._start_staging()
+            stop_writing()
+            gracefully = options.fast and not stepping_in and random.random() < 0.5
+            kept |= set(self._acknowledged) if gracefully else self._backed_up(world.now)
+            self._replace_all(gracefully=gracefully)
+            if random.random() < 0.4:
+                site.backups.disk.fail(errno.EIO, random.choice(("*", "open", "list_directory")))
+                world.after(4.0, site.backups.disk.heal)
+            self._origin = self._expect(site.wanted(), None)
+            self._check_data(site, kept, renumbered=True)
+            self._acknowledged = {key: one for key, one in self._acknowledged.items() if key in kept}
+        return True
+
+    def _fail_leaders_backups(self) -> None:
+        """Only the leader cannot reach the location, so another voter has to step in."""
+        for process in self._site.processes():
+            for cluster in filter(None, (process.cluster, process.cluster._machine_peer)):
+                if (peer := cluster._peer) and peer.is_leader and peer._backup and len(self._hosts) > 1:
+                    peer._backup.location = Backups(Mount(Volume(SimulatedDisk(self._random)), process))
+                    self._intervals_behind = 2.5
+
+    def _start_staging(self) -> None:
+        """A second cluster starts from the backup location by mistake. The first one takes the location back."""
+        other = Site(self._site.network, "x")
+        other.oracle.closed, other.backups = True, self._site.backups
+        self._sites.append(other)
+        for host in other.first:
+            host.want()
+        self._expect(other.first, None)
+        self._world.advance(3.0)
+        stop_writing = self._spawn(other.first, self._write_in_staging)
+        self._world.advance(3.0)
+        stop_writing()
+        for host in other.first:
+            host.delete(gracefully=True)
+        self._world.advance(3.0)
+
+    def _replace_all(self, *, gracefully: bool) -> None:
+        site, world, hosts = self._site, self._world, self._site.wanted()
+        for host in hosts:
+            host.down = True
+            for process in list(host.processes.values()):
+                process.stop() if gracefully else host.kill()
+        if not world.advance_until(lambda: not any(host.processes for host in hosts), self._options.calm_s):
+            broken("liveness", "a graceful shutdown does not end")
+        for host in hosts:
+            host.lose_disk()
+            host.down = False
+            if self._options.start == "expect":
+                host.delete(gracefully=False)
+                site.add_host().want()
+            host.start()
+
+    def _keep_restarting(self, hosts: list[Host], until: float) -> Script:
+        recoveries = self._world.counts["quorum recoveries"]
+        while True:
+            yield 0.7 * name_age_max_s(self._site.settings)
+            if self._world.counts["quorum recoveries"] > recoveries:
+                return
+            if self._world.now > until + 20.0:
+                broken("liveness", "survivors that restart again and again never recover")
+            self._world.counts["restarts while waiting for recovery"] += 1
+            for host in hosts:
+                host.kill()
+                host.start()
+
+    @staticmethod
+    def _nodes(host: Host) -> list[Node]:
+        return [node for process in host.processes.values() if (node := process.nodes.get(host.node_id))]
+
+    def _spawn(self, hosts: list[Host], task: Callable[[Process], Awaitable[None]]) -> Callable[[], None]:
+        """Run a task on one of these machines. Returns a function that cancels it."""
+        processes = [process for host in hosts for process in host.processes.values() if process.is_open]
+        process, scope = self._random.choice(processes), trio.CancelScope()
+
+        async def run(process: Process) -> None:
+            with scope, contextlib.suppress(ConfigurationError, OutcomeUnknownError, UnavailableError):
+                await task(process)
+
+        process.spawn(run)
+        return lambda: process.do(scope.cancel)
+
+    async def _hold(self, process: Process) -> None:
+        store = process.cluster.store
+        with contextlib.suppress(LeaseExpiredError):
+            async with store.lease(_LEASE_TTL_S) as lease:
+                self._site.long_leases.append((process, lease))
+                await store.put("held", process.name, lease=lease)
+                await trio.sleep_forever()
+
+    async def _keep_writing(self, process: Process) -> None:
+        while True:
+            key = f"kept/{next(self._numbers):04}"
+            with contextlib.suppress(OutcomeUnknownError, UnavailableError):
+                revision = await process.cluster.store.put(key, 1)
+                self._acknowledged[key] = self._world.now, revision
+            await trio.sleep(self._random.random() / 5)
+
+    async def _write_in_staging(self, process: Process) -> None:
+        await process.cluster.store.put("staging", 1)
+
+    def _backed_up(self, now: float) -> set[str]:
+        """The keys that must be in the backup location by now."""
+        backups = [process.cluster._machine_peer or process.cluster for process in self._site.processes()]
+        interval_s = max(
+            (one._peer._backup._interval_s() for one in backups if one._peer and one._peer._backup), default=0
+        )
+        lag_s = self._intervals_behind * interval_s + 0.5 + 40 * self._options.write_s
+        return {key for key, (at, _) in self._acknowledged.items() if self._options.backup and at < now - lag_s}
+
+    def _check_data(self, site: Site, kept: set[str], *, renumbered: bool) -> None:
+        """Check every replica, after each has acknowledged a write."""
+        issued = max((revision for _, revision in self._acknowledged.values()), default=0)
+        for process in (process for process in site.processes() if self._written.get(process)):
+            keyspace = process.node.replica.keyspace
+            if missing := sorted(key for key in kept if keyspace.get_value(key) is None):
+                broken("recovery keeps the newest data", f"{process.name} lacks {missing[0]} to {missing[-1]}")
+            if keyspace.get_value("staging") is not None:
+                broken("recovery keeps the newest data", f"{process.name} has the data of another cluster")
+            if renumbered and keyspace.revision < issued + 1_000_000:
+                broken("tokens grow", f"{process.name} continues at revision {keyspace.revision}, after {issued}")
+            if renumbered and keyspace.get_value("held") is not None:
+                broken("ended leases are over", f"{process.name} has a key of a lease from before the recovery")
+
+
+def _has(node: Node, key: str) -> bool:
+    """Whether the put of a key is in the replica, or in the durable log."""
+    log = node.durable
+    entries = log.entries(log.first_index(), log.last_index() + 1)
+    return node.replica.keyspace.get_value(key) is not None or any(key.encode() in entry.data for entry in entries)

@@ -1,0 +1,173 @@
+"""Accidents that coincide: disks that hang, are lost or return, while other members lag or are cut off."""
+
+from __future__ import annotations
+
+import math
+
+import pytest
+import trio
+from support.simulated import can_write, machines, start
+from support.tiers import slow
+
+from replikv import UnavailableError
+from replikv.testing.simulator.network import between
+
+
+def has_heard(host, other):
+    return host.node is not None and host.node.driver.admission.hello_of(other.node_id) is not None
+
+
+def cut_off(simulation, *hosts):
+    """Returns the function that reconnects them."""
+    return simulation.site.network.part(between(hosts, simulation.site.hosts), math.inf, "test")
+
+
+@pytest.mark.parametrize("in_memory", [False, slow(True)])
+def test_a_member_that_missed_the_bootstrap_starts_no_second_cluster(in_memory):
+    """It has heard that the first member is empty. Much later it hears the same of one that has lost its data."""
+    with machines(in_memory=in_memory) as (simulation, (first, second, third)):
+        first.want()
+        third.want()
+        simulation.advance(1.0)
+        reconnect_third = cut_off(simulation, third)
+        second.want()
+        assert can_write(simulation, first)
+        simulation.advance(6.0)
+        reconnect_first = cut_off(simulation, first)
+        second.lose_disk()
+        reconnect_third()
+
+        assert not can_write(simulation, third, 8.0)
+        assert "waiting for n1 to start the first election" in third.complaints()[0]
+
+        reconnect_first()
+        assert simulation.recover()
+        assert all("n1" in process.cluster.store for process in simulation.site.processes())
+
+
+@pytest.mark.parametrize("seed", [1, *map(slow, range(2, 8))])
+def test_a_bootstrap_goes_on_after_all_members_restart_in_its_first_election(seed):
+    with machines(seed=seed) as (simulation, hosts):
+        for host in hosts:
+            host.want()
+        assert simulation.advance_until(lambda: hosts[0].volume.durable.hard_state.term, 5.0, 0.0005)
+        for host in hosts:
+            host.cut_power()
+        assert simulation.recover()
+
+
+def test_an_empty_voter_keeps_its_vote_when_it_meets_an_emptied_member():
+    """It was cut off just after the hellos, and the first member needs that vote."""
+    with machines(in_memory=True) as (simulation, (first, second, third)):
+        third.want()
+        second.want()
+        simulation.advance(1.0)
+        first.want()
+        assert simulation.advance_until(lambda: has_heard(first, third), 1.0, 0.0005)
+        reconnect_third = cut_off(simulation, third)
+        assert can_write(simulation, first)
+        simulation.advance(5.0)
+        reconnect_first = cut_off(simulation, first)
+        second.kill()
+        reconnect_third()
+        simulation.advance(6.0)
+        reconnect_first()
+
+        assert simulation.recover()
+
+
+def test_a_disk_that_returns_after_an_empty_start_restores_the_majority():
+    """The third disk hangs in an idle cluster, so nothing shows that the leader could not commit a replacement."""
+    with machines() as (simulation, hosts):
+        leader, late, hung = start(simulation, hosts)
+        hung.volume.hang(simulation.now, math.inf)
+        real = late.volume
+        late.lose_disk()
+        late.start()
+        simulation.advance(5.0)
+        late.kill()
+        late.insert(real)
+
+        assert can_write(simulation, leader)
+        assert not late.node.driver.outdated
+
+
+def test_a_voter_is_not_removed_if_the_quorum_would_need_a_disk_that_hangs():
+    with machines() as (simulation, hosts):
+        leader, working, hung = start(simulation, hosts)
+        hung.volume.hang(simulation.now, math.inf)
+        errors = []
+
+        async def remove(process):
+            with pytest.raises(UnavailableError) as caught:
+                await process.cluster.remove_member(working.node_id)
+            errors.append(str(caught.value))
+
+        leader.processes[0].spawn(remove)
+        assert simulation.advance_until(lambda: errors, 10.0)
+        assert f"needs {hung.node_id} to store new entries" in errors[0]
+        assert can_write(simulation, leader, 1.0)
+
+
+@pytest.mark.parametrize("pause_s", [2.5, slow(1.8), slow(3.5)])
+def test_a_late_refusal_does_not_stop_a_member_that_was_killed_while_joining(pause_s):
+    """It starts again empty. A paused member answers its first hello when it has long caught up."""
+    with machines(peers=5) as (simulation, hosts):
+        _, paused, joining, *_ = start(simulation, hosts)
+        paused.processes[0].stalled_until = simulation.now + pause_s
+        joining.lose_disk()
+        joining.start()
+        assert simulation.advance_until(lambda: joining.volume.incarnation, 1.0, 0.0005)
+        assert simulation.advance_until(lambda: not joining.volume.incarnation, 2.0, 0.0005)
+        simulation.advance(0.01)
+        joining.kill()
+        joining.start()
+        simulation.advance(pause_s + 1.0)
+
+        assert simulation.recover()
+        assert not simulation.counts["peers ended by WrongClusterError"]
+
+
+def test_a_founder_that_is_deleted_before_its_first_connection_is_replaced_and_removed():
+    """It never said that it is ephemeral."""
+    with machines(start="expect", ephemeral=True, remove_after_s=1.0) as (simulation, hosts):
+        for host in hosts:
+            host.want()
+        assert simulation.advance_until(lambda: any(host.node for host in hosts), 5.0, 0.0005)
+        gone = next(host for host in hosts if host.node is None)
+        gone.delete(gracefully=False)
+        simulation.site.add_host().want()
+
+        assert simulation.advance_until(lambda: simulation.oracle.membership.ids, 10.0)
+        assert simulation.advance_until(lambda: gone.node_id not in simulation.oracle.membership.ids, 10.0)
+
+
+def test_a_learner_succeeds_a_voter_that_stops_while_another_is_down():
+    with machines(in_memory=True, spares=1, voters_max=3) as (simulation, hosts):
+        leader, stopping, dead = start(simulation, hosts[:3])
+        start(simulation, hosts[3:])
+        dead.down = stopping.down = True
+        dead.kill()
+        simulation.advance(2.0)
+        stopping.stop(stopping.processes[0])
+        assert simulation.advance_until(lambda: not stopping.processes, 3.0)
+
+        assert can_write(simulation, leader, 3.0)
+
+
+def test_a_survivor_answers_hellos_while_it_recovers_the_quorum():
+    pods = {"start": "expect", "ephemeral": True, "founding_timeout_s": 0.5, "write_s": 0.02}
+    with machines(**pods) as (simulation, hosts):
+        survivor, *victims = start(simulation, hosts)
+        simulation.oracle.closed = True
+        for host in victims:
+            host.delete(gracefully=False)
+
+        async def greet(process):
+            while True:
+                process.cluster._peer.connections.hello()
+                await trio.sleep(0.002)
+
+        survivor.processes[0].spawn(greet)
+        assert can_write(simulation, survivor)
+        assert (1, 1) == (simulation.counts["quorum recoveries"], survivor.starts)
