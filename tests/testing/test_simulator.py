@@ -20,6 +20,8 @@ import pytest
 from replikv.testing.__main__ import command_of, main
 from replikv.testing.linearizability import Operation, check, read_history
 from replikv.testing.simulator import Options, Report, Simulation, run
+from replikv.testing.simulator.focuses import FOCUSES
+from replikv.testing.simulator.network import Network
 from replikv.testing.simulator.options import FAULT_GROUPS
 from replikv.testing.simulator.planted import planted
 from replikv.testing.simulator.shrinking import shrink
@@ -177,6 +179,42 @@ def test_a_failing_run_is_shrunk() -> None:
 
     assert report.kind == small.kind
     assert small.options.chaos_s < report.options.chaos_s
+
+
+def test_the_timer_of_a_healed_partition_does_not_end_a_later_one() -> None:
+    world = World(Options(seed=1))
+    network, link = Network(world), ("a", "b")
+    network.part([link], 1.0, "first")
+    network.heal()
+    network.part([link], 5.0, "second")
+
+    world.advance(2.0)
+    assert link in network.cut
+    world.advance(4.0)
+    assert link not in network.cut
+
+
+def test_consecutive_seeds_have_every_focus() -> None:
+    assert {"none", *FOCUSES} == {Options.draw(seed).focus for seed in range(1000, 1028)}
+
+
+def test_another_focus_draws_its_own_options() -> None:
+    """The command that repeats such a run names only the focus."""
+    options = Options.draw(1).with_values({"focus": "jobs"})
+
+    assert options.jobs
+    assert {"focus": "jobs"} == options.differences()
+
+
+def test_a_sweep_that_misses_a_rule_can_fail(capsys: pytest.CaptureFixture[str]) -> None:
+    """The summary lists every rule, including those at zero."""
+    command = ["simulate", "--seeds", "3", "--jobs", "1", "--set", "chaos_s=1"]
+
+    assert 1 == main([*command, "--all-rules"])
+    told = capsys.readouterr().out
+    assert told.startswith("1 seeds, 0 failed")
+    assert " 0 quorum recoveries\n" in told.partition("rules reached\n")[2]
+    assert "quorum recoveries;" in told.partition("never reached: ")[2]
 
 
 def test_frames_that_multiply_end_a_run() -> None:

@@ -82,6 +82,8 @@ class AddressBook:
                 if self._leaving.pop(node_id, None) is not None:
                     self._disconnect(node_id)  # the connection belongs to the removed member of that id
                 self._dial(node_id, record.address)
+        for node_id in sorted(filter(self._admission.contradicted, self._recorded)):
+            self._disconnect(node_id)  # it was replaced, and learns that from the refusal of its next dial
         for node_id in sorted(self._recorded.keys() - membership.ids):
             del self._recorded[node_id]
             self._leaving[node_id] = self._ticks + 2 * self._settings.election_ticks

@@ -36,6 +36,7 @@ from replikv.peer.membership.admission import (
     SILENT,
     Refused,
     is_durable,
+    is_permanent_learner,
     other_name,
     recorded_attributes,
 )
@@ -411,15 +412,15 @@ class MembershipChanges:
         return denied
 
     def _former_owners(self, membership: Membership, request: JoinRequest) -> list[str]:
-        """The members to remove because a new pod has been given the IP address of their deleted one."""
-        if EPHEMERAL not in self._driver.admission.attributes_of(self._identity.node_id):
-            return []
+        """The members to remove because their address has been given to another host: pods, and workers anywhere."""
+        among_pods = EPHEMERAL in self._driver.admission.attributes_of(self._identity.node_id)
         return [
             node_id
             for node_id, record in membership.members.items()
             if record.address == request.address
             and node_id not in (request.node_id, self._identity.node_id)
             and not is_durable(record.attributes)
+            and (among_pods or is_permanent_learner(record.attributes))
         ]
 
     async def _wait_final(self, index: int, term: int) -> Answer:

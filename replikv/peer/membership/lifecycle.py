@@ -9,7 +9,7 @@ it was removed for its silence              joins again
 it was removed on request                   joins again if this start asks for that; else ends with RemovedError
 it was removed, and nobody remembers why    with ``expires``, a start with addresses joins again; else as on request
 its node id is bound to other data          in memory: joins again. With an empty disk: joins again if ``replaces``.
-                                            Started on an earlier disk, or after an interrupted attempt to join: joins
+                                            With an earlier disk, or after an interrupted attempt to join: joins
                                             again. Else ends with WrongClusterError
 it lacks entries that it has acknowledged   joins again; as one of two voters, stays and causes an election
 it lacks the StateMachine                   ends with UpgradeRequiredError
@@ -132,8 +132,9 @@ def judge_refusal(situation: Situation, reason: str, sentence: str, *, recognize
         return None
     if situation.volatile or (situation.unused and (situation.replaces or situation.removed_before)):
         return Rejoin("the cluster knows this peer from the time before it lost its state")
-    # A peer that has followed was replaced while it ran: it must not take the node id back.
-    if recognized and not situation.unused and not situation.has_followed:
+    # Also if it has followed a leader: its replacement may have been under way. If the later incarnation is running,
+    # the leader refuses to give the node id back.
+    if recognized and not situation.unused:
         return Rejoin("its disk went back in time: the cluster knows it with a later data directory", outdated=True)
     # After an attempt to join that was cut short, the other data may be this peer's next incarnation.
     if situation.removed_before and situation.may_join and not situation.has_followed:

@@ -107,6 +107,8 @@ class Chaos:
         """Perhaps follow a change of state with a fault, while its consequences are still under way."""
         if self._begun and event in _STATE_CHANGES and self.random.random() < self.world.options.ambushes:
             self.world.after(self.random.choice((0.001, 0.02, 0.15)) * self.random.random(), self._ambush, host)
+            if event == "rejoining cluster" and isinstance(host, Host) and self.random.random() < 0.4:
+                self.world.after(0.0, self._restart, host)  # before it has replaced its data
 
     def _ambush(self, computer: Computer) -> None:
         host = next((host for host in self.site.hosts if host is computer), self.site.hosts[0])
@@ -118,9 +120,9 @@ class Chaos:
                 self.random.choice(faults)(victim)
 
     def _restart(self, host: Host) -> None:
-        if self._can_end(host):
+        if host.processes and not self.world.calm and self._can_end(host):
             self.world.counts["kills"] += 1
-            host.kill()
+            self.random.choice((host.kill, host.kill, host.cut_power))()
             self.world.after(0.05, host.start)
 
     def _isolate(self, host: Host) -> None:
@@ -128,32 +130,50 @@ class Chaos:
         self._part(between([host], self.site.hosts), seconds, "isolation")
 
     def _straggle(self, straggler: Host, victim: Host) -> Script:
-        """Cut a first member off after its first hellos. It returns when the victim has lost its data."""
+        """Cut a first member off after its first hellos or vote. It returns when the victim has lost its data."""
         world, random, hosts = self.world, self.random, self.site.hosts
         victim.down = random.random() < 0.5
+        others = [host for host in hosts if host not in (straggler, victim)]
+        after_vote = not victim.down and random.random() < 0.7
 
         def has_met() -> bool:
-            other = next(host.node for host in hosts if host not in (straggler, victim))
-            return other is not None and other.driver.admission.hello_of(straggler.node_id) is not None
+            if after_vote:
+                return straggler.node is not None and straggler.node.durable.hard_state.term > 0
+            first = others[0].node
+            return first is not None and first.driver.admission.hello_of(straggler.node_id) is not None
 
-        yield from world.until(has_met, 4.0, 0.002)
-        yield random.choice((0.01, 0.1)) * random.random()
+        def can_lose() -> bool:
+            return victim.node is not None and victim.node.raft.term > 0 and self.site.oracle.can_spare(victim.node)
+
+        yield from world.until(has_met, 6.0, 0.001)
+        yield 0.0 if after_vote else random.choice((0.01, 0.1)) * random.random()
         if world.calm:
             return
         reconnect = self.network.part(between([straggler], hosts), math.inf, "straggler")
         victim.down = False
         victim.start()
-        yield from world.until(
-            lambda: victim.node and victim.node.raft.term and self.site.oracle.can_spare(victim.node), 6.0
-        )
+        yield from world.until(can_lose, 8.0)
         yield random.random()
-        if victim.node and victim.node.raft.term and self.site.oracle.can_spare(victim.node) and not world.calm:
+        if can_lose() and not world.calm:
             world.counts["stragglers that meet an empty peer"] += 1
             victim.lose_disk()
-            others = [host for host in hosts if host not in (straggler, victim)]
-            self._part(between(others, [straggler, victim]), random.choice((0.0, 4.0, 4.0)), "all others")
+            self._part(between(others, [straggler, victim]), random.choice((0.0, 8.0, 8.0, 8.0)), "all others")
             victim.start()
         reconnect()
+
+    def _interrupt_join(self, host: Host, lagging: Host) -> Script:
+        """Kill an emptied peer once it has been accepted, while another member misses all of that."""
+        rest = [other for other in self.site.hosts if other is not host]
+        self._part(between([lagging], rest), 4.0, "lagging")
+        if self.random.random() < 0.5:
+            self._stall(lagging, self.random.choice(list(lagging.processes.values())))
+        host.start()
+        yield from self.world.until(lambda: host.volume.incarnation, 0.5, 0.002)
+        yield from self.world.until(lambda: not host.volume.incarnation, 3.0, 0.002)
+        if not (host.volume.incarnation or self.world.calm):
+            self.world.counts["joins interrupted"] += 1
+            host.kill()
+            host.start()
 
     def _again(self, rate: float, fault: Callable[[Host], None], name: str) -> None:
         self.world.after(self.random.expovariate(rate), self._strike, rate, fault, name)
@@ -340,8 +360,13 @@ class Chaos:
         self.world.log(f"{host.name} has a bit flipped in byte {volume.disk.rot(path)} of {path}")
 
     def _lost_disks(self, host: Host) -> None:
-        if host.volume.incarnation and self._can_lose(host):
+        if self.world.options.in_memory:
+            self._restart(host)
+        elif host.volume.incarnation and self._can_lose(host):
             host.lose_disk()
+            lagging = self.random.choice(self.site.hosts)
+            if lagging.processes and self.random.random() < self.world.options.ambushes:
+                self.world.play(self._interrupt_join(host, lagging))
 
     def _late_mounts(self, host: Host) -> None:
         if self.world.options.start != "members" and host.volume.incarnation and self._can_lose(host):
@@ -366,7 +391,7 @@ class Chaos:
             host.kill()
             oracle.lost = (oracle.lost | empty.drawn) - away
             record = oracle.membership.members.get(host.node_id)
-            if record is None or record.incarnation != real.incarnation:
+            if host.node_id in oracle.removed or (record and record.incarnation not in ("", real.incarnation)):
                 oracle.reverted(real.incarnation, host.node_id, sys.maxsize)
             real.disk.heal()
             real.disk.capacity_bytes = None
@@ -420,7 +445,13 @@ class Chaos:
         jobs = self.site.jobs.jobs
         job = self.random.choice([*jobs, *(job for job in jobs if job.state.paused)])
         action = "resume" if job.state.paused else self.random.choice(("run", "pause"))
-        self.operator.ask(f"{action} {job.name}", lambda cluster: steer_job(cluster.store, job.name, action))
+        due_in_s = job.state.next - job.clock() - 0.03 * self.random.random()
+        self.world.after(
+            min(max(0.0, due_in_s), 1.5),  # so it races with the claim of the next run
+            self.operator.ask,
+            f"{action} {job.name}",
+            lambda cluster: steer_job(cluster.store, job.name, action),
+        )
 
     def _snapshots(self, _: Host) -> None:
         self.operator.ask("take a snapshot", lambda cluster: cluster.snapshot())

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+from collections.abc import Callable
 from typing import Any, Final
 
 import trio
@@ -81,6 +82,19 @@ class Disasters:
         )
         return True
 
+    def relisted(self) -> bool:
+        """An empty process starts with a members= list of its own. It joins the cluster that join= leads to."""
+        if self._options.old_peers or self._options.backup:
+            return False
+        volume, settings = Volume(SimulatedDisk(self._random)), self._site.settings
+        self._world.advance(self._options.name_age_s)
+        arguments = {"members": {"n0": "n0-0:7001"}, "join": [self._site.service], "settings": settings}
+        joins = self._world.counts["peers joined"]
+        self._try_start(volume, 5.0, lambda: self._world.counts["peers joined"] > joins, node_id="n0", **arguments)
+        if self._world.counts["peers joined"] == joins and self._options.fast:
+            broken("one cluster", "a process with another members= list has not joined the running cluster")
+        return True
+
     def _refuse(self, invariant: str, volume: Volume, **arguments: Any) -> None:
         """Check that a process on another machine ends before its block begins, and that the cluster works on."""
         _, errors = self._try_start(volume, self._options.calm_s, **arguments)
@@ -94,7 +108,9 @@ class Disasters:
         if self._options.fast and self._try_start(volume, 1.0, node_id="n0", join=addresses, settings=settings)[0]:
             broken("one cluster", "a new peer has joined one of the two clusters that its addresses lead to")
 
-    def _try_start(self, volume: Volume, limit_s: float, **arguments: Any) -> tuple[bool, list[BaseException | None]]:
+    def _try_start(
+        self, volume: Volume, limit_s: float, done: Callable[[], bool] | None = None, **arguments: Any
+    ) -> tuple[bool, list[BaseException | None]]:
         """Run a process on another machine for some time. Returns whether its block has begun, and how it has ended."""
         site, errors = self._site, list[BaseException | None]()
         host = Host(site, 0)
@@ -108,7 +124,7 @@ class Disasters:
         )
         process.start(process.main, errors.append)
         try:
-            self._world.advance_until(lambda: process.is_open or bool(errors), limit_s, 0.01)
+            self._world.advance_until(done or (lambda: process.is_open or bool(errors)), limit_s, 0.01)
             return process.is_open, errors
         finally:
             process.finish()

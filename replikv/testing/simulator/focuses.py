@@ -59,13 +59,16 @@ def _deal(seed: int, name: str, choices: tuple[object, ...]) -> object:
 
 FOCUSES: Final = {
     "bootstrap": Focus(
-        start=("both", "both", "both", "members"),
+        noise=0.1,
+        start=("both", "both", "both", "both", "members"),
+        think_s=1.0,
+        chaos_s=15.0,
         in_memory=(False, False, True),
         backup=(False, False, False, True),
         warm=False,
         straggler=True,
-        late_starts=(0.0, 0.0, 0.4),
-        ambushes=(0.0, 0.5),
+        late_starts=(0.0, 0.0, 0.0, 0.4),
+        ambushes=(0.0, 0.0, 0.5),
         disaster=("none", "majority", "together"),
     ),
     "discovery": Focus(
@@ -88,7 +91,7 @@ FOCUSES: Final = {
         think_s=0.1,
         old_disks=3.0,
         depositions=(0.0, 0.2),
-        ambushes=0.3,
+        ambushes=(0.3, 0.9),
         changes=0.0,
         lost_disks=0.0,
         moves=0.0,
@@ -96,6 +99,9 @@ FOCUSES: Final = {
     "replacement": Focus(
         start=("both", "both", "expect"),
         spares=(0, 1),
+        in_memory=(False, False, False, True),
+        peers=(3, 5, 5),
+        crashes=0.3,
         lost_disks=0.5,
         late_mounts=0.8,
         stalls=0.3,
@@ -108,6 +114,8 @@ FOCUSES: Final = {
         changes=1.0,
         hanging_disks=0.3,
         absences=0.2,
+        resets=0.5,
+        loss=(0.0, 0.1),
         ambushes=0.4,
         replace_after_s=5.0,
         snapshot_log_entries=(8, 60),
@@ -180,6 +188,9 @@ FOCUSES: Final = {
         depositions=0.3,
         transfers=0.4,
         hanging_disks=0.3,
+        clock_jumps=0.3,
+        own_limits=(False, False, True),
+        lease_reads=False,
         crashes=0.2,
         stops=0.2,
     ),
@@ -223,7 +234,12 @@ FOCUSES: Final = {
         think_s=5.0,
         lease_reads=False,
         chaos_s=2.0,
-        disaster=("copied+intruder+moved+neighbour", "intruder+isolated+failover", "copied+moved+failover"),
+        disaster=(
+            "copied+intruder+moved+neighbour",
+            "intruder+isolated+failover",
+            "copied+moved+failover",
+            "moved+relisted",
+        ),
     ),
 }
 

@@ -14,18 +14,22 @@ from replikv.machine.keyspace import Changes
 from replikv.machine.record import value_of
 from replikv.machine.values import decode_value
 from replikv.recipes import Run, Schedule
-from replikv.recipes.job_state import JobKeys, JobState
+from replikv.recipes.job_state import JobKeys, JobState, RunOutcome
 from replikv.recipes.schedule import CutOff, Missed
 from replikv.testing.simulator.options import DRIFT_ASSUMED
 from replikv.testing.simulator.oracle import Oracle
 from replikv.testing.simulator.process import Process
 from replikv.testing.simulator.world import EPOCH, SKEW_S, BrokenInvariantError, Computer, broken
 
-__all__ = ["LATE_S", "Jobs"]
+__all__ = ["LATE_S", "JobError", "Jobs"]
 
 LATE_S: Final = 1.0
 """Replaces the minute after which ``missed="skip"`` skips a run."""
 _SLACK_S: Final = 1e-3
+
+
+class JobError(Exception):
+    """What a job raises on purpose."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -38,11 +42,13 @@ class _Job:
     """As of the newest revision."""
     token: int = 0
     """The revision of the last claim; 0 if there was none, or if it was not seen."""
-    calls: dict[int, bool] = dataclasses.field(default_factory=dict)
-    """Token of a run whose function was called -> whether it has returned."""
+    calls: dict[int, RunOutcome] = dataclasses.field(default_factory=dict)
+    """Token of a run whose function was called -> how that has ended; "cut off" until it has."""
     active: tuple[Process, Run] | None = None
     called_at: float = -math.inf
     resumed_at: float = -math.inf
+    clock: Callable[[], float] = lambda: EPOCH
+    """The time of day where it last ran."""
 
 
 class Jobs:
@@ -83,7 +89,9 @@ class Jobs:
             if not run.remaining_s:
                 await trio.sleep(0.01)
                 self._world.fail(BrokenInvariantError(f"holders stop in time: {job.name} goes on without its lease"))
-            job.calls[run.token] = True
+            job.calls[run.token] = self._random.choice(("done", "done", "done", "failed"))
+            if job.calls[run.token] == "failed":
+                raise JobError
         finally:
             if job.active == (process, run):
                 job.active = None
@@ -92,6 +100,7 @@ class Jobs:
         self._world.log(f"{process.name} runs {job.name} with token {run.token}")
         self._world.counts["runs of jobs"] += 1
         self.on_run(process.computer)
+        job.clock = process.computer.time_of_day
         if run.token in job.calls:
             broken("jobs run once", f"the run of {job.name} with token {run.token} begins twice")
         if job.active is not None and self._world.options.drift <= DRIFT_ASSUMED:
@@ -100,7 +109,7 @@ class Jobs:
                 broken("jobs run once", f"{process.name} begins {job.name} while {other.name} is running it")
         if run.token < job.token and self._world.options.drift <= DRIFT_ASSUMED:
             broken("jobs run once", f"{process.name} begins a run of {job.name} after a later one was claimed")
-        job.calls[run.token], job.active, job.called_at = False, (process, run), self._world.now
+        job.calls[run.token], job.active, job.called_at = "cut off", (process, run), self._world.now
 
     def _changed(self, job: _Job, keys: JobKeys, revision: int, changes: Changes | None) -> None:
         if changes is None:
@@ -114,6 +123,10 @@ class Jobs:
             if key != keys.state or not value:
                 continue
             before, job.state = job.state, JobState.of(decode_value(value))
+            if (before.paused and not (job.state.paused or job.state.resumed)) or (
+                before.asked and not job.state.asked and job.state.run == before.run
+            ):
+                broken("jobs keep their plan", f"a pause or a request is lost: {before} -> {job.state}")
             if job.state.run != before.run and job.state.outcome == "running":
                 if job.token and (fault := self._fault_of_claim(job, before, job.state)):
                     broken(
@@ -140,17 +153,16 @@ class Jobs:
             broken("jobs keep their plan", f"the plan of {job.name} changes from {before} to {job.state}")
 
     def _check_outcome(self, job: _Job, before: JobState) -> None:
-        outcome, returned = job.state.outcome, job.calls.get(job.token)
+        outcome, truth = job.state.outcome, job.calls.get(job.token, "not begun")
         self._world.counts[f"runs recorded as {outcome}"] += 1
         # A new holder records a run as cut off without knowing how it has ended. Its own process does know.
-        truth = "not begun" if returned is None else "done" if returned else "cut off"
         guessed = before.outcome == "running" and outcome == "cut off" and job.state.duration_s < 0
         if outcome != truth and not guessed:
             broken("jobs keep their plan", f"the run of {job.name} with token {job.token} is recorded as {outcome}")
 
     def _fault_of_claim(self, job: _Job, before: JobState, claim: JobState) -> str:
         late_s = claim.started - claim.due
-        owed = before.outcome == "not begun" or (job.cut_off == "repeat" and before.outcome != "done")
+        owed = before.outcome == "not begun" or (job.cut_off == "repeat" and before.outcome == "cut off")
         if before.asked and not claim.asked and claim.next == before.next:
             return "" if claim.due != before.due else "forgets a request"
         if before.paused:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 import contextlib
 from collections.abc import Awaitable, Callable
 
@@ -25,6 +26,7 @@ class Operator:
         self.site = site
         self.world = site.world
         self.random = self.world.random("operator")
+        self._wishes = collections.Counter[str]()
         self.world.after(1.0, self._look)
 
     def ask(self, what: str, call: Callable[[Cluster], Awaitable[None]]) -> None:
@@ -78,6 +80,9 @@ class Operator:
         if site.oracle.closed:
             return
         self.world.after(1.0, self._look)
+        for node_id in site.removals:
+            if site.oracle.removed.get(node_id) is False and not self._wishes[node_id]:
+                broken("changes take effect", f"{node_id} is removed, although each request for that was refused")
         if leader is None:
             return
         membership = leader.raft.membership
@@ -105,7 +110,11 @@ class Operator:
         async def change(cluster: Cluster) -> None:
             # A deposed leader may confirm what is in effect already.
             since = min((node.raft.membership_index for node in self.site.oracle.running()), default=0)
-            await cluster.change_members(promote=promote, remove=remove)
+            try:
+                await cluster.change_members(promote=promote, remove=remove)
+            except UnavailableError:
+                self._wishes.subtract(remove)  # this error says that nothing was changed
+                raise
             since = max((index for index in memberships if index <= since), default=0)
             seen = [membership for index, membership in memberships.items() if index >= since]
             if not self.site.oracle.closed and not any(
@@ -125,6 +134,7 @@ class Operator:
         if self.world.options.disposable and self.site.hosts[0].node_id in node_ids:
             return False
         self.site.removals.update(node_ids)
+        self._wishes.update(node_ids)
         return True
 
     def _propose(self, leader: Node, changes: list[MemberChange], transition: Transition) -> None:

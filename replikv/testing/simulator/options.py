@@ -25,7 +25,7 @@ _CHOICES: Final = {
     "start": ("members", "both", "expect"),
     "disaster": (
         *("none", "moved", "copied", "intruder", "majority", "together"),
-        *("rolled", "neighbour", "failover", "isolated", "outnumbered", "recreated"),
+        *("rolled", "neighbour", "failover", "isolated", "relisted", "outnumbered", "recreated"),
     ),
     "outage": ("none", "crashed", "partitioned", "hung"),
     "focus": ("none", *FOCUSES),

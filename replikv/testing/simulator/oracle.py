@@ -31,6 +31,7 @@ from replikv.testing.simulator.disks import Mount
 from replikv.testing.simulator.machines import Machines
 from replikv.testing.simulator.mandates import Mandates
 from replikv.testing.simulator.read_leases import ReadLeases
+from replikv.testing.simulator.strangers import check_refusals
 from replikv.testing.simulator.tenures import Tenures
 from replikv.testing.simulator.world import World, broken
 from replikv.testing.watch_validation import WatchStream
@@ -62,6 +63,8 @@ class Node:
         self.revision = 0
         """The revision up to which its changes are checked."""
         self.digested_index = -1
+        self.questioned = 0
+        """Its membership index when its refusals were last checked."""
         self.committed_before = 0
         """The cluster's commit index when it began."""
         self.ticks = 0
@@ -138,25 +141,18 @@ class Oracle:
             self.core.replaced(node.node_id)
         self.core.restarted(node.node_id)
         self.observe(node)
-        self._check_bindings(node)
+        self._check_refusals(node)
+        pending = node.image.entries(
+            max(node.image.hard_state.commit + 1, node.image.first_index()), node.image.last_index() + 1
+        )
+        self.world.counts["starts with an uncommitted membership change"] += any(
+            entry.kind == EntryKind.MEMBERSHIP for entry in pending
+        )
         node.committed_before = self.committed_index
 
-    def _check_bindings(self, node: Node) -> None:
-        """Check that a peer knows the incarnations in its log from its start: it may vote before it applies them."""
-        image, bound = node.image, dict[str, str]()
-        for entry in image.entries(image.snapshot().index + 1, image.last_index() + 1):
-            if entry.kind == EntryKind.MEMBERSHIP:
-                bound |= {
-                    one.node_id: one.incarnation
-                    for one in MembershipChange.decode(entry.data).changes
-                    if one.incarnation
-                }
-                self.world.counts["starts with an uncommitted membership change"] += (
-                    entry.index > image.hard_state.commit
-                )
-        for node_id, incarnation in bound.items():
-            if node.driver.admission.known_incarnation(node_id) != incarnation:
-                broken("lost disks do not vote", f"{node.node_id} ignores the incarnation of {node_id} in its log")
+    def _check_refusals(self, node: Node) -> None:
+        node.questioned = node.raft.membership_index
+        check_refusals(node.driver.admission, node.image)
 
     def reverted(self, incarnation: str, node_id: str, term: int) -> None:
         """Record that a disk went back in time."""
@@ -241,8 +237,6 @@ class Oracle:
     def sending(self, node: Node, message: Message) -> None:
         """Check a message."""
         self.core.note_vote(message)
-        if node.volume is not None and node.volume.condemned == node.incarnation:
-            broken("old disks do not vote", f"{node.node_id} takes part again with a disk that it marked as outdated")
         self.read_leases.sending(message)
         if self._is_bound(node):
             if isinstance(message, RequestVote):
@@ -290,7 +284,11 @@ class Oracle:
             or admission.membership == node.raft.membership
         ):
             broken("one configuration", f"{node.node_id} admits peers by other members than those at entry {applied}")
+        if node.questioned != node.raft.membership_index:
+            self._check_refusals(node)
         if node.volume is not None:
+            if node.volume.condemned == node.incarnation and not node.driver.outdated:
+                broken("old disks do not vote", f"{node.node_id} takes part with a disk that it has marked as outdated")
             node.volume.snapshot_index = node.image.snapshot().index
         self._compare_digest(node)
 

@@ -72,7 +72,8 @@ class Outage:
             steps = [self._watch, self._await_successors]
             step = self._random.choice((self._remove_voter, *[self._stop_voter if pods else self._mount_late] * 2))
             for one in [step] if pods and self._random.random() < 0.5 else [*steps, step]:
-                one()
+                if world.advance_until(self._is_settled, 3.0):
+                    one()
         self._over = True
         site.network.heal()
         for host in self._broken:
@@ -85,6 +86,16 @@ class Outage:
         records = [oracle.membership.members.get(host.node_id) for host in self._broken]
         incarnations = {host.node.incarnation for host in self._broken if host.node is not None}
         return oracle.has_majority(*incarnations, *(record.incarnation for record in records if record))
+
+    def _is_settled(self) -> bool:
+        """Whether the others have a leader, and no earlier membership change can still cost them their majority."""
+        leader = self._site.leader()
+        idle = (
+            leader
+            and not leader.raft.membership.joint
+            and leader.raft.pending_membership_index <= leader.raft.log.applied
+        )
+        return bool(idle) and self._is_minority()
 
     def _working_voters(self) -> list[Host]:
         voters = self._site.oracle.membership.voters
@@ -128,6 +139,9 @@ class Outage:
         if not (world.advance_until(lambda: all(host.ready for host in hosts), 5.0) and self._resumes()):
             return
         began = world.now
+        for process in self._site.processes():
+            if process.computer in hosts and world.options.outage != "hung":
+                process.spawn(self._wait_ready)
         world.advance_until(lambda: self._count_writes() < 0, _WATCHED_TIMEOUTS * self._timeout_s)
         times = [began, *(time for time in self._writes if time > began), world.now]
         stalls = [gap for before, after in itertools.pairwise(times) if (gap := after - before) > 0.8 * self._timeout_s]
@@ -141,6 +155,17 @@ class Outage:
         too_long = max(stalls, default=0.0) > _STALL_TIMEOUTS_MAX * self._timeout_s
         if (too_long or len(stalls) > _STALLS_MAX) and self._is_minority():
             self._fail(f"writes stall for {', '.join(f'{gap:.1f} s' for gap in stalls)}")
+
+    async def _wait_ready(self, process: Process) -> None:
+        """The leader knows who is missing, and must not invite a rolling restart to stop one voter too many."""
+        await trio.sleep(3 * self._timeout_s)
+        with trio.move_on_after(self._timeout_s):
+            await process.cluster.wait_ready()
+            voters = process.node.raft.membership.voters
+            missing = voters.intersection(host.node_id for host in self._broken)
+            leads = process.node is self._site.leader()
+            if leads and not self._over and 2 * (len(voters) - len(missing) - 1) <= len(voters) and missing:
+                broken("ready means ready", f"wait_ready() returns on {process.name} while {sorted(missing)} are down")
 
     def _remove_voter(self) -> None:
         """A request to remove a working voter is refused, or leaves a quorum."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 from collections.abc import Awaitable, Callable
 from functools import partial
 from random import Random
@@ -46,8 +47,7 @@ class Process(Run):
         self.oracle = oracle
         self.busy = computer.random.random() < self.world.options.busy
         """Whether its application computes all the time."""
-        self.stopping = False
-        """Whether it was told to shut down."""
+        self.stopped_at = math.inf
         self._core = core
         self._stopping = trio.CancelScope()
         self._application: trio.Nursery | None = None
@@ -56,6 +56,11 @@ class Process(Run):
     def is_open(self) -> bool:
         """Whether the block of its cluster runs."""
         return self._application is not None and not self.over
+
+    @property
+    def stopping(self) -> bool:
+        """Whether it was told to shut down."""
+        return self.stopped_at < math.inf
 
     @property
     def ready(self) -> bool:
@@ -82,6 +87,8 @@ class Process(Run):
         SYSTEM.set(self._system())
         with self._stopping:
             async with self.cluster, trio.open_nursery() as nursery:
+                if self.world.options.backup and not self.node.raft.log.last_index():
+                    broken("recovery keeps the newest data", f"the block of {self.name} begins before the restore")
                 self._application = nursery
                 try:
                     await trio.sleep_forever()
@@ -90,7 +97,7 @@ class Process(Run):
 
     def stop(self) -> None:
         """End the process in good order, as SIGTERM does."""
-        self.stopping = True
+        self.stopped_at = min(self.stopped_at, self.world.now)
         self.do(self._stopping.cancel)
 
     def spawn(self, task: Callable[[Process], Awaitable[object]], then: Callable[[], None] = lambda: None) -> None:

@@ -28,7 +28,12 @@ RULES: Final = frozenset(
     {
         *COUNTED_EVENTS.values(),
         *("bootstraps delayed by a silent address", "bootstraps delayed by differing views"),
-        *("stragglers that meet an empty peer", "starts with an uncommitted membership change", "disks that return"),
+        *(
+            "stragglers that meet an empty peer",
+            "starts with an uncommitted membership change",
+            "disks that return",
+            "joins interrupted",
+        ),
         *("refusals: removed", "disasters: neighbour", "refusals: wrong-incarnation", "newer members admitted"),
         *(
             "old disks healed in place",

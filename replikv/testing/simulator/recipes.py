@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from typing import Final
 
 import trio
@@ -54,12 +55,13 @@ class User(Actor):
     async def work(self, process: Process) -> None:
         """As :meth:`Actor.work`."""
         with expected_errors(self.world), trio.move_on_after(_PATIENCE_S):
-            await self.random.choice((self._hold, self._hold, self._use_queue, self._register))(process)
+            await self.random.choice((*[self._hold] * 3, self._lose_lease, self._use_queue, self._register))(process)
 
     async def _hold(self, process: Process) -> None:
         cluster, tenures = process.cluster, self.oracle.tenures
         name = self.random.choice(("lock", "leadership"))
-        async with (cluster.lock if name == "lock" else cluster.leading)(name, ttl_s=self._ttl_s) as claim:
+        outer = cluster.store.lease(self._ttl_s) if self.random.random() < 0.3 else contextlib.nullcontext()
+        async with outer, (cluster.lock if name == "lock" else cluster.leading)(name, ttl_s=self._ttl_s) as claim:
             tenure = BlockTenure(process, claim.lease)
             try:
                 if tenure.believed():
@@ -77,6 +79,16 @@ class User(Actor):
                 if tenures.was_revoked(claim.lease.id) and not process.over:
                     broken("holders stop in time", f"the lease of {process.name} was revoked while its block ran")
                 tenure.over = True
+
+    async def _lose_lease(self, process: Process) -> None:
+        """Have a lease revoked behind the back of its block, which must end."""
+        store = process.cluster.store
+        async with store.lease(self._ttl_s) as lease:
+            self.oracle.tenures.excuse(lease.id)
+            await store.revoke_lease(lease.id)
+            await trio.sleep(self._ttl_s)
+            await trio.sleep(0.01)
+            broken("holders stop in time", f"the block of {process.name} outlasts its revoked lease")
 
     async def _use_queue(self, process: Process) -> None:
         ledger, queue = self._ledger, Queue(process.cluster.store, "queue", visibility_s=self._ttl_s)

@@ -102,7 +102,11 @@ class Recoveries(Disasters):
         logs = [node for host in survivors for node in self._nodes(host)]
         kept = self._backed_up(world.now) | {key for key in self._acknowledged if any(_has(node, key) for node in logs)}
         for host in victims:
-            host.delete(gracefully=False)
+            if host is victims[0] and not mixed and random.random() < 0.3:
+                host.lose_disk()  # it answers under its old name, but is no voter any more
+                host.start()
+            else:
+                host.delete(gracefully=False)
         site.network.heal()
         if mixed:
             world.advance(waited_s + 5.0)
@@ -145,6 +149,10 @@ class Recoveries(Disasters):
         for again in range(random.choice((1, 2, 2))):
             self._written.clear()
             stop_writing = self._spawn(site.wanted(), self._keep_writing)
+            if not again and random.random() < 0.3:
+                site.backups.disk.fail(errno.EIO)
+                world.advance(2.0)
+                site.backups.disk.heal()
             stepping_in = not again and random.random() < 0.3
             if stepping_in:
                 self._fail_leaders_backups()

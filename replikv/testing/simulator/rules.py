@@ -30,6 +30,7 @@ from replikv.peer.membership.admission import (
 from replikv.peer.membership.changes import MembershipChanges
 from replikv.peer.membership.decisions import Decisions
 from replikv.peer.membership.gathering import VIEW, Gathering, name_age_max_s
+from replikv.peer.membership.joining import Joiner
 from replikv.peer.membership.lifecycle import Decision, Rejoin
 from replikv.peer.membership.requests import ChangeRequest
 from replikv.peer.membership.setbacks import SetbackCheck
@@ -47,6 +48,7 @@ from replikv.testing.simulator.oracle import Node, describe
 from replikv.testing.simulator.patching import Patch
 from replikv.testing.simulator.process import Process
 from replikv.testing.simulator.runs import Run
+from replikv.testing.simulator.strangers import foreigner
 from replikv.testing.simulator.tenures import BlockTenure
 from replikv.testing.simulator.world import World, broken
 from replikv.transport.base import Hello
@@ -107,6 +109,8 @@ class Rules:
     def __init__(self, world: World) -> None:
         self._world = world
         self._options = world.options
+        # Address -> when it last answered a process that looks for the others.
+        self._called: dict[Gathering, dict[str, float]] = {}
         # Leader -> its term, and its commit index at each of its last ticks.
         self._commits: dict[Node, tuple[int, collections.deque[int]]] = {}
         # Leader -> the index of its last membership change that was checked.
@@ -132,6 +136,7 @@ class Rules:
         after(SetbackCheck, "inspect", self._inspected)
         after(Decisions, "set_back", self._rolled_back)
         before(PeerLifetime, "_rejoin", self._rejoining)
+        before(Joiner, "_choose", self._joins)
         before(VoterManager, "tick", self._leader_ticks)
         after(VoterManager, "tick", self._leader_ticked)
         after(MembershipChanges, "_propose", self._requested)
@@ -163,6 +168,11 @@ class Rules:
         enough = len(others) + 1 >= self._options.peers
         self._world.counts["bootstraps delayed by differing views"] += first and enough and not (agreed or silent)
         self._world.counts["bootstraps delayed by a silent address"] += first and enough and bool(silent)
+        called = self._called.setdefault(gathering, {})
+        recent = {address for address, at in called.items() if self._world.now < at + self._options.name_age_s}
+        called |= {hello.address: self._world.now for hello in hellos}
+        if not (silent or self._options.clock_jumps) and (dropped := recent - {hello.address for hello in hellos}):
+            broken("agreed bootstrap", f"the view of {process.name} loses {min(dropped)} to a stale answer")
         resolved = _host(process).site.resolved.get(process, ())
         answered = {own.address, *(hello.address for hello in others)}.issuperset(resolved)
         if result is not None and not (agreed and first and enough and answered):
@@ -289,6 +299,15 @@ class Rules:
                 broken("old disks do not vote", f"{process.name} has not marked its disk, so it would after a restart")
             node.volume.condemned = node.incarnation
 
+    def _joins(self, process: Process, joiner: Joiner, *_: object) -> None:
+        node = process.nodes.get(joiner._node_id)
+        if (
+            node
+            and node.driver.admission.origin
+            and not joiner._other_cluster(foreigner(node.driver.admission, "x", "x"))
+        ):
+            broken("one origin", f"{node.node_id} would rejoin a cluster with another origin")
+
     def _is_steady(self, process: Process) -> bool:
         """Whether nothing but this process keeps the cluster from working."""
         host = _host(process)
@@ -301,6 +320,13 @@ class Rules:
 
     def _left(self, process: Process, lifetime: PeerLifetime, **_: object) -> None:
         node, membership = _node(lifetime._driver), process.oracle.membership
+        limit_s = node.driver.settings.shutdown_timeout_s / (1 - self._options.drift) + 0.3
+        if (
+            process.stopping
+            and len(process.nodes) == 1
+            and self._world.now > max(process.stopped_at, process.stalled_until) + limit_s
+        ):
+            broken("graceful shutdown", f"{process.name} needs longer than shutdown_timeout_s")
         if node not in self._leaving or not self._options.undisturbed:
             return
         self._world.counts["graceful shutdowns"] += 1
@@ -327,9 +353,24 @@ class Rules:
         self._commits[leader][1].append(leader.raft.log.committed)
         self._checked[leader] = leader.raft.pending_membership_index
 
+    def _ask_about_removals(self, leader: Node, manager: VoterManager) -> None:
+        """Operators rarely ask at the wrong moment, so check what the leader would say to each removal."""
+        voters, stored = leader.raft.membership.voters, self._commits[leader][1][0]
+        timeout_s, progress = leader.driver.settings.election_timeout_s, leader.raft.tracker.progress
+        working = {
+            one for one in voters if _silent_s(leader, one) <= timeout_s + 1e-6 and progress[one].match >= stored
+        }
+        for node_id in sorted(voters) if working != voters else ():
+            if 2 * len(working - {node_id}) <= len(voters) - 1 and manager.objection(voters - {node_id}) is None:
+                broken(
+                    "changes keep the quorum", f"{leader.node_id} would remove {node_id}; only {sorted(working)} work"
+                )
+
     def _leader_ticked(self, process: Process, manager: VoterManager, *_: object, **__: object) -> None:
         leader = process.nodes[manager._node.raft.id]
         if self._checked[leader] == leader.raft.pending_membership_index:
+            if manager.settled and not leader.raft.membership.joint:
+                self._ask_about_removals(leader, manager)
             return
         (change, after), before = self._proposal(leader), leader.raft.membership
         if change.only_updates:

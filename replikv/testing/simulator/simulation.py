@@ -28,7 +28,7 @@ from replikv.testing.simulator.chaos import Chaos
 from replikv.testing.simulator.clients import Client
 from replikv.testing.simulator.holders import Holder
 from replikv.testing.simulator.host import Host, Site
-from replikv.testing.simulator.jobs import LATE_S
+from replikv.testing.simulator.jobs import LATE_S, JobError
 from replikv.testing.simulator.network import Network
 from replikv.testing.simulator.options import Options
 from replikv.testing.simulator.oracle import Node, describe
@@ -132,7 +132,7 @@ class Simulation(World):
         def write(_: Logger, level: str, event: str, fields: dict[str, object], error: BaseException | None) -> None:
             if Run.current is None or Run.current.over or level == "debug":
                 return
-            if error is not None:
+            if error is not None and not isinstance(error, JobError):
                 self.fail(error)
             if event.startswith("malformed"):  # a new attempt would hide the cause
                 self.fail(BrokenInvariantError(f"sound frames: {Run.current.name} logs {event} {fields}"))

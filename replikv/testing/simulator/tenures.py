@@ -98,6 +98,10 @@ class Tenures:
         if (tenure := self._tenures.pop(lease, None)) is not None:
             self.believed(tenure)
 
+    def excuse(self, lease: int) -> None:
+        """Stop checking the holder of a lease that somebody else is about to revoke."""
+        self._tenures.pop(lease, None)
+
     def was_revoked(self, lease: int) -> bool:
         """Return whether a client has ended the lease, and not the leader."""
         return not self._ended.get(lease, (0.0, True))[1]

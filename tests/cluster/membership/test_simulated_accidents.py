@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import math
 
 import pytest
@@ -92,6 +93,36 @@ def test_a_disk_that_returns_after_an_empty_start_restores_the_majority():
         assert not late.node.driver.outdated
 
 
+def test_a_disk_that_returns_while_it_is_being_replaced_heals():
+    """It has followed the leader by the time the change is committed, and its connections stay open."""
+    with machines(write_s=0.05, delay_s=0.01) as (simulation, hosts):
+        leader, late, slow_follower = start(simulation, hosts)
+        real, changed = late.volume, leader.node.raft.pending_membership_index
+        late.lose_disk()
+        late.start()
+        assert simulation.advance_until(lambda: leader.node.raft.pending_membership_index > changed, 5.0, 0.001)
+        for host in (leader, slow_follower):
+            host.volume.hang(simulation.now, 0.8)
+        late.kill()
+        late.insert(real)
+        late.start()
+
+        assert simulation.recover()
+        assert not simulation.counts["peers ended by WrongClusterError"]
+
+
+def test_a_worker_may_get_the_address_of_another_hosts_worker():
+    with machines(start="expect", workers=1) as (simulation, hosts):
+        start(simulation, hosts)
+        for host in hosts:
+            host.cut_power()
+        for host, address in zip(hosts, [host.address for host in (*hosts[1:], hosts[0])], strict=True):
+            host.move(address)
+        simulation.site.publish()
+
+        assert simulation.recover()
+
+
 def test_a_voter_is_not_removed_if_the_quorum_would_need_a_disk_that_hangs():
     with machines() as (simulation, hosts):
         leader, working, hung = start(simulation, hosts)
@@ -109,20 +140,21 @@ def test_a_voter_is_not_removed_if_the_quorum_would_need_a_disk_that_hangs():
         assert can_write(simulation, leader, 1.0)
 
 
-@pytest.mark.parametrize("pause_s", [2.5, slow(1.8), slow(3.5)])
+@pytest.mark.parametrize("pause_s", [slow(0.0), 2.5])
 def test_a_late_refusal_does_not_stop_a_member_that_was_killed_while_joining(pause_s):
-    """It starts again empty. A paused member answers its first hello when it has long caught up."""
+    """It starts again empty. A lagging member refuses its first hello: at once, or when it has long caught up."""
     with machines(peers=5) as (simulation, hosts):
         _, paused, joining, *_ = start(simulation, hosts)
         paused.processes[0].stalled_until = simulation.now + pause_s
+        others = [host for host in hosts if host is not joining]
+        simulation.site.network.part(between([paused], others), pause_s + 2.0, "lagging")
         joining.lose_disk()
         joining.start()
         assert simulation.advance_until(lambda: joining.volume.incarnation, 1.0, 0.0005)
         assert simulation.advance_until(lambda: not joining.volume.incarnation, 2.0, 0.0005)
-        simulation.advance(0.01)
         joining.kill()
         joining.start()
-        simulation.advance(pause_s + 1.0)
+        simulation.advance(pause_s + 2.0)
 
         assert simulation.recover()
         assert not simulation.counts["peers ended by WrongClusterError"]
@@ -130,16 +162,18 @@ def test_a_late_refusal_does_not_stop_a_member_that_was_killed_while_joining(pau
 
 def test_a_founder_that_is_deleted_before_its_first_connection_is_replaced_and_removed():
     """It never said that it is ephemeral."""
-    with machines(start="expect", ephemeral=True, remove_after_s=1.0) as (simulation, hosts):
+    with machines(start="expect", ephemeral=True) as (simulation, hosts):
         for host in hosts:
+            host.settings = dataclasses.replace(host.settings, memory_member_remove_after_s=5.0)
             host.want()
         assert simulation.advance_until(lambda: any(host.node for host in hosts), 5.0, 0.0005)
         gone = next(host for host in hosts if host.node is None)
+        founder = next(host for host in hosts if host.node is not None)
+        assert gone.node_id in founder.node.raft.membership.voters
         gone.delete(gracefully=False)
         simulation.site.add_host().want()
 
-        assert simulation.advance_until(lambda: simulation.oracle.membership.ids, 10.0)
-        assert simulation.advance_until(lambda: gone.node_id not in simulation.oracle.membership.ids, 10.0)
+        assert simulation.advance_until(lambda: gone.node_id not in founder.node.raft.membership.ids, 20.0)
 
 
 def test_a_learner_succeeds_a_voter_that_stops_while_another_is_down():

@@ -37,7 +37,7 @@ REFUSALS = [
     (Refused.INCARNATION, "volatile", "joins"),
     (Refused.INCARNATION, "unused replaces", "joins"),
     (Refused.INCARNATION, "unused removed_before", "joins"),
-    (Refused.INCARNATION, "recognized -unused -has_followed", "heals"),
+    (Refused.INCARNATION, "recognized -unused", "heals"),
     (Refused.INCARNATION, "removed_before addressed -has_followed", "joins"),
     (Refused.INCARNATION, "", WrongClusterError),
     (None, "", "stays"),

@@ -28,7 +28,7 @@ class Bug:
     seeds: int
     """The simulator detects the bug with one of this many seeds, from 1 on."""
     options: dict[str, str]
-    """The options that replace those of the seeds."""
+    """The options that replace those of the seeds; empty if the default seeds detect the bug."""
     plant: Plant
 
 
@@ -57,15 +57,19 @@ _USUAL: Final = {
     "users": 0,
     "calm_s": 25,
 }
-"""Most bugs need a cluster with disks that works most of the time."""
+"""The base of tuned options. Most bugs that need any need a cluster with disks that works most of the time."""
 
 
-def bug(options: dict[str, object] | None = None, /, *, seeds: int = 20, **others: object) -> Callable[[Plant], Plant]:
-    """Enter a function in the catalogue, by its name with hyphens; its docstring says what is wrong."""
+def bug(options: dict[str, object] | None = None, /, *, seeds: int = 60, **others: object) -> Callable[[Plant], Plant]:
+    """Enter a function in the catalogue, by its name with hyphens; its docstring says what is wrong.
+
+    Give options only if the default seeds miss the bug.
+    """
+    tuned = {**_USUAL, **(options or {}), **others} if options or others else {}
 
     def enter(plant: Plant) -> Plant:
         name = plant.__name__.replace("_", "-")
-        described = {option: str(value) for option, value in {**_USUAL, **(options or {}), **others}.items()}
+        described = {option: str(value) for option, value in tuned.items()}
         CATALOGUE[name] = Bug(name, (plant.__doc__ or "").strip(), seeds, described, plant)
         return plant
 
