@@ -451,7 +451,7 @@ def test_traces_are_written(tmp_path: Path) -> None:
 def test_the_page_has_every_invariant() -> None:
     """docs/reliability.md lists every invariant by the name that failures begin with."""
     root = Path(__file__).parents[2]
-    sources = [root / "replikv" / "raft" / "invariants.py", *(root / "replikv" / "testing" / "simulator").glob("*.py")]
+    sources = [root / "replikv" / "raft" / "invariants.py", *(root / "replikv" / "testing" / "simulator").rglob("*.py")]
     begins = re.compile(r'(?:broken|_expect_majority|_refuse|BrokenInvariantError)\(\s*f?"([a-z -]+)[":]')
     names = {found[1] for path in sources for found in begins.finditer(path.read_text("utf-8"))}
     table = (root / "docs" / "reliability.md").read_text("utf-8").partition("| invariant | |\n|---|---|")[2]

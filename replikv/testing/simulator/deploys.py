@@ -41,7 +41,7 @@ class Deployer:
         options, scripts = self._world.options, [self._restart()]
         if host.workers:
             scripts += [self._reload(host), self._reload(host)]
-        if options.disposable and options.start == "expect":
+        if options.pods:
             scripts += [self._roll_out(), self._scale(), self._scale()]
         if not self._busy:
             self._world.play(self._alone(self._random.choice(scripts)))

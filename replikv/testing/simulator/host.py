@@ -125,7 +125,7 @@ class Host(Computer):
         self.node_id = f"n{number}"
         self.processes: dict[int, Process] = {}
         self.workers = options.workers if (number == 1 or options.start == "expect") and not options.in_memory else 0
-        self.ephemeral = options.disposable and options.start == "expect"
+        self.ephemeral = options.pods
         self.settings = _own_timing(site.settings, self.random) if options.own_timing else site.settings
         self.wanted = False
         """Whether it should run."""

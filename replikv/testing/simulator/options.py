@@ -232,9 +232,14 @@ class Options:
         return dataclasses.replace(self, drift=drift, clock_jumps=0.0 if self.lease_reads else self.clock_jumps)
 
     @property
+    def pods(self) -> bool:
+        """Whether the members are ephemeral, as in a Kubernetes Deployment."""
+        return self.start == "expect" and (self.in_memory or self.ephemeral)
+
+    @property
     def disposable(self) -> bool:
         """Whether members may never come back, so that they give up their votes when they stop."""
-        return self.in_memory or (self.ephemeral and self.start == "expect")
+        return self.in_memory or self.pods
 
     @property
     def fast(self) -> bool:

@@ -1,7 +1,7 @@
 """The invariants of a whole cluster, checked at every event: those of cores, disks, machines and clients.
 
 docs/reliability.md lists them all. Those of the cores are in ``replikv/raft/invariants.py``, those of elections in
-``mandates.py``, those of leases in ``tenures.py`` and ``read_leases.py``, and those of membership in ``rules.py``.
+``mandates.py``, those of leases in ``tenures.py`` and ``read_leases.py``, and those of other rules in ``rules/``.
 """
 
 from __future__ import annotations
@@ -200,6 +200,10 @@ class Oracle:
             return bool(one and (one.durable.hard_state.commit >= record.bound_index or one.incarnation in self.lost))
 
         return all(map(knows, members)) and self.has_majority(node.incarnation)
+
+    def leaderless_s(self, node: Node) -> float:
+        """Return the time since the node's incarnation last had a leader."""
+        return self.world.now - self.led_at[node.incarnation]
 
     def is_member(self, node: Node) -> bool:
         """Return whether the newest membership binds the node's incarnation."""

@@ -68,7 +68,7 @@ class Outage:
                 self._random.choice((host.kill, host.cut_power))()
         if self._resumes():
             world.counts[f"outages survived: {kind}"] += 1
-            pods = world.options.disposable and world.options.start == "expect"
+            pods = world.options.pods
             steps = [self._watch, self._await_successors]
             step = self._random.choice((self._remove_voter, *[self._stop_voter if pods else self._mount_late] * 2))
             for one in [step] if pods and self._random.random() < 0.5 else [*steps, step]:
@@ -199,7 +199,7 @@ class Outage:
     def _await_successors(self) -> None:
         """A learner gets the vote of a silent voter. Without one, the leader has time to do something wrong."""
         site, options = self._site, self._world.options
-        after_s = 3.0 if options.disposable and options.start == "expect" else options.replace_after_s
+        after_s = 3.0 if options.pods else options.replace_after_s
 
         def replaced() -> bool:
             membership = site.oracle.membership

@@ -47,7 +47,7 @@ def check_recovery(site: Site, node: Node) -> None:
     if durable := [name for name in newest.members if name in site.durable]:
         broken("recovery is the last resort", f"{node.node_id} recovers although {durable} are durable")
     for other in (node, *running):
-        leaderless_s = site.world.now - site.oracle.led_at[other.incarnation]
+        leaderless_s = site.oracle.leaderless_s(other)
         if leaderless_s < 0.7 * name_age_max_s(node.driver.settings) and not site.world.options.clock_jumps:
             broken(
                 "recovery is the last resort", f"{other.node_id} had a leader {leaderless_s:.1f} s before a recovery"
@@ -71,7 +71,7 @@ class Recoveries(Disasters):
     def outnumbered(self) -> bool:
         """A majority of the pods is deleted at once. The survivors recover, with all that any of them has."""
         site, world, random, options = self._site, self._world, self._random, self._options
-        if not options.disposable or options.start != "expect" or options.own_limits or options.old_peers:
+        if not options.pods or options.own_limits or options.old_peers:
             return False
         mixed = not options.in_memory and random.random() < 0.15
         if mixed:

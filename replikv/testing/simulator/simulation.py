@@ -38,7 +38,7 @@ from replikv.testing.simulator.process import Process
 from replikv.testing.simulator.reach import COUNTED_EVENTS
 from replikv.testing.simulator.recipes import Ledger, User
 from replikv.testing.simulator.recoveries import Recoveries, check_recovery
-from replikv.testing.simulator.rules import Rules
+from replikv.testing.simulator.rules import check_rules
 from replikv.testing.simulator.runs import Run, hosting
 from replikv.testing.simulator.watchers import Watcher, history_of
 from replikv.testing.simulator.world import BrokenInvariantError, World, broken
@@ -93,7 +93,6 @@ class Simulation(World):
         self.oracle = site.oracle
         self._sites = [site]
         self._ledger = Ledger()
-        self._rules = Rules(self)
         self._chaos: Chaos | None = None
         self.clients = [Client(site, f"c{number + 1}") for number in range(options.clients)]
         self.watchers = [Watcher(site, f"w{number + 1}") for number in range(options.watchers)]
@@ -154,7 +153,7 @@ class Simulation(World):
             patch.set(pulse.Pulse, "watched", lambda *_: contextlib.nullcontext())
             patch.set(health, "wall_offset_s", lambda: 0.0)
             self._replace_wall_clock(patch)
-            self._rules.install(patch)
+            check_rules(self, patch)
             try:
                 yield
             finally:
@@ -171,10 +170,8 @@ class Simulation(World):
             if not process.oracle.closed:
                 self._excuse_lost_majority()
                 raise _RecoveredError
-        elif not process.oracle.closed:
-            self._rules.logged(process, event)
-            if self._chaos is not None:
-                self._chaos.logged(host, event)
+        elif self._chaos is not None and not process.oracle.closed:
+            self._chaos.logged(host, event)
 
     def _excuse_lost_majority(self) -> None:
         if self.options.undisturbed:

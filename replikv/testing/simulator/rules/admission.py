@@ -1,0 +1,133 @@
+"""Checks of the bootstrap, of hellos, and of whom a peer listens to."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from replikv.peer.connections import Connections
+from replikv.peer.driver import Driver
+from replikv.peer.membership.admission import (
+    EMPTY,
+    ORIGIN,
+    PARTNER,
+    REJOINS,
+    STRANDED,
+)
+from replikv.peer.membership.gathering import VIEW, Gathering, name_age_max_s
+from replikv.peer.membership.joining import Joiner
+from replikv.peer.runtime import Runtime
+from replikv.raft.membership import Membership
+from replikv.testing.simulator.process import Process
+from replikv.testing.simulator.rules.hooks import Checks, host_of, node_of
+from replikv.testing.simulator.strangers import foreigner
+from replikv.testing.simulator.world import broken
+from replikv.transport.base import Hello
+
+__all__ = ["AdmissionChecks"]
+
+
+class AdmissionChecks(Checks):
+    """The checks of one run."""
+
+    def install(self) -> None:
+        """As :meth:`Checks.install`."""
+        # For a process that looks for the others: address -> when it last answered.
+        self._called: dict[Gathering, dict[str, float]] = {}
+        self._after(Gathering, "_found", self._discovered)
+        self._after(Runtime, "found", self._bootstrapped)
+        self._after(Connections, "hello", self._greeted)
+        self._after(Connections, "admit", self._admitted)
+        self._before(Driver, "receive", self._received)
+        self._before(Joiner, "_choose", self._joins)
+
+    def _discovered(
+        self, process: Process, gathering: Gathering, hellos: Sequence[Hello], silent: Sequence[str], result: object
+    ) -> None:
+        """With ``expect=``, the first by name bootstraps, when all listed processes report the same view."""
+        own = gathering.hello()
+        others = {hello.incarnation: hello for hello in hellos if hello.incarnation != own.incarnation}.values()
+        agreed = all(hello.attributes.get(VIEW) == own.attributes[VIEW] for hello in others)
+        first = all(own.node_id < hello.node_id for hello in others)
+        enough = len(others) + 1 >= self._options.peers
+        self._world.counts["bootstraps delayed by differing views"] += first and enough and not (agreed or silent)
+        self._world.counts["bootstraps delayed by a silent address"] += first and enough and bool(silent)
+        called = self._called.setdefault(gathering, {})
+        recent = {address for address, at in called.items() if self._world.now < at + self._options.name_age_s}
+        called |= {hello.address: self._world.now for hello in hellos}
+        if not (silent or self._options.clock_jumps) and (dropped := recent - {hello.address for hello in hellos}):
+            broken("agreed bootstrap", f"the view of {process.name} loses {min(dropped)} to a stale answer")
+        resolved = host_of(process).site.resolved.get(process, ())
+        answered = {own.address, *(hello.address for hello in others)}.issuperset(resolved)
+        if result is not None and not (agreed and first and enough and answered):
+            broken("agreed bootstrap", f"{process.name} bootstraps: {agreed=}, {first=}, {enough=}, {answered=}")
+
+    def _bootstrapped(self, process: Process, runtime: Runtime, **_: object) -> None:
+        """With ``members=``, the first election needs all of them, or a majority and half of the timeout."""
+        founding, first, oracle = runtime.founding, host_of(process).site.first, process.oracle
+        if founding is None or runtime.driver.founding or self._options.start == "expect":
+            return
+        if any(node.raft.term for node in oracle.nodes.values()) or oracle.lost:
+            return
+        started = sum(host.starts > 0 for host in first)
+        may_guess = self._options.start == "members" and 2 * started > len(first) and self._world.now >= 1.5
+        if self._options.start == "both" and self._world.now < host_of(process).site.network.nameless_until:
+            broken("agreed bootstrap", f"{process.name} bootstraps without having asked the addresses of join=")
+        if started < len(first) and not may_guess:
+            broken("agreed bootstrap", f"{process.name} bootstraps with {started} of {len(first)} members")
+
+    def _greeted(self, process: Process, connections: Connections, result: Hello) -> None:
+        """What a hello says about its sender is true: others vote, heal and recover by it."""
+        node, said = node_of(connections._runtime().driver), result.attributes
+        log, membership = node.raft.log, node.driver.admission.membership
+        commit = said.get(REJOINS, "").partition(" ")[0]
+        settings, leaderless_s = node.driver.settings, process.oracle.leaderless_s(node)
+        stranded_s = (name_age_max_s(settings) - settings.election_timeout_s) / (1 + self._options.drift)
+        just_led = leaderless_s < 3 * settings.heartbeat_interval_s  # it notices a new leader at its next tick
+        wrong = {
+            EMPTY: (EMPTY in said) != (node.raft.term == log.last_index() == 0),
+            PARTNER: PARTNER in said and (len(membership.voters) != 2 or membership.joint),
+            REJOINS: commit.isdecimal() and int(commit) > log.committed,
+            STRANDED: STRANDED in said and leaderless_s < stranded_s and not (just_led or self._options.clock_jumps),
+        }
+        if lies := [name for name in wrong if wrong[name]]:
+            broken("true hellos", f"{process.name} sends {lies[0]}={said.get(lies[0])!r}")
+
+    def _admitted(self, process: Process, connections: Connections, hello: Hello, result: str | None) -> None:
+        admission = connections._runtime().admission
+        record = admission.membership.members.get(hello.node_id)
+        if result is not None:
+            self._world.counts[f"refusals: {result.partition(':')[0]}"] += 1
+        elif _is_replaced(hello, admission.membership):
+            broken("lost disks do not vote", f"{process.name} admits an earlier incarnation of {hello.node_id}")
+        elif record is None and hello.bound_index <= admission.applied_index:
+            broken("removed members stay out", f"{process.name} admits {hello.node_id}, which is not a member")
+        elif record is None:
+            self._world.counts["newer members admitted"] += 1
+            if hello.node_id not in connections._runtime().address_book.dialed:
+                broken(
+                    "members find each other", f"{process.name} does not dial {hello.node_id}, which may be its leader"
+                )
+
+    def _received(self, process: Process, driver: Driver, sender: str, _: bytes) -> None:
+        """A peer adopts the origin of the first sender, and never takes a frame from another cluster."""
+        admission = driver.admission
+        if (hello := admission.hello_of(sender)) is None:
+            return
+        if hello.attributes.get(ORIGIN) not in (None, "", admission.origin):
+            broken("one origin", f"{process.name} takes a frame of {sender} without having its origin")
+        if _is_replaced(hello, admission.membership):
+            broken("lost disks do not vote", f"{process.name} takes a frame of an earlier incarnation of {sender}")
+
+    def _joins(self, process: Process, joiner: Joiner, *_: object) -> None:
+        node = process.nodes.get(joiner._node_id)
+        if node is None or not node.driver.admission.origin:
+            return
+        if joiner._other_cluster(foreigner(node.driver.admission, "x", "x")) is None:
+            broken("one origin", f"{node.node_id} would rejoin a cluster with another origin")
+
+
+def _is_replaced(hello: Hello, membership: Membership) -> bool:
+    record = membership.members.get(hello.node_id)
+    return bool(
+        record and record.incarnation not in ("", hello.incarnation) and hello.bound_index <= record.bound_index
+    )

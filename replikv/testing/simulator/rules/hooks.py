@@ -1,0 +1,75 @@
+"""Attaches checks to methods of the peers."""
+
+from __future__ import annotations
+
+import abc
+import inspect
+from collections.abc import Callable
+from typing import Any
+
+from replikv.peer.driver import Driver
+from replikv.testing.simulator.host import Host
+from replikv.testing.simulator.oracle import Node
+from replikv.testing.simulator.patching import Patch
+from replikv.testing.simulator.process import Process
+from replikv.testing.simulator.runs import Run
+from replikv.testing.simulator.world import World
+
+__all__ = ["Checks", "host_of", "node_of"]
+
+
+class Checks(abc.ABC):
+    """A group of checks. Each is called with the process, and then with the arguments of its method.
+
+    A check is skipped in a killed process and after the checks have ended. No peer can handle its failure.
+    """
+
+    def __init__(self, world: World, patch: Patch) -> None:
+        self._world = world
+        self._options = world.options
+        self._patch = patch
+
+    @abc.abstractmethod
+    def install(self) -> None:
+        """Attach the checks."""
+
+    def _before(self, owner: type, name: str, check: Callable[..., None]) -> None:
+        def call(*arguments: Any) -> Any:
+            _run(check, *arguments)
+            return method(*arguments)
+
+        method = self._patch.set(owner, name, call)
+
+    def _after(self, owner: type, name: str, check: Callable[..., None]) -> None:
+        """The check also gets ``result``. For an async method, call this before :meth:`_before`."""
+
+        def call(*arguments: Any) -> Any:
+            _run(check, *arguments, result=(result := method(*arguments)))
+            return result
+
+        async def call_async(*arguments: Any, **named: Any) -> Any:
+            _run(check, *arguments, result=(result := await method(*arguments, **named)))
+            return result
+
+        method = self._patch.set(owner, name, call_async if inspect.iscoroutinefunction(getattr(owner, name)) else call)
+
+
+def _run(check: Callable[..., None], *arguments: Any, **result: Any) -> None:
+    process = Run.current
+    if isinstance(process, Process) and not (process.over or process.oracle.closed):
+        try:
+            check(process, *arguments, **result)
+        except Exception as exc:
+            process.world.fail(exc)
+
+
+def node_of(driver: Driver) -> Node:
+    """Return the oracle's view of a driver."""
+    assert isinstance(driver._observer, Node)
+    return driver._observer
+
+
+def host_of(process: Run) -> Host:
+    """Return the machine of a process."""
+    assert isinstance(process.computer, Host)
+    return process.computer

@@ -1,0 +1,126 @@
+"""Checks of how a peer catches up, rests, holds leases, rejoins and shuts down."""
+
+from __future__ import annotations
+
+from replikv.errors import RemovedError
+from replikv.peer.driver import Driver
+from replikv.peer.lifetime import PeerLifetime
+from replikv.peer.membership.admission import (
+    FORGOTTEN,
+)
+from replikv.peer.membership.decisions import Decisions
+from replikv.peer.membership.lifecycle import Decision, Rejoin
+from replikv.peer.membership.setbacks import SetbackCheck
+from replikv.peer.rest import Rest
+from replikv.raft.messages import Heartbeat, Message
+from replikv.raft.roles import Role
+from replikv.store.leases import Lease
+from replikv.testing.simulator.oracle import Node, describe
+from replikv.testing.simulator.process import Process
+from replikv.testing.simulator.rules.hooks import Checks, host_of, node_of
+from replikv.testing.simulator.tenures import BlockTenure
+from replikv.testing.simulator.world import broken
+
+__all__ = ["LifecycleChecks"]
+
+
+class LifecycleChecks(Checks):
+    """The checks of one run."""
+
+    def install(self) -> None:
+        """As :meth:`Checks.install`."""
+        # Peer that is shutting down -> whether all other machines were ready when it began to.
+        self._leaving: dict[Node, bool] = {}
+        self._after(Decisions, "caught_up", self._caught_up)
+        self._after(Rest, "wait", self._rested)
+        self._after(Lease, "__init__", self._granted)
+        if self._options.lease_reads:
+            self._after(Driver, "_step", lambda process, *step, **_: process.oracle.read_leases.stepped(process, *step))
+        self._before(Decisions, "_decide", self._decided)
+        self._after(SetbackCheck, "inspect", self._inspected)
+        self._after(Decisions, "set_back", self._rolled_back)
+        self._before(PeerLifetime, "_rejoin", self._rejoining)
+        self._after(PeerLifetime, "_leave", self._left)
+        self._before(PeerLifetime, "_leave", self._leaves)
+
+    def _caught_up(self, process: Process, decisions: Decisions, **_: object) -> None:
+        node = node_of(decisions._runtime.driver)
+        if node.driver.applier.index < node.committed_before:
+            broken("ready means ready", f"{process.name} lacks writes from before its start, and counts as caught up")
+
+    def _rested(self, process: Process, rest: Rest, **_: object) -> None:
+        """A quiescent follower wakes before an election timeout has passed without a message from its leader."""
+        silent_s = process.current_time() - rest._heard_at
+        self._world.counts["followers that rest"] += silent_s > 0
+        paused = process.stalled_until > self._world.now - silent_s - 1 or self._options.clock_jumps
+        if silent_s > rest._settings.election_timeout_s and not paused:
+            broken("failures are noticed", f"{process.name} has slept for {silent_s:.1f} s without a leader")
+
+    def _granted(self, process: Process, lease: Lease, *_: object, **__: object) -> None:
+        process.oracle.tenures.believed(BlockTenure(process, lease))
+
+    def _decided(self, process: Process, decisions: Decisions, decision: Decision) -> None:
+        if decision is None or decisions.decision is not None:
+            return
+        node, oracle = node_of(decisions._runtime.driver), process.oracle
+        record = node.driver.admission.membership.members.get(node.node_id)
+        needed = oracle.membership.is_voter(node.node_id) or (record and record.incarnation == node.incarnation)
+        if oracle.is_member(node) and needed and node.incarnation not in oracle.lost:
+            broken("members stay", f"{node.node_id} is a member with all its data, and gives that up: {decision!r}")
+        heard = oracle.leaderless_s(node) < node.driver.settings.election_timeout_s and not self._options.clock_jumps
+        if oracle.removed.get(node.node_id):
+            self._world.counts["members that return after their removal for silence"] += 1
+            if isinstance(decision, RemovedError) and FORGOTTEN not in str(decision):
+                broken("members stay", f"{node.node_id} was removed for its silence, and stops: {decision}")
+        elif node.node_id in oracle.removed and heard and record is None:
+            self._world.counts["running members removed"] += 1
+            if not isinstance(decision, RemovedError) and not decisions._removed_before:
+                broken("removed members stay out", f"{node.node_id} was removed on request, and rejoins: {decision!r}")
+
+    def _inspected(self, process: Process, check: SetbackCheck, message: Message, result: str | None) -> None:
+        """A heartbeat cannot commit entries of earlier terms: on an old disk, they may have been replaced since."""
+        raft = check._raft
+        commits = type(message) is Heartbeat and message.term >= raft.term and message.commit > raft.log.committed
+        if commits and result is None and raft.log.last_entry_id()[1] != message.term:
+            broken("old disks do not vote", f"{process.name} commits entries that it has not compared")
+
+    def _rolled_back(self, process: Process, decisions: Decisions, message: Message, *_: object, **__: object) -> None:
+        node, sender = node_of(decisions._runtime.driver), process.oracle.nodes[message.sender]
+        if node.driver.outdated:
+            return
+        self._world.counts["old disks healed in place"] += 1
+        if len(sender.raft.membership.voters) != 2 and len(process.oracle.membership.voters) != 2:
+            broken("old disks do not vote", f"{node.node_id} has noticed a disk rollback, and continues")
+
+    def _rejoining(self, process: Process, lifetime: PeerLifetime, rejoin: Rejoin) -> None:
+        node = node_of(lifetime._driver)
+        if rejoin.outdated and node.volume is not None:
+            if not any(path.name == "outdated" for path in node.volume.disk.files()):
+                broken("old disks do not vote", f"{process.name} has not marked its disk, so it would after a restart")
+            node.volume.condemned = node.incarnation
+
+    def _is_steady(self, process: Process) -> bool:
+        """Whether nothing but this process keeps the cluster from working."""
+        host = host_of(process)
+        others = [other for other in host.site.hosts if other is not host and (other.wanted or other.deleted)]
+        return self._options.undisturbed and len(others) >= 2 and all(other.ready for other in others)
+
+    def _leaves(self, process: Process, lifetime: PeerLifetime) -> None:
+        if lifetime._caught_up and process.stopping:
+            self._leaving[node_of(lifetime._driver)] = self._is_steady(process)
+
+    def _left(self, process: Process, lifetime: PeerLifetime, **_: object) -> None:
+        node, membership = node_of(lifetime._driver), process.oracle.membership
+        limit_s = node.driver.settings.shutdown_timeout_s / (1 - self._options.drift) + 0.3
+        if len(process.nodes) == 1 and self._world.now > max(process.stopped_at, process.stalled_until) + limit_s:
+            broken("graceful shutdown", f"{process.name} needs longer than shutdown_timeout_s")
+        if node not in self._leaving or not self._options.undisturbed:
+            return
+        self._world.counts["graceful shutdowns"] += 1
+        if self._options.disposable and membership.is_voter(node.node_id) and membership.voters != {node.node_id}:
+            broken("graceful shutdown", f"{node.node_id} stops with its vote: {describe(membership)}")
+        if self._leaving[node] and self._is_steady(process):
+            if node.raft.role is Role.LEADER:
+                broken("graceful shutdown", f"{node.node_id} stops without transferring leadership")
+            if held := lifetime.lease_blocks.running:
+                broken("graceful shutdown", f"{node.node_id} stops without releasing the leases {sorted(held)}")

@@ -1,0 +1,190 @@
+"""Checks of a leader's decisions: who votes, who is removed, and who leads next."""
+
+from __future__ import annotations
+
+import collections
+import math
+from typing import Final
+
+from replikv.peer.membership.admission import (
+    LEARNER,
+    SILENT,
+)
+from replikv.peer.membership.changes import MembershipChanges
+from replikv.peer.membership.requests import ChangeRequest
+from replikv.peer.membership.voters import VoterManager
+from replikv.peer.placement import Placement
+from replikv.raft.changer import apply_change
+from replikv.raft.membership import ChangeKind, Membership, MembershipChange
+from replikv.raft.progress import ProgressState
+from replikv.testing.simulator.oracle import Node, describe
+from replikv.testing.simulator.process import Process
+from replikv.testing.simulator.rules.hooks import Checks, node_of
+from replikv.testing.simulator.world import broken
+
+__all__ = ["VoterChecks"]
+
+_VOTERS_MIN: Final = 3
+
+
+def _silent_s(leader: Node, node_id: str) -> float:
+    driver = leader.driver
+    ticks = 0 if node_id == leader.node_id else driver.ticks - driver.voter_manager.heard.get(node_id, 0)
+    return ticks * driver.settings.heartbeat_interval_s
+
+
+class VoterChecks(Checks):
+    """The checks of one run."""
+
+    def install(self) -> None:
+        """As :meth:`Checks.install`."""
+        # Leader -> its term, and its commit index at each of its last ticks.
+        self._commits: dict[Node, tuple[int, collections.deque[int]]] = {}
+        # Leader -> the index of its last membership change that was checked.
+        self._checked: dict[Node, int] = {}
+        # The peers that have asked to give up their votes because they are shutting down.
+        self._demoted: set[Node] = set()
+        # Busy leader -> the term and the time of its last attempt to move leadership.
+        self._moved: dict[Node, tuple[int, float]] = {}
+        self._transferee = ""
+        self._before(VoterManager, "tick", self._leader_ticks)
+        self._after(VoterManager, "tick", self._leader_ticked)
+        self._after(MembershipChanges, "_propose", self._requested)
+        self._before(Placement, "look", self._looks)
+        self._after(Placement, "look", self._looked)
+
+    def _proposal(self, leader: Node) -> tuple[MembershipChange, Membership]:
+        """The change that a leader has just proposed, and the membership that it leads to."""
+        index = leader.raft.pending_membership_index
+        change = MembershipChange.decode(leader.raft.log.slice(index, index + 1)[0].data)
+        return change, apply_change(leader.raft.membership, change, index)
+
+    def _leader_ticks(self, process: Process, manager: VoterManager, _: int) -> None:
+        leader = process.nodes[manager._node.raft.id]
+        if self._commits.get(leader, (0,))[0] != leader.raft.term:
+            self._commits[leader] = leader.raft.term, collections.deque(maxlen=leader.driver.settings.election_ticks)
+        self._commits[leader][1].append(leader.raft.log.committed)
+        self._checked[leader] = leader.raft.pending_membership_index
+
+    def _leader_ticked(self, process: Process, manager: VoterManager, *_: object, **__: object) -> None:
+        leader = process.nodes[manager._node.raft.id]
+        if self._checked[leader] == leader.raft.pending_membership_index:
+            if manager.settled and not leader.raft.membership.joint:
+                self._ask_about_removals(leader, manager)
+            return
+        (change, after), before = self._proposal(leader), leader.raft.membership
+        if change.only_updates:
+            return
+        settings = leader.driver.settings
+        self._check_quorum(process, leader, after, hung_s=math.inf)
+        self._check_promotions(process, leader, after.voters - before.voters)
+        if len(after.voters) > max(len(before.voters), settings.voters_max):
+            broken("voters are chosen well", f"{leader.node_id} exceeds voters_max: {describe(after)}")
+        self._check_demotions(leader, after)
+        self._check_removals(leader, change, after)
+
+    def _ask_about_removals(self, leader: Node, manager: VoterManager) -> None:
+        """Operators rarely ask at the wrong moment, so check what the leader would say to each removal."""
+        voters, stored = leader.raft.membership.voters, self._commits[leader][1][0]
+        timeout_s, progress = leader.driver.settings.election_timeout_s, leader.raft.tracker.progress
+        working = {
+            one for one in voters if _silent_s(leader, one) <= timeout_s + 1e-6 and progress[one].match >= stored
+        }
+        for node_id in sorted(voters) if working != voters else ():
+            if 2 * len(working - {node_id}) <= len(voters) - 1 and manager.objection(voters - {node_id}) is None:
+                broken(
+                    "changes keep the quorum", f"{leader.node_id} would remove {node_id}; only {sorted(working)} work"
+                )
+
+    def _check_demotions(self, leader: Node, after: Membership) -> None:
+        before, settings = leader.raft.membership, leader.driver.settings
+        for node_id in sorted(before.voters & after.ids - after.voters):
+            self._world.counts["silent voters demoted"] += 1
+            silent_s, odd = _silent_s(leader, node_id) + 1e-6, len(after.voters) % 2 == 1
+            replaced = silent_s >= settings.voter_replace_after_s and len(after.voters) >= len(before.voters)
+            evened = odd and silent_s >= 3 * settings.election_timeout_s and len(after.voters) >= len(before.voters) - 1
+            vanished = (
+                self._options.pods
+                and silent_s >= settings.ephemeral_voter_replace_after_s
+                and len(after.voters) >= min(len(before.voters), _VOTERS_MIN)
+            )
+            if not (replaced or evened or vanished):
+                broken("voters are chosen well", f"{node_id} is demoted after {silent_s:.1f} s: {describe(after)}")
+
+    def _check_removals(self, leader: Node, change: MembershipChange, after: Membership) -> None:
+        before, settings = leader.raft.membership, leader.driver.settings
+        for one in change.changes:
+            if one.kind is ChangeKind.REMOVE:
+                durable = not self._options.disposable and "." not in one.node_id
+                limit_s = settings.member_remove_after_s if durable else settings.memory_member_remove_after_s
+                needed = durable and one.node_id in before.voters and len(after.voters) < _VOTERS_MIN
+                silent_s = _silent_s(leader, one.node_id) + 1e-6
+                early = silent_s < max(limit_s or math.inf, 5 * settings.election_timeout_s)
+                if needed or early or SILENT not in (one.attributes or {}):
+                    broken(
+                        "removed for a reason", f"{one.node_id} is removed after {silent_s:.1f} s: {describe(after)}"
+                    )
+
+    def _requested(
+        self, process: Process, changes: MembershipChanges, request: ChangeRequest, *_: object, result: object
+    ) -> None:
+        leader = node_of(changes._driver)
+        if not isinstance(result, tuple):
+            self._world.counts["changes refused for the quorum"] += "quorum" in getattr(result, "reason", "")
+            return
+        after, before = self._proposal(leader)[1], leader.raft.membership
+        named = {change.node_id for change in request.changes}
+        self._check_promotions(process, leader, after.voters - before.voters - named)
+        if len(after.voters) < min(len(before.voters), leader.driver.settings.voters_max):
+            for node_id in sorted(before.learners & after.learners - named):
+                able = leader.driver.admission.is_promotable(node_id) and _silent_s(leader, node_id) < 0.2
+                progress = leader.raft.tracker.progress[node_id]
+                if able and progress.match >= result[0] - 1 and progress.state is ProgressState.REPLICATE:
+                    broken("voters are chosen well", f"{node_id} could succeed a voter that leaves: {describe(after)}")
+        if request.forced:
+            self._demoted.update(process.oracle.nodes[node_id] for node_id in named)
+            self._world.counts["votes given up"] += 1
+            if not all(LEARNER in after.members[node_id].attributes for node_id in named):
+                broken("graceful shutdown", f"{min(named)} gives up its vote, and any leader may give it back")
+        elif after.voters != before.voters:
+            self._check_quorum(process, leader, after, hung_s=3 * leader.driver.settings.election_timeout_s)
+
+    def _check_quorum(self, process: Process, leader: Node, after: Membership, *, hung_s: float) -> None:
+        """Majorities of the old and of the new voters must work: they answer, and their disks do not hang."""
+
+        def works(node_id: str) -> bool:
+            node = process.oracle.nodes.get(node_id)
+            hangs = node is not None and node.volume is not None and node.volume.hung_s(self._world.now) > hung_s
+            return not hangs and _silent_s(leader, node_id) <= leader.driver.settings.election_timeout_s + 1e-6
+
+        for voters in (leader.raft.membership.voters, after.voters):
+            if 2 * len(working := sorted(filter(works, voters))) <= len(voters):
+                broken("changes keep the quorum", f"{leader.node_id} proposes {describe(after)}; only {working} work")
+
+    def _check_promotions(self, process: Process, leader: Node, promoted: frozenset[str]) -> None:
+        term, commits = self._commits.get(leader, (0, collections.deque()))
+        for node_id in sorted(promoted):
+            self._world.counts["learners promoted"] += 1
+            marked = LEARNER in leader.raft.membership.members[node_id].attributes
+            if marked or "." in node_id or process.oracle.nodes.get(node_id) in self._demoted:
+                broken("voters are chosen well", f"{node_id} is promoted, but is a permanent learner or shutting down")
+            lags = term == leader.raft.term and leader.raft.tracker.progress[node_id].match < commits[0]
+            if lags or _silent_s(leader, node_id) > leader.driver.settings.election_timeout_s + 1e-6:
+                broken("voters are chosen well", f"{node_id} is promoted, but is silent or lags behind")
+
+    def _looks(self, _: Process, placement: Placement, __: object) -> None:
+        self._transferee = placement._node.raft.transferee
+
+    def _looked(self, process: Process, placement: Placement, *_: object, **__: object) -> None:
+        """A busy leader moves leadership to an idle voter, and does not insist if that fails."""
+        leader = process.nodes[placement._node.raft.id]
+        raft, now, timeout_s = leader.raft, self._world.now, leader.driver.settings.election_timeout_s
+        if raft.transferee == self._transferee:
+            return
+        successor = process.oracle.nodes[raft.transferee]
+        term, at = self._moved.get(leader, (0, 0.0))
+        self._moved[leader] = raft.term, now
+        if not process.busy or (isinstance(successor.run, Process) and successor.run.busy and not successor.run.over):
+            broken("leadership moves for a reason", f"{raft.id} transfers it to {raft.transferee}, which is as busy")
+        if term == raft.term and now < at + 10 * timeout_s and not self._options.clock_jumps:
+            broken("leadership moves for a reason", f"{raft.id} blocks writes again for a transfer that has failed")
