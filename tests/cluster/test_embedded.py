@@ -105,8 +105,6 @@ def test_a_busy_leader_does_not_keep_transferring_to_a_voter_whose_disk_hangs(wr
     """That voter is idle. Without writes, nothing shows that it hangs, and one transfer fails."""
     with machines(busy=1.0) as (simulation, hosts):
         leader, _, hung = start(simulation, hosts)
-        hung.processes[0].busy = False
-        hung.node.driver.placement.cpu_s = lambda: 0.0
         hung.volume.hang(simulation.now, math.inf)
         for _ in range(20):
             assert not writing or can_write(simulation, leader, 0.3)

@@ -89,7 +89,7 @@ class Forgetful(Bank):
 
 
 def options_with(machine: type[StateMachine], seed: int = 1) -> Options:
-    return Options.draw(seed).with_values({**SHORT, "machine": f"{__name__}:{machine.__name__}"})
+    return Options.draw(seed, "none").with_values({**SHORT, "machine": f"{__name__}:{machine.__name__}"})
 
 
 @pytest.mark.slow

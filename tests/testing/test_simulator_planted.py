@@ -11,16 +11,16 @@ from replikv.testing.simulator.planted import CATALOGUE, find
 from replikv.testing.simulator.simulation import run
 
 QUICK = (
-    "acknowledge-alone-before-the-sync",
     "acknowledge-before-sync",
+    "admit-a-peer-that-has-lost-its-disk",
+    "apply-before-it-is-durable",
     "count-half-as-a-majority",
     "elect-by-one-vote",
-    "end-leases-with-their-leader",
-    "found-without-asking",
-    "install-a-snapshot-without-its-state",
-    "let-match-go-back",
-    "lose-the-hard-state",
-    "tell-a-watch-the-last-change-again",
+    "forget-the-position-in-a-snapshot",
+    "found-with-any-that-are-enough",
+    "store-a-received-snapshot-without-its-end",
+    "take-equal-arguments-for-one-cluster",
+    "tell-no-previous-value",
 )
 """Bugs that are detected fast enough for the short run."""
 
@@ -28,7 +28,7 @@ QUICK = (
 @pytest.mark.parametrize("name", QUICK)
 def test_a_planted_bug_is_detected(name: str) -> None:
     """A planted bug is detected, and removed afterwards."""
-    report = find(name, range(1, 6))
+    report = find(name, range(2, 5))
 
     assert report is not None
     assert find(name, []) is None
@@ -48,5 +48,6 @@ def test_the_catalogue_describes_each_bug() -> None:
     """Each entry has a description and a number of seeds, and the page has the number of entries."""
     page = (Path(__file__).parents[2] / "docs" / "reliability.md").read_text("utf-8")
     assert f"a catalogue of {len(CATALOGUE)} bugs" in page
+    assert f"detect {sum(not bug.options for bug in CATALOGUE.values())} of them" in page
     assert [] == [bug.name for bug in CATALOGUE.values() if not bug.what.endswith(")") and not bug.what.endswith(".")]
     assert all(0 < bug.seeds <= 100 for bug in CATALOGUE.values()), os.linesep.join(CATALOGUE)

@@ -67,6 +67,7 @@ def test_an_ended_lease_is_not_renewed(world: World, tenures: Tenures) -> None:
 def test_a_holder_that_relies_on_an_ended_lease_is_reported(world: World, tenures: Tenures) -> None:
     """This holds whether the lease ends while the holder relies on it, or the holder relies on it afterwards."""
     tenures.believed(tenure(world, 0, 1, 0.1))
+    tenures.excuse(1)
     tenures.ended(1, by_leader=False)
     late = tenure(world, 0, 2, 0.1)
     tenures.believed(late)

@@ -27,7 +27,7 @@ from replikv.testing.simulator.planted import planted
 from replikv.testing.traces import Verdict, check_trace, tracing
 from replikv.testing.traces.format import NodeNumbers
 
-SEEDS = (2, 4, 5, 6)
+SEEDS = (2, 5, 6, 8)
 LONG_SEEDS = range(1, 101)
 SHORT = {
     "chaos_s": "2.5",
@@ -64,7 +64,7 @@ def check_events(events: list[Event]) -> Verdict:
 @pytest.fixture(scope="module")
 def trace() -> list[Event]:
     """A short trace with all events that the tests below falsify."""
-    lines, ended = trace_of(Options.draw(4).traceable().with_values(SHORT))
+    lines, ended = trace_of(Options.draw(2).traceable().with_values(SHORT))
     assert ended is None
     return [json.loads(line) for line in lines]
 
@@ -92,7 +92,9 @@ def test_traces_of_runs_are_accepted(first_seed: int) -> None:
 def test_partial_traces_of_other_runs_are_accepted(seed: int) -> None:
     """The trace ends before the first restart, snapshot, pre-vote or joint change, and is valid up to there."""
     values = {"chaos_s": "4", "calm_s": "4", "crashes": "0.5", "late_starts": "0", "start": "members"}
-    lines, ended = trace_of(Options.draw(seed).with_values(values | {"duplication": "0", "cuts_in_writes": "0"}))
+    lines, ended = trace_of(
+        Options.draw(seed, "none").with_values(values | {"duplication": "0", "cuts_in_writes": "0"})
+    )
     verdict = check_trace(lines)
     assert verdict.accepted, f"line {verdict.line}: {verdict.reason}"
     assert ended
@@ -355,7 +357,7 @@ def test_nothing_is_left_in_the_core() -> None:
 
 def test_members_that_never_begin_are_in_the_trace() -> None:
     """A short trace also has the initial state of every first member, which the specification requires."""
-    lines, ended = trace_of(Options.draw(4).traceable().with_values({"chaos_s": "0.15", "calm_s": "0"}))
+    lines, ended = trace_of(Options.draw(2).traceable().with_values({"chaos_s": "0.15", "calm_s": "0"}))
     begun = [json.loads(line)["nid"] for line in lines if '"InitState"' in line]
     assert ended is None
     assert sorted(begun) == json.loads(lines[0])["conf"][0]

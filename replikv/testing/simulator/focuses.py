@@ -213,7 +213,15 @@ FOCUSES: Final = {
     "jobs": Focus(
         peers=3, jobs=3, lease_ttl_s=0.8, own_limits=False, crashes=0.2, stops=0.4, ambushes=0.15, chaos_s=10.0
     ),
-    "busy leader": Focus(_FAST, noise=0.1, busy=0.7, hanging_disks=0.3, transfers=0.1, outage="hung", chaos_s=4.0),
+    "busy leader": Focus(
+        _FAST,
+        noise=0.1,
+        busy=(0.7, 1.0),
+        hanging_disks=0.3,
+        transfers=0.1,
+        outage="hung",
+        chaos_s=4.0,
+    ),
     "snapshots": Focus(
         spares=2,
         clients=3,

@@ -305,7 +305,7 @@ class Options:
         """
         without = (
             *["duplication", "snapshots", "absences", "remove_after_s", "late_starts", "in_memory", "workers"],
-            *["ambushes", "straggler", "backup", "jobs", "own_timing"],
+            *["warm", "ambushes", "straggler", "backup", "jobs", "own_timing"],
             *FAULT_GROUPS[1],
             *FAULT_GROUPS[2],
         )

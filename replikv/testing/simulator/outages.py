@@ -77,7 +77,7 @@ class Outage:
         self._over = True
         site.network.heal()
         for host in self._broken:
-            host.down, host.volume.hangs_until = False, 0.0
+            host.down, host.volume.hangs_until = False, min(host.volume.hangs_until, world.now)
             host.start()
 
     def _is_minority(self) -> bool:

@@ -48,6 +48,7 @@ class Process(Run):
         self.busy = computer.random.random() < self.world.options.busy
         """Whether its application computes all the time."""
         self.stopped_at = math.inf
+        self._used = self.current_time(), 0.0
         self._core = core
         self._stopping = trio.CancelScope()
         self._application: trio.Nursery | None = None
@@ -135,9 +136,15 @@ class Process(Run):
             persister=partial(Writer, mount),
             applier=ObservedApplier,
             taker=ObservedTaker,
-            cpu_s=self.current_time if self.busy else lambda: 0.0,
+            cpu_s=self._cpu_s,
             observer=self._observer,
         )
+
+    def _cpu_s(self) -> float:
+        """An application does not compute while its disk hangs."""
+        now, (then, used_s) = self.current_time(), self._used
+        self._used = now, used_s + (now - then) * (self.busy and not self.mount.hangs)
+        return self._used[1]
 
     def _replica(self, machine: StateMachine | None) -> Replica:
         replica = Replica(machine)

@@ -29,7 +29,7 @@ def acknowledge_before_sync(right: Right, self: Raft, message: Message) -> None:
         self.messages.append(waiting)
 
 
-@bug(seeds=30)
+@bug()
 @replaces(elections, "handle_request")
 def vote_twice(right: Right, raft: Raft, message: RequestVote) -> None:
     """A node forgets its vote when another candidate asks for one (5.2; akka-raft#56)."""
@@ -46,7 +46,7 @@ def forget_the_vote_at_restart(right: Right, self: MemoryStorage) -> tuple[HardS
     return hard_state._replace(vote=NO_NODE), membership
 
 
-@bug(depositions=0.5, peers=5, election_heartbeats=5)
+@bug()
 @replaces(Raft, "_enter")
 def forget_the_vote_at_step_down(right: Right, self: Raft, role: Role, term: int) -> None:
     """A candidate that becomes a follower in the same term votes again (akka-raft#56)."""
@@ -70,7 +70,7 @@ def elect_by_one_vote(right: Right, voters: Any, outgoing: Any, votes: Any) -> V
     return VoteResult.WON if any(votes.get(voter) for voter in voters) else VoteResult.PENDING
 
 
-@bug(seeds=30, depositions=0.5, partitions=0.5, loss=0.1, clients=8, think_s=0.1, peers=5)
+@bug()
 def vote_for_any_log(patch: Patch) -> None:
     """Nodes vote for candidates whose log is not up to date (5.4.1)."""
     patch.set(RaftLog, "is_up_to_date", lambda self, index, term: True)
@@ -94,7 +94,7 @@ def count_a_stale_pre_vote(right: Right, raft: Raft, message: RequestVoteRespons
     return right(raft, message)
 
 
-@bug(depositions=0.5, changes=0.8, spares=2)
+@bug()
 def count_the_votes_of_learners(patch: Patch) -> None:
     """Candidates ask learners for votes as well, and count them (akka-raft#49)."""
     patch.set(Tracker, "voters", lambda self: sorted(self.membership.ids))
@@ -108,7 +108,7 @@ def count_the_votes_of_learners(patch: Patch) -> None:
     patch.set(Tracker, "_result_of", wrong)
 
 
-@bug(depositions=0.5)
+@bug()
 @replaces(Raft, "_take_term")
 def let_the_term_go_back(right: Right, self: Raft, message: Message) -> bool:
     """A node follows a leader of an older term (nebula#2405)."""
@@ -119,20 +119,20 @@ def let_the_term_go_back(right: Right, self: Raft, message: Message) -> bool:
     return right(self, message)
 
 
-@bug(changes=0.8, spares=2, depositions=0.3)
+@bug()
 def let_learners_campaign(patch: Patch) -> None:
     """Learners campaign as well (thesis 4.2.1)."""
     patch.set(elections, "promotable", lambda raft: raft.id in raft.tracker.progress)
 
 
-@bug(partitions=0.5)
+@bug()
 @replaces(elections, "_request_votes")
 def campaign_without_asking_first(right: Right, raft: Raft, *, pre_vote: bool = False, transfer: bool = False) -> None:
     """An isolated node raises its term, and later deposes a working leader by it (thesis 9.6; etcd#9333)."""
     right(raft, transfer=transfer)
 
 
-@bug(depositions=0.5)
+@bug()
 def lead_on_without_a_quorum(patch: Patch) -> None:
     """A leader without answers of a quorum does not step down (thesis 6.2)."""
     patch.set(leader, "_still_leading", lambda raft: raft.tracker.membership.is_voter(raft.id))

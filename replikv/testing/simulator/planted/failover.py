@@ -13,25 +13,25 @@ from replikv.testing.simulator.planted.catalogue import SMALL, Right, bug, repla
 _FAST: Final = SMALL | {"delay_s": 0.001, "jitter_s": 0.001, "write_s": 0.001, "election_heartbeats": 10}
 
 
-@bug(_FAST, disaster="failover", chaos_s=1)
+@bug()
 def wait_for_the_timeout_of_a_dead_leader(patch: Patch) -> None:
     """A refused connection starts no election."""
     patch.set(failover, "report_gone", lambda raft, node_id: None)
 
 
-@bug(_FAST, disaster="failover", chaos_s=1)
+@bug()
 def depose_a_leader_for_one_connection(patch: Patch) -> None:
     """A follower that cannot connect to its leader raises the term without a pre-vote."""
     patch.set(failover, "report_gone", lambda raft, node_id: elections.campaign(raft, transfer=True))
 
 
-@bug(_FAST, disaster="failover", chaos_s=1)
+@bug()
 def believe_a_candidate_that_the_leader_is_gone(patch: Patch) -> None:
     """A voter that hears its leader grants pre-votes (thesis 4.2.3)."""
     patch.set(elections, "sticks_to_leader", elections.promised_not_to_vote)
 
 
-@bug(_FAST, rejections=1, lease_reads=True, reads=0.7, clients=6, think_s=0.05)
+@bug()
 @replaces(failover, "report_gone")
 def end_a_read_lease_with_the_connection(right: Right, raft: Raft, node_id: str) -> None:
     """With lease reads, voters elect at once, while the leader that they cannot reach still serves reads."""
@@ -40,7 +40,7 @@ def end_a_read_lease_with_the_connection(right: Right, raft: Raft, node_id: str)
         elections.campaign(raft)
 
 
-@bug(_FAST, rejections=1)
+@bug()
 @replaces(failover, "report_gone")
 def forget_the_vote_with_the_leader(right: Right, raft: Raft, node_id: str) -> None:
     """A voter whose leader seems dead may vote again in the same term."""

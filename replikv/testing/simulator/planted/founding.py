@@ -15,13 +15,13 @@ from replikv.testing.simulator.planted.catalogue import SMALL, Right, bug, repla
 from replikv.transport.base import Hello
 
 
-@bug(SMALL, start="both", disaster="majority", chaos_s=1)
+@bug()
 def found_without_asking(patch: Patch) -> None:
     """Peers without data elect a leader at once, although another member may have data."""
     patch.set(Founding, "possible", property(lambda self: True))
 
 
-@bug(SMALL, start="both", disaster="majority", chaos_s=1)
+@bug()
 def found_without_a_missing_member(patch: Patch) -> None:
     """With join=, too, a majority without data founds a cluster after some time."""
     right: Right = patch.set(Founding, "__init__", lambda *arguments, asks: right(*arguments, asks=False))
@@ -33,7 +33,7 @@ def found_while_an_address_is_silent(patch: Patch) -> None:
     right: Right = patch.set(Gathering, "_found", lambda self, hellos, silent: right(self, hellos, []))
 
 
-@bug(SMALL, start="expect", peers=2, spares=5, name_age_s=1, chaos_s=4, seeds=60)
+@bug()
 @replaces(Gathering, "_found")
 def found_with_any_that_are_enough(
     right: Right, self: Gathering, hellos: Sequence[Hello], silent: Sequence[str]
@@ -43,7 +43,7 @@ def found_with_any_that_are_enough(
     return founded_by(found[: self._expect]) if len(found) >= self._expect else None
 
 
-@bug(SMALL, disaster="neighbour", chaos_s=1)
+@bug()
 def take_equal_arguments_for_one_cluster(patch: Patch) -> None:
     """A peer believes the peers of another cluster that was founded with the same node ids."""
     patch.set(Admission, "recognizes", lambda self, hello: True)

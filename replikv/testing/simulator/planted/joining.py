@@ -17,7 +17,7 @@ from replikv.testing.simulator.planted.catalogue import SMALL, Right, bug, repla
 from replikv.transport.base import Hello
 
 
-@bug(SMALL, start="both", lost_disks=1, transfers=1)
+@bug()
 def admit_a_peer_that_has_lost_its_disk(patch: Patch) -> None:
     """A member with an empty disk votes and acknowledges under its old node id."""
 
@@ -37,7 +37,7 @@ def draw_an_incarnation_at_each_start(right: Right, self: disk.DiskStorage) -> s
     return right(self)
 
 
-@bug(SMALL, spares=2, changes=1)
+@bug()
 def send_a_newcomer_any_snapshot(patch: Patch) -> None:
     """The first snapshot of a new member may be older than the entry that adds it."""
     right: Right = patch.set(
@@ -45,43 +45,43 @@ def send_a_newcomer_any_snapshot(patch: Patch) -> None:
     )
 
 
-@bug(SMALL, disaster="moved", chaos_s=1)
+@bug()
 def dial_only_recorded_addresses(patch: Patch) -> None:
     """Members that have all moved do not find each other by their arguments."""
     patch.set(AddressBook, "answered", lambda self, hello: None)
 
 
-@bug(SMALL, old_disks=1)
+@bug()
 def overlook_an_old_disk(patch: Patch) -> None:
     """A peer does not notice that it lacks entries that it has acknowledged."""
     patch.set(SetbackCheck, "inspect", lambda self, message: None)
 
 
-@bug(SMALL, peers=5, absences=0.5, remove_after_s=1)
+@bug()
 def end_after_a_removal_for_silence(patch: Patch) -> None:
     """A member that was only cut off ends, instead of joining again."""
     patch.set(lifecycle, "judge_removal", lambda situation, sentence: RemovedError(sentence))
 
 
-@bug(SMALL, changes=1)
+@bug()
 def run_on_after_a_removal(patch: Patch) -> None:
     """A removed peer neither ends nor joins again."""
     patch.set(lifecycle, "judge_removal", lambda situation, sentence: None)
 
 
-@bug(SMALL, peers=5, absences=0.5)
+@bug()
 def remove_members_with_disks_unasked(patch: Patch) -> None:
     """A silent member with a disk is removed, although the settings do not allow that."""
     patch.set(voters, "removal_after_s", lambda settings, volatile: 2 * settings.election_timeout_s)
 
 
-@bug(SMALL, absences=0.5, remove_after_s=1)
+@bug()
 def remove_one_of_three_voters(patch: Patch) -> None:
     """A silent voter with a disk is removed, although only two remain."""
     patch.set(voters, "VOTERS_MIN", 1)
 
 
-@bug(SMALL, changes=2)
+@bug()
 @replaces(MembershipChanges, "_wait_final")
 async def confirm_a_change_when_it_is_proposed(right: Right, self: MembershipChanges, index: int, term: int) -> Answer:
     """A removal is confirmed before it is committed."""

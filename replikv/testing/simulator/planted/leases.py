@@ -9,10 +9,10 @@ from replikv.machine.record import Record
 from replikv.peer.leases.server import LeaseServer
 from replikv.peer.protocol import LeaseQuestions
 from replikv.testing.simulator.patching import Patch
-from replikv.testing.simulator.planted.catalogue import CALM, Right, bug, replaces
+from replikv.testing.simulator.planted.catalogue import Right, bug, replaces
 
 
-@bug(depositions=0.5, crashes=0.3, holders=4)
+@bug()
 @replaces(LeaseServer, "_note_new")
 def end_leases_with_their_leader(right: Right, self: LeaseServer, now: float) -> None:
     """A new leader takes the time of its election for the deadline of all leases (etcd#20273)."""
@@ -23,7 +23,7 @@ def end_leases_with_their_leader(right: Right, self: LeaseServer, now: float) ->
             self._set(lease, now)
 
 
-@bug(transfers=1, depositions=0.3, holders=4, lease_ttl_s=1.0)
+@bug()
 def end_leases_by_what_was_known_before(patch: Patch) -> None:
     """A leader uses old deadlines after it was re-elected, or after a pause (etcd#12528, #15247)."""
 
@@ -38,7 +38,7 @@ def end_leases_by_what_was_known_before(patch: Patch) -> None:
     )
 
 
-@bug(CALM, peers=3, depositions=0.5, holders=8, lease_ttl_s=1.0, heartbeat_s=0.1, election_heartbeats=10, seeds=40)
+@bug()
 @replaces(LeaseServer, "take")
 def keep_leases_alive_without_asking(
     right: Right, self: LeaseServer, asker: str, questions: LeaseQuestions, now: float
@@ -50,7 +50,7 @@ def keep_leases_alive_without_asking(
         self._waiting = []
 
 
-@bug(snapshot_log_entries=8, trailing_entries=1, crashes=0.3, holders=4)
+@bug()
 @replaces(history, "pack_record")
 def lose_what_is_attached_to_leases_in_a_snapshot(
     right: Right, value: bytes | None, create: int, mod: int, version: int, lease: int

@@ -18,17 +18,17 @@ from replikv.machine.sessions import Sessions
 from replikv.peer.applier import Applier
 from replikv.store.watches.selection import Selection
 from replikv.testing.simulator.patching import Patch
-from replikv.testing.simulator.planted.catalogue import SMALL, Right, bug, replaces
+from replikv.testing.simulator.planted.catalogue import Right, bug, replaces
 
 
-@bug(snapshot_log_entries=10, trailing_entries=1, partitions=0.5, crashes=0.3)
+@bug()
 @replaces(Sessions, "snapshot")
 def drop_the_session_table_from_snapshots(right: Right, self: Sessions) -> Iterator[bytes]:
     """A replica that is restored from a snapshot has no sessions."""
     return iter([next(iter(right(self)))])
 
 
-@bug(partitions=0.5, loss=0.1, clients=8, think_s=0.1)
+@bug()
 @replaces(Sessions, "answer")
 def apply_a_retry_twice(right: Right, self: Sessions, position: int, session: int, sequence: int, *more: Any) -> bytes:
     """A repeated command is applied again (raftos#2, ra#145)."""
@@ -37,7 +37,7 @@ def apply_a_retry_twice(right: Right, self: Sessions, position: int, session: in
     return right(self, position, session, sequence, *more)
 
 
-@bug(history_revisions=10, snapshot_log_entries=8, clients=8, think_s=0.1)
+@bug()
 @replaces(Replica, "_apply")
 def answer_by_what_is_pinned_here(right: Right, self: Replica, command: bytes) -> bytes:
     """The result of a command depends on the old values that the process still holds."""
@@ -46,7 +46,7 @@ def answer_by_what_is_pinned_here(right: Right, self: Replica, command: bytes) -
     return bytes([Status.FAILED]) if pinned and self.position % 10 == 0 else result
 
 
-@bug(crashes=0.5)
+@bug()
 def evict_sessions_by_the_local_clock(patch: Patch) -> None:
     """A replica removes idle sessions by its own clock (thesis 6.3)."""
     seen: dict[int, float] = {}
@@ -60,20 +60,20 @@ def evict_sessions_by_the_local_clock(patch: Patch) -> None:
     right = patch.set(Sessions, "register", wrong)
 
 
-@bug(SMALL, apply_look_s=0.002, turn_s=0.02, snapshot_log_entries=8, clients=12, think_s=0.02, crashes=0.3, seeds=30)
+@bug()
 def take_a_snapshot_within_an_entry(patch: Patch) -> None:
     """The state of a snapshot is newer than its index (etcd#13766)."""
     patch.set(Applier, "at_boundary", property(lambda self: True))
 
 
-@bug(snapshot_log_entries=8, trailing_entries=1, crashes=0.3, clients=8, think_s=0.1)
+@bug()
 @replaces(history, "_chunks")
 def let_the_map_go_on_in_a_snapshot(right: Right, keyspace: Keyspace, pin: Pin, _: int) -> Iterator[bytes]:
     """A snapshot has the map at the time when its first chunk is read, not at the time of the call."""
     yield from right(keyspace, pin, keyspace.revision)
 
 
-@bug(snapshot_log_entries=10, trailing_entries=1, crashes=0.3)
+@bug()
 @replaces(Restorer, "finish")
 def forget_the_position_in_a_snapshot(right: Right, self: Restorer) -> None:
     """A replica that is restored from a snapshot counts commands from 0, and so assigns other session ids."""
@@ -81,7 +81,7 @@ def forget_the_position_in_a_snapshot(right: Right, self: Restorer) -> None:
     self._replica.position = 0
 
 
-@bug(snapshot_log_entries=10, trailing_entries=1, crashes=0.3)
+@bug()
 @replaces(Restorer, "finish")
 def forget_the_limits_in_a_snapshot(right: Right, self: Restorer) -> None:
     """A replica that is restored from a snapshot has the limits of a new cluster."""
@@ -89,19 +89,19 @@ def forget_the_limits_in_a_snapshot(right: Right, self: Restorer) -> None:
     self._replica.governance = self._replica.map.governance = type(self._governance)()
 
 
-@bug(clients=8, think_s=0.1)
+@bug()
 def set_whatever_is_compared(patch: Patch) -> None:
     """A compare-and-set ignores the comparison."""
     patch.set(keyvalue, "equal_values", lambda left, right: True)
 
 
-@bug(clients=8, think_s=0.1)
+@bug()
 def let_any_comparison_hold(patch: Patch) -> None:
     """All comparisons of a transaction succeed."""
     patch.set(txn, "_related", lambda left, relation, right: True)
 
 
-@bug(clients=8, think_s=0.1, history_revisions=10)
+@bug()
 @replaces(KeyValue, "_increment")
 def increment_what_was_there(right: Right, self: KeyValue, data: bytes, offset: int) -> bytes:
     """An increment adds to an older value of the key."""
@@ -110,7 +110,7 @@ def increment_what_was_there(right: Right, self: KeyValue, data: bytes, offset: 
         return right(self, data, offset)
 
 
-@bug(history_revisions=10, clients=8, think_s=0.1)
+@bug()
 @replaces(Keyspace, "compact")
 def lose_a_live_key_to_compaction(right: Right, self: Keyspace, revision: int) -> int:
     """Compaction also removes the newest record of a key, if it is old enough."""
@@ -131,7 +131,7 @@ def go_on_with_a_watch_behind_a_gap(right: Right, self: Keyspace, revision: int)
     return self._changes(max(revision, self.floor), self.revision)
 
 
-@bug(SMALL, watchers=4, think_s=0.1, stops=0.7)
+@bug()
 @replaces(Keyspace, "changes_since")
 def tell_a_watch_the_last_change_again(right: Right, self: Keyspace, revision: int) -> Iterator[tuple[int, Changes]]:
     """A watch that continues after a revision repeats the changes of that revision (etcd#17247)."""
@@ -139,7 +139,7 @@ def tell_a_watch_the_last_change_again(right: Right, self: Keyspace, revision: i
     return self._changes(max(revision - 1, self.floor), self.revision)
 
 
-@bug(clients=8, think_s=0.1)
+@bug()
 @replaces(Keyspace, "_changes")
 def tell_no_previous_value(right: Right, self: Keyspace, revision: int, last: int) -> Iterator[tuple[int, Changes]]:
     """A change has no previous value."""
@@ -147,7 +147,7 @@ def tell_no_previous_value(right: Right, self: Keyspace, revision: int, last: in
         yield number, tuple((key, record, None) for key, record, _ in changes)
 
 
-@bug(clients=8, think_s=0.1)
+@bug()
 @replaces(keyspace, "pack_record")
 def keep_the_mark_of_a_creation(
     right: Right, value: bytes | None, create: int, mod: int, version: int, lease: int
@@ -156,7 +156,7 @@ def keep_the_mark_of_a_creation(
     return right(value, create - 1 if create == mod else create, mod, version, lease)
 
 
-@bug(watchers=4)
+@bug()
 def tell_a_watch_of_other_kinds(patch: Patch) -> None:
     """A watch receives kinds of changes that it did not select."""
     patch.set(Selection, "takes", lambda self, record: True)

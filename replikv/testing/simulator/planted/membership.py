@@ -15,7 +15,7 @@ from replikv.testing.simulator.patching import Patch
 from replikv.testing.simulator.planted.catalogue import SMALL, Right, bug, replaces
 
 
-@bug(seeds=30, changes=0.8, partitions=0.3, spares=2, peers=4, bit_flips=0)
+@bug()
 def count_one_majority_in_a_joint_change(patch: Patch) -> None:
     """In a joint configuration, commits need no majority of the outgoing voters (thesis 4.3)."""
     patch.set(progress, "joint_committed_index", lambda voters, outgoing, match: committed_index(voters, match))
@@ -41,7 +41,7 @@ def forget_the_outgoing_voters_at_restart(right: Right, self: MemoryStorage) -> 
     )
 
 
-@bug(changes=0.8, spares=2, bit_flips=0)
+@bug()
 @replaces(progress.Tracker, "committed_index")
 def let_a_learners_ack_count(right: Right, self: progress.Tracker) -> int:
     """The acknowledgements of learners count for the majority."""
@@ -49,13 +49,13 @@ def let_a_learners_ack_count(right: Right, self: progress.Tracker) -> int:
     return matches[len(self.membership.voters) // 2] if matches else 0
 
 
-@bug(changes=4, spares=2, peers=5, write_s=0.05, bit_flips=0)
+@bug()
 def let_a_second_change_in(patch: Patch) -> None:
     """A leader accepts a membership change while an earlier one is not applied (thesis 4.1)."""
     patch.set(reconfiguration, "check", lambda raft, change: None)
 
 
-@bug(changes=4, spares=2, peers=5, depositions=0.5, write_s=0.05, bit_flips=0)
+@bug()
 @replaces(Raft, "become_leader")
 def change_before_the_first_commit_of_the_term(right: Right, self: Raft) -> None:
     """A new leader accepts a change while its log may have an unapplied one (raft-dev, 2015; copycat#23)."""
@@ -63,7 +63,7 @@ def change_before_the_first_commit_of_the_term(right: Right, self: Raft) -> None
     self.pending_membership_index = 0
 
 
-@bug(changes=0.8, spares=2, bit_flips=0)
+@bug()
 @replaces(changer, "apply_change")
 def change_several_voters_at_once(
     right: Right, membership: Membership, change: MembershipChange, index: int
@@ -76,7 +76,7 @@ def change_several_voters_at_once(
     return after.membership(membership, change.changes, index)
 
 
-@bug(SMALL, peers=5, changes=3, transfers=8, write_s=0.05, delay_s=0.02, heartbeat_s=0.1, calm_s=12, seeds=30)
+@bug()
 @replaces(reconfiguration, "leave_if_due")
 def leave_a_joint_configuration_at_once_or_never(right: Right, raft: Raft) -> None:
     """Only the leader at its begin leaves a joint configuration, and only without a transfer (etcd#12136)."""
@@ -84,7 +84,7 @@ def leave_a_joint_configuration_at_once_or_never(right: Right, raft: Raft) -> No
         right(raft)
 
 
-@bug(seeds=30, changes=0.8, spares=2, bit_flips=0)
+@bug()
 @replaces(Tracker, "switch")
 def keep_counting_who_was_removed(right: Right, self: Tracker, membership: Membership, next_index: int) -> None:
     """Removed voters still count for the majority (thesis 4.2)."""
@@ -92,7 +92,7 @@ def keep_counting_who_was_removed(right: Right, self: Tracker, membership: Membe
     right(self, dataclasses.replace(membership, voters=membership.voters | removed), next_index)
 
 
-@bug(changes=0.8, spares=2, peers=3, bit_flips=0)
+@bug()
 def lead_on_after_removal(patch: Patch) -> None:
     """A removed leader neither transfers leadership nor steps down (thesis 4.2.2)."""
     patch.set(reconfiguration, "_step_aside", lambda raft: None)

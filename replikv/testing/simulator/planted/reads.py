@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from typing import Final
 
 from replikv.peer.driver import Driver
 from replikv.raft import reads, replication
@@ -11,24 +10,22 @@ from replikv.raft.core import Raft
 from replikv.raft.reads import ReadLease
 from replikv.raft.roles import Role
 from replikv.testing.simulator.patching import Patch
-from replikv.testing.simulator.planted.catalogue import CALM, SMALL, Right, bug, replaces
-
-_READING: Final = {"reads": 0.9, "clients": 8, "think_s": 0.1}
+from replikv.testing.simulator.planted.catalogue import SMALL, Right, bug, replaces
 
 
-@bug(seeds=40, clients=8, think_s=0.1, crashes=0.5, partitions=0.5)
+@bug()
 def answer_reads_before_the_first_commit(patch: Patch) -> None:
     """A new leader answers reads before it has committed an entry of its term (thesis 6.4, step 1; etcd#7331)."""
     patch.set(replication, "committed_in_own_term", lambda raft: True)
 
 
-@bug(partitions=0.5, clients=8)
+@bug()
 def answer_reads_without_asking(patch: Patch) -> None:
     """A leader answers reads without a round of heartbeats, so also after it was deposed (thesis 6.4)."""
     patch.set(reads, "add_read", lambda raft, asker, context: reads._answer(raft, asker, context, raft.log.committed))
 
 
-@bug(CALM | _READING, peers=3, depositions=0.3, late=0.1)
+@bug()
 @replaces(Raft, "read_index")
 def answer_reads_at_the_index_of_their_answer(right: Right, self: Raft, context: int) -> bool:
     """A follower answers reads at its own commit index, without the leader (thesis 6.4)."""
@@ -39,21 +36,21 @@ def answer_reads_at_the_index_of_their_answer(right: Right, self: Raft, context:
     return True
 
 
-@bug(SMALL | _READING, depositions=1, late=0.3, heartbeat_s=0.05, request_timeout_s=0.5, seeds=100)
+@bug()
 @replaces(reads, "acknowledge")
 def confirm_reads_by_old_heartbeats(right: Right, raft: Raft, node_id: str, position: int) -> None:
     """The answer to an old heartbeat confirms newer reads (etcd's TestReadOnlyDuplicateRequest)."""
     right(raft, node_id, raft.reads.position)
 
 
-@bug(CALM | _READING, peers=5, partitions=1.5, heartbeat_s=0.1, election_heartbeats=10, seeds=60)
+@bug()
 @replaces(reads, "_confirmed_position")
 def confirm_reads_by_one_answer(right: Right, raft: Raft) -> int:
     """One answer to a heartbeat confirms reads, without a majority (thesis 6.4, step 3)."""
     return max((position for node, position in raft.reads.acknowledged.items() if node != raft.id), default=0)
 
 
-@bug(CALM | _READING, peers=3, depositions=0.3, lease_reads=True)
+@bug()
 def keep_the_lease_of_a_deposed_leader(patch: Patch) -> None:
     """A read lease does not expire: it lasts until the leader learns of a newer term (thesis 6.4.1; tikv#964)."""
     patch.set(ReadLease, "holds", lambda self, now: now is not None and self.expires > -math.inf)

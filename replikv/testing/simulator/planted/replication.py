@@ -15,10 +15,10 @@ from replikv.raft.progress import Progress, ProgressState
 from replikv.raft.roles import Role
 from replikv.raft.unstable import Unstable
 from replikv.testing.simulator.patching import Patch
-from replikv.testing.simulator.planted.catalogue import LAGGING, SMALL, Right, bug, replaces
+from replikv.testing.simulator.planted.catalogue import SMALL, Right, bug, replaces
 
 
-@bug(seeds=40, peers=5, clients=8, think_s=0.1, partitions=1.5, crashes=0.5, message_bytes_max=100, bit_flips=0)
+@bug()
 @replaces(replication, "maybe_commit")
 def commit_earlier_terms_by_counting(right: Right, raft: Raft) -> bool:
     """A leader commits entries of earlier terms when a majority has them (paper, figure 8; logcabin#44)."""
@@ -40,7 +40,7 @@ def skip_the_log_matching_check(
     return right(self, index, term, entries, committed)
 
 
-@bug(reorder=True, duplication=0.1)
+@bug()
 @replaces(RaftLog, "find_conflict")
 def truncate_without_a_conflict(right: Right, self: RaftLog, entries: Any) -> int:
     """A late AppendEntries truncates the log without a conflict (5.3; akka-raft#66)."""
@@ -48,7 +48,7 @@ def truncate_without_a_conflict(right: Right, self: RaftLog, entries: Any) -> in
     return next((entry.index for entry in entries if entry.index > self.committed), 0)
 
 
-@bug(reorder=True, late=0.05, clients=8, think_s=0.1)
+@bug()
 @replaces(RaftLog, "maybe_append")
 def truncate_on_a_reordered_append(
     right: Right, self: RaftLog, index: int, term: int, entries: Any, committed: int
@@ -60,7 +60,7 @@ def truncate_on_a_reordered_append(
     return last
 
 
-@bug(seeds=30, depositions=0.5, clients=8, think_s=0.1)
+@bug()
 def append_after_step_down(patch: Patch) -> None:
     """A leader appends proposals a moment later, even if it has lost leadership by then (camunda#5360)."""
     waiting: dict[Raft, list[tuple[bytes, EntryKind]]] = {}
@@ -82,7 +82,7 @@ def append_after_step_down(patch: Patch) -> None:
     tock = patch.set(RawNode, "tick", tick)
 
 
-@bug(depositions=0.5, clients=8, think_s=0.1, write_s=0.05)
+@bug()
 @replaces(Unstable, "truncate_and_append")
 def write_nothing_twice(right: Right, self: Unstable, entries: Any) -> None:
     """Entries that replace others during their write are never written (etcd: offsetInProgress)."""
@@ -99,7 +99,7 @@ def count_half_as_a_majority(right: Right, voters: Any, outgoing: Any, match: An
     return int(acknowledged[max(len(acknowledged) // 2 - 1, 0)])
 
 
-@bug(peers=1, spares=0)
+@bug()
 @replaces(replication, "append")
 def acknowledge_alone_before_the_sync(right: Right, raft: Raft, data: bytes, kind: EntryKind) -> int:
     """A cluster of one commits entries before they are durable (etcd#14370)."""
@@ -110,7 +110,7 @@ def acknowledge_alone_before_the_sync(right: Right, raft: Raft, data: bytes, kin
     return index
 
 
-@bug(loss=0.1)
+@bug()
 @replaces(replication, "broadcast_heartbeat")
 def commit_beyond_what_matches(right: Right, raft: Raft) -> None:
     """A heartbeat carries a commit index above the follower's match index (figure 2; etcd's bcastHeartbeat)."""
@@ -120,14 +120,14 @@ def commit_beyond_what_matches(right: Right, raft: Raft) -> None:
             message.commit = raft.log.committed
 
 
-@bug(loss=0.05, late=0.02, reorder=True)
+@bug()
 @replaces(RaftLog, "commit_to")
 def let_the_commit_index_go_back(right: Right, self: RaftLog, index: int) -> None:
     """A follower accepts a lower commit index (PySyncObj#166)."""
     self.committed = max(min(index, self.last_index()), self.applying)
 
 
-@bug(late=0.05, reorder=True, duplication=0.1)
+@bug()
 @replaces(Progress, "maybe_update")
 def let_match_go_back(right: Right, self: Progress, index: int) -> bool:
     """A late acknowledgement lowers the match index (PySyncObj#167)."""
@@ -145,7 +145,7 @@ def take_a_rejection_for_an_acknowledgement(
     leader._handle_acknowledgement(raft, known, message)
 
 
-@bug(loss=0.1, peers=3)
+@bug()
 @replaces(leader, "step")
 def send_again_for_proposals_only(right: Right, raft: Raft, message: Message) -> None:
     """After the answer to a heartbeat, a leader does not repeat a lost probe (etcd#13951)."""
@@ -157,7 +157,7 @@ def send_again_for_proposals_only(right: Right, raft: Raft, message: Message) ->
         right(raft, message)
 
 
-@bug(loss=0.05, depositions=0.3, peers=3)
+@bug()
 @replaces(Progress, "maybe_decrease_to")
 def probe_the_same_place_again(right: Right, self: Progress, rejected: int, hint: int) -> bool:
     """A leader repeats the same probe after a rejection, so a follower with a conflict never catches up (5.3)."""
@@ -165,7 +165,7 @@ def probe_the_same_place_again(right: Right, self: Progress, rejected: int, hint
     return False
 
 
-@bug(SMALL, snapshot_log_entries=8, trailing_entries=1, partitions=0.5, crashes=0.3, think_s=0.1, calm_s=10)
+@bug()
 @replaces(replication, "_send_snapshot")
 def send_what_is_left_of_a_purged_log(right: Right, raft: Raft, node_id: str, known: Progress) -> bool:
     """A follower that needs compacted entries receives the remaining ones instead of a snapshot (openraft)."""
@@ -184,7 +184,7 @@ def send_what_is_left_of_a_purged_log(right: Right, raft: Raft, node_id: str, kn
     return True
 
 
-@bug(LAGGING, loss=0.15, late=0.2, transfers=2, clients=4, write_s=0.05, chaos_s=15, seeds=30)
+@bug()
 @replaces(Raft, "restore")
 def take_an_older_snapshot(right: Right, self: Raft, snapshot: SnapshotMetadata) -> bool:
     """A snapshot replaces a log that is already further (section 7)."""
@@ -197,14 +197,14 @@ def take_an_older_snapshot(right: Right, self: Raft, snapshot: SnapshotMetadata)
     return True
 
 
-@bug(write_s=0.05, clients=8, think_s=0.1)
+@bug()
 @replaces(RaftLog, "max_appliable_index")
 def apply_before_it_is_durable(right: Right, self: RaftLog) -> int:
     """Committed entries are applied before they are on this node's disk (thesis 10.2.1)."""
     return self.applying if self.unstable.snapshot else self.committed
 
 
-@bug(transfers=1, loss=0.1, partitions=0.2, peers=3, clients=8)
+@bug()
 def drop_proposals_in_a_transfer(patch: Patch) -> None:
     """A leader drops proposals during a transfer without an error, and they never expire (etcd#8975)."""
 

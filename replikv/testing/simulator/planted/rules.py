@@ -21,7 +21,7 @@ def insist_on_a_successor_that_hangs(right: Right, self: Placement, successor: o
     right(self, successor)
 
 
-@bug()
+@bug(seeds=100)
 def bootstrap_on_a_stale_report(patch: Patch) -> None:
     """Any empty member starts an election once it has heard that the others are empty, and they vote for it."""
     patch.set(Founding, "first", property(lambda self: True))
@@ -37,7 +37,7 @@ def lease_reads_among_other_heartbeats(right: Right, self: Admission, hello: Hel
     return reason
 
 
-@bug()
+@bug(seeds=100)
 def count_a_voter_whose_disk_hangs(patch: Patch) -> None:
     """A leader proposes a change whose quorum needs a voter that answers heartbeats, but stores nothing."""
     patch.set(MembershipChanges, "_probe", lambda self: 1)

@@ -35,19 +35,19 @@ LONG_WRITES: Final[dict[str, object]] = {
 """Many large writes at once: a power cut may tear their frames, which have several sectors."""
 
 
-@bug(crashes=0.5)
+@bug()
 def skip_the_sync_of_the_log(patch: Patch) -> None:
     """A write to the log counts as durable without a sync (etcd#14370)."""
     patch.set(wal_module, "sync", lambda file: None)
 
 
-@bug(seeds=30, segment_bytes=2048, crashes=0.8, snapshot_log_entries=8)
+@bug()
 def skip_a_directory_sync(patch: Patch) -> None:
     """The directory entries of new segments and snapshots are not durable."""
     patch.set(SimulatedDisk, "sync_directory", lambda self, path: None)
 
 
-@bug(failing_syncs=0.8, crashes=0.3)
+@bug()
 @replaces(Wal, "write")
 def retry_a_failed_sync(right: Right, self: Wal, writes: Any) -> None:
     """After a failed sync the write is repeated, as if nothing was lost (fsyncgate)."""
@@ -61,7 +61,7 @@ def retry_a_failed_sync(right: Right, self: Wal, writes: Any) -> None:
     right(self, writes)
 
 
-@bug(snapshot_log_entries=8, trailing_entries=1, segment_bytes=2048, crashes=0.8)
+@bug()
 @replaces(Driver, "_begin_snapshot")
 def delete_segments_before_the_snapshot_is_durable(right: Right, self: Driver) -> None:
     """The log is compacted when a snapshot begins, not when it is durable (canonical/raft#199)."""
@@ -71,14 +71,14 @@ def delete_segments_before_the_snapshot_is_durable(right: Right, self: Driver) -
         self._storage._wal.release(self.applier.index)  # type: ignore[attr-defined]
 
 
-@bug(crashes=0.5)
+@bug()
 @replaces(DiskStorage, "write")
 def lose_the_hard_state(right: Right, self: DiskStorage, writes: Any) -> None:
     """Only entries are written; term and vote stay in memory (PySyncObj)."""
     right(self, [Write(None, write.entries, write.snapshot) for write in writes])
 
 
-@bug(LONG_WRITES, segment_bytes=8192, cuts_in_writes=1)
+@bug()
 @replaces(recovery, "judge_tail")
 def refuse_a_torn_tail(right: Right, *arguments: Any) -> Tail:
     """An incomplete last frame after a power cut counts as damage (etcd#5230)."""
@@ -100,13 +100,13 @@ def write_the_hard_state_apart(right: Right, self: DiskStorage, writes: Any) -> 
     right(self, [Write(None, write.entries, write.snapshot) for write in writes])
 
 
-@bug(segment_bytes=2048, crashes=0.5, snapshot_log_entries=8, clients=8, think_s=0.1)
+@bug()
 def begin_a_segment_without_the_vote(patch: Patch) -> None:
     """A new segment lacks term and vote, and the old segments are deleted (PySyncObj)."""
     patch.set(wal_module, "encode_head", lambda identity, marker, _: encode_head(identity, marker, HardState()))
 
 
-@bug(snapshot_log_entries=8, crashes=0.5, cuts_in_writes=0.8)
+@bug()
 def publish_a_snapshot_before_it_is_whole(patch: Patch) -> None:
     """A snapshot has its final name before it is complete, and a crash leaves it so (etcd#18055, logcabin#174)."""
 
@@ -123,7 +123,7 @@ def publish_a_snapshot_before_it_is_whole(patch: Patch) -> None:
     right = patch.set(SimulatedDisk, "rename", rename)
 
 
-@bug(snapshot_log_entries=8, crashes=0.8)
+@bug()
 @replaces(ChunkFileWriter, "finish")
 def rename_a_snapshot_before_it_is_synced(right: Right, self: ChunkFileWriter, extra: bytes = b"") -> None:
     """A snapshot gets its final name before its data is durable."""
@@ -149,7 +149,7 @@ def never_recover_from_a_full_disk(patch: Patch) -> None:
     right = patch.set(Wal, "write", wrong)
 
 
-@bug(SMALL | LONG_WRITES, peers=1, watchers=0, segment_bytes=16384, cuts_in_writes=4)
+@bug()
 def leave_a_torn_tail(patch: Patch) -> None:
     """The rest of an incomplete frame stays in the file after a shorter new frame (amelie#17)."""
     patch.set(recovery, "wipe", lambda file, start, end: None)

@@ -16,7 +16,7 @@ from replikv.testing.simulator.patching import Patch
 from replikv.testing.simulator.planted.catalogue import LAGGING, Right, bug, replaces
 
 
-@bug(LAGGING, loss=0.15)
+@bug()
 def report_no_failed_transfer(patch: Patch) -> None:
     """A leader waits for ever for a snapshot whose connection has broken."""
     right: Right = patch.set(
@@ -24,7 +24,7 @@ def report_no_failed_transfer(patch: Patch) -> None:
     )
 
 
-@bug(LAGGING, loss=0.15)
+@bug()
 def keep_the_turn_of_a_failed_transfer(patch: Patch) -> None:
     """Each failed transfer lowers the number of snapshots that may be sent at a time."""
 
@@ -40,7 +40,7 @@ def keep_the_turn_of_a_failed_transfer(patch: Patch) -> None:
     right = patch.set(Turns, "turn", wrong)
 
 
-@bug(LAGGING)
+@bug()
 @replaces(Driver, "_finish_install")
 def install_a_snapshot_without_its_state(right: Right, self: Driver, metadata: SnapshotMetadata) -> None:
     """The log continues after a received snapshot, but the replica keeps its old state."""
@@ -49,7 +49,7 @@ def install_a_snapshot_without_its_state(right: Right, self: Driver, metadata: S
         right(self, metadata)
 
 
-@bug(LAGGING, crashes=0.5, spares=1, changes=0.5)
+@bug()
 @replaces(PartialSnapshot, "_write")
 def store_a_received_snapshot_without_its_end(right: Right, self: PartialSnapshot) -> None:
     """The last chunk of a received snapshot reaches the replica, but not the disk."""
@@ -66,7 +66,7 @@ def resume_a_transfer_after_the_next_chunk(right: Right, frame: bytes) -> int:
     return (had := right(frame)) + bool(had)
 
 
-@bug(LAGGING, slow_transfers=1, loss=0.2, seeds=40)
+@bug()
 @replaces(SnapshotReceiver, "_take")
 def resume_a_transfer_with_another_snapshot(right: Right, self: SnapshotReceiver, offer: Any, transfer: Any) -> Any:
     """A receiver continues a partial snapshot with the chunks of a newer one."""

@@ -184,7 +184,9 @@ class VoterChecks(Checks):
         successor = process.oracle.nodes[raft.transferee]
         term, at = self._moved.get(leader, (0, 0.0))
         self._moved[leader] = raft.term, now
-        if not process.busy or (isinstance(successor.run, Process) and successor.run.busy and not successor.run.over):
+        has_hung = successor.volume is not None and successor.volume.hangs_until > now - 3 * timeout_s
+        computes = isinstance(successor.run, Process) and successor.run.busy and not (successor.run.over or has_hung)
+        if computes or not process.busy:
             broken("leadership moves for a reason", f"{raft.id} transfers it to {raft.transferee}, which is as busy")
         if term == raft.term and now < at + 10 * timeout_s and not self._options.clock_jumps:
             broken("leadership moves for a reason", f"{raft.id} blocks writes again for a transfer that has failed")
