@@ -27,7 +27,7 @@ from replikv.testing.simulator.planted import planted
 from replikv.testing.traces import Verdict, check_trace, tracing
 from replikv.testing.traces.format import NodeNumbers
 
-SEEDS = (2, 5, 6, 8)
+SEEDS = (2, 5, 6, 15)
 LONG_SEEDS = range(1, 101)
 SHORT = {
     "chaos_s": "2.5",
