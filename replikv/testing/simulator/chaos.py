@@ -164,7 +164,8 @@ class Chaos:
     def _interrupt_join(self, host: Host, lagging: Host) -> Script:
         """Kill an emptied peer once it has been accepted, while another member misses all of that."""
         rest = [other for other in self.site.hosts if other is not host]
-        self._part(between([lagging], rest), 4.0, "lagging")
+        if len(self.site.oracle.membership.voters) > 3:  # otherwise the others could not accept it
+            self._part(between([lagging], rest), 4.0, "lagging")
         if self.random.random() < 0.5:
             self._stall(lagging, self.random.choice(list(lagging.processes.values())))
         host.start()
@@ -365,7 +366,7 @@ class Chaos:
         elif host.volume.incarnation and self._can_lose(host):
             host.lose_disk()
             lagging = self.random.choice(self.site.hosts)
-            if lagging.processes and self.random.random() < self.world.options.ambushes:
+            if self.world.options.start == "both" and lagging.processes and self.random.random() < 0.6:
                 self.world.play(self._interrupt_join(host, lagging))
 
     def _late_mounts(self, host: Host) -> None:
