@@ -17,7 +17,7 @@ from replikv.raft.roles import Role
 from replikv.raft.stable import StableStorage
 from replikv.testing.simulator.world import broken
 
-__all__ = ["Mandates"]
+__all__ = ["Mandates", "is_majority"]
 
 _CONFIGURATIONS = 3
 """The number of earlier configurations to accept. A candidate may have applied changes since it counted the votes: a
@@ -72,7 +72,7 @@ class Mandates(Invariants):
             return
         membership = raft.membership
         hearing = {node_id for node_id, tick in heard.items() if tick >= lately} | {raft.id}
-        if not membership.is_voter(raft.id) or not _majority(membership, hearing):
+        if not membership.is_voter(raft.id) or not is_majority(membership, hearing):
             broken(
                 "check quorum",
                 f"{raft.id} leads term {raft.term} of {raft.tracker.voters()} from tick {since} to {ticks}, but"
@@ -89,12 +89,13 @@ class Mandates(Invariants):
         yes = self._told_yes.get((term, raft.id, pre_vote), set()) | {raft.id}
         indexes = sorted(index for index in self._memberships if index <= raft.membership_index)
         known = [self._memberships[index] for index in indexes[-_CONFIGURATIONS:]]
-        if not any(_majority(membership, yes) for membership in (raft.membership, *known)):
+        if not any(is_majority(membership, yes) for membership in (raft.membership, *known)):
             broken(
                 invariant, f"{raft.id} has only the votes of {sorted(yes)} for term {term} of {raft.tracker.voters()}"
             )
 
 
-def _majority(membership: Membership, some: set[str]) -> bool:
+def is_majority(membership: Membership, some: set[str]) -> bool:
+    """Return whether these nodes include a majority of the voters, in both halves of a joint configuration."""
     result = joint_vote_result(membership.voters, membership.outgoing, dict.fromkeys(some, True))
     return result is VoteResult.WON

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from replikv.peer.driver import Driver
 from replikv.raft.messages import Heartbeat, Message, RequestVote, RequestVoteResponse, TimeoutNow
-from replikv.raft.quorum import VoteResult, joint_vote_result
+from replikv.testing.simulator.mandates import is_majority
 from replikv.testing.simulator.runs import Run
 from replikv.testing.simulator.world import World, broken
 
@@ -76,10 +76,9 @@ class ReadLeases:
         bound = [
             name for name, one in self._promises.items() if one.since + share * one.lasts_s + _SLACK_S >= now + left_s
         ]
-        votes = dict.fromkeys((raft.id, *bound), True)
-        result = joint_vote_result(raft.membership.voters, raft.membership.outgoing, votes)
-        if left_s > 0 and result is not VoteResult.WON:
+        backers = {raft.id, *bound}
+        if left_s > 0 and not is_majority(raft.membership, backers):
             broken(
                 "read leases are backed",
-                f"{raft.id} has a lease for {left_s:.3f} s, but only {sorted(votes)} have promised that long",
+                f"{raft.id} has a lease for {left_s:.3f} s, but only {sorted(backers)} have promised that long",
             )

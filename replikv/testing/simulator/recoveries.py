@@ -6,7 +6,7 @@ import contextlib
 import errno
 import itertools
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Final
 
 import trio
@@ -31,12 +31,7 @@ _LEASE_TTL_S: Final = 120.0
 def check_recovery(site: Site, node: Node) -> None:
     """Check the conditions of a quorum recovery that this peer is about to make."""
     hosts = {host.node_id: host for host in site.hosts if host.wanted or host.deleted}
-    running = [
-        one
-        for host in hosts.values()
-        for process in host.processes.values()
-        if (one := process.nodes.get(host.node_id))
-    ]
+    running = _nodes(hosts.values())
     alive = {one.incarnation for one in running if not one.driver.ended} | {node.incarnation}
     alive |= {host.volume.incarnation for host in hosts.values() if not host.processes}
     newest = max((node, *running), key=lambda one: one.raft.membership_index).raft.membership
@@ -97,9 +92,9 @@ class Recoveries(Disasters):
         site.network.part(between(survivors, victims), math.inf, "the majority is unreachable")
         waited_s = name_age_max_s(site.settings)
         world.advance(random.choice((0.0, 0.0, waited_s + 3.0)))  # they are listed, so nobody may recover yet
-        for scope in writers:
-            scope()
-        logs = [node for host in survivors for node in self._nodes(host)]
+        for stop_writing in writers:
+            stop_writing()
+        logs = _nodes(survivors)
         kept = self._backed_up(world.now) | {key for key in self._acknowledged if any(_has(node, key) for node in logs)}
         for host in victims:
             if host is victims[0] and not mixed and random.random() < 0.3:
@@ -229,10 +224,6 @@ class Recoveries(Disasters):
                 host.kill()
                 host.start()
 
-    @staticmethod
-    def _nodes(host: Host) -> list[Node]:
-        return [node for process in host.processes.values() if (node := process.nodes.get(host.node_id))]
-
     def _spawn(self, hosts: list[Host], task: Callable[[Process], Awaitable[None]]) -> Callable[[], None]:
         """Run a task on one of these machines. Returns a function that cancels it."""
         processes = [process for host in hosts for process in host.processes.values() if process.is_open]
@@ -286,6 +277,11 @@ class Recoveries(Disasters):
                 broken("tokens grow", f"{process.name} continues at revision {keyspace.revision}, after {issued}")
             if renumbered and keyspace.get_value("held") is not None:
                 broken("ended leases are over", f"{process.name} has a key of a lease from before the recovery")
+
+
+def _nodes(hosts: Iterable[Host]) -> list[Node]:
+    """The peers that hold the data of these machines, in the processes that are running."""
+    return [node for host in hosts for process in host.processes.values() if (node := process.nodes.get(host.node_id))]
 
 
 def _has(node: Node, key: str) -> bool:
