@@ -9,10 +9,14 @@ from pathlib import Path
 import pytest
 import trio
 from structlog.testing import capture_logs
-from support.pods import deployment, logged, until
+from support.pods import NOTICED_S, deployment, logged, until
 
 from replikv import Cluster, ConfigurationError, Settings, StateMachine, UpgradeRequiredError
+from replikv.machine.envelope import unpack_commands
+from replikv.machine.replica import Replica
 from replikv.offline.restore import read_backup
+from replikv.peer.snapshots.backup import back_up
+from replikv.storage.generations import Generation
 
 MEMBERS = {name: f"{name}:7000" for name in "abc"}
 KINDS = {
@@ -273,6 +277,49 @@ class Total(StateMachine):
 
     def restore(self, chunks):
         self.total = int(b"".join(chunks))
+
+
+@pytest.mark.slow
+async def test_recovery_prefers_the_backup_to_a_longer_log_that_was_never_committed(autojump_clock, tmp_path, location):
+    async with deployment(tmp_path, backup=location, workers=False) as pods:
+        await pods.begin()
+        await pods["a"].store.put("registered", 1)
+        await pods["c"].transfer_leadership("c")
+        with pods.partitioned("ab", "c"):
+            for number in range(30):
+                with trio.move_on_after(0.01):
+                    await pods["c"].store.put("discount", -number)
+            await pods["a"].store.update({"discount": 20, "later": 1})
+            await until(lambda: saved(location, "later"))
+            await pods.kill("ab")
+        await pods.check(20)
+
+
+@pytest.mark.slow
+async def test_recovery_keeps_a_log_that_goes_beyond_the_backup(autojump_clock, tmp_path, location):
+    """The survivor knows of neither entry that it is committed, and the backup ends between them."""
+    async with deployment(tmp_path, backup=location, workers=False) as pods:
+        machines = {name: Total() for name in "abc"}
+        for name, machine in machines.items():
+            pods.start(name, machine=machine)
+        await pods.ready()
+        await pods["c"].transfer_leadership("c")
+        await pods["c"].propose(b"1")
+        await pods.kill("ab")
+        for command in (b"20", b"300"):
+            with trio.move_on_after(0.01):
+                await pods["c"].propose(command)
+        runtime, state = pods["c"]._peer._alive, Replica(Total())
+        state.restore(runtime.replica.snapshot())
+        log = runtime.driver.node.raft.log
+        state.apply_some(unpack_commands(log.slice(log.last_index() - 1, log.last_index())[0].data))
+        assert 21 == state.custom.total
+        name = Generation.now(1, runtime.admission.origin, state.position).name
+        await back_up(state, runtime.identity, location / name)
+
+        await trio.sleep(NOTICED_S)
+        await pods.ready()
+        assert 321 == machines["c"].total
 
 
 async def test_a_state_machine_is_restored_and_required(autojump_clock, location):

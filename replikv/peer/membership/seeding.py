@@ -17,6 +17,7 @@ This breaks Raft's guarantees unless the old log can never grow again:
 from __future__ import annotations
 
 import dataclasses
+import hashlib
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
@@ -162,8 +163,7 @@ class Seeder:
         index = survivors[0].last_index + NUMBERS_LEFT_OUT
         before = membership_at(runtime, index)
         if state is None:
-            await _apply_whole_log(runtime)
-            state = await self._newer_backup() or await _copy(runtime.replica)
+            state = await self._newest_state(runtime)
             await _end_leases(state)
             await _skip(state, NUMBERS_LEFT_OUT)
         # Workers stay members, so that they keep running. Those of lost pods are removed for their silence.
@@ -187,6 +187,25 @@ class Seeder:
         term = max(survivor.term for survivor in survivors) + 1
         await _write(runtime, state, index, term, set(voters[: runtime.settings.voters_max]), records)
 
+    async def _newest_state(self, runtime: Runtime) -> Replica:
+        """The state after this peer's whole log, or the backup's if the log lacks any of its writes.
+
+        Entries that are not known to be committed count too, because they may have been acknowledged. They may also
+        have been replaced by a later leader, so a log that is longer than the backup does not always contain it.
+        """
+        replica = runtime.replica
+        await _apply_committed(runtime)
+        commands, backup = await _uncommitted_commands(runtime), await self._newer_backup()
+        if backup is not None and (behind := backup.position - replica.position) <= len(commands):
+            await _apply(runtime, commands[:behind])
+            if await _digest(replica) == await _digest(backup):
+                commands, backup = commands[behind:], None
+        if backup is None:
+            await _apply(runtime, commands)
+        for listener in runtime.driver.listeners:
+            listener()
+        return backup or await _copy(replica)
+
     async def _newer_backup(self) -> Replica | None:
         """The lost voters may have backed up writes that no survivor has received."""
         try:
@@ -201,19 +220,36 @@ def _blocked(error: StorageError) -> str:
     return f"the cluster does not start until its backup location works, so that it cannot start empty: {error}{advice}"
 
 
-async def _apply_whole_log(runtime: Runtime) -> None:
-    """Apply the entries that are not known to be committed, too: they may have been acknowledged."""
-    applier, log = runtime.driver.applier, runtime.driver.node.raft.log
+async def _apply_committed(runtime: Runtime) -> None:
+    applier = runtime.driver.applier
     while applier.behind:
         applier.apply(trio.current_time() + runtime.settings.apply_slice_s, trio.current_time)
         await trio.lowlevel.checkpoint()
-    for entry in log.slice(applier.index + 1, log.last_index() + 1):
-        commands = unpack_commands(entry.data) if entry.kind != EntryKind.MEMBERSHIP and entry.data else []
-        while commands:
-            del commands[: len(runtime.replica.apply_some(commands[: applier.commands_per_look]))]
+
+
+async def _uncommitted_commands(runtime: Runtime) -> list[bytes]:
+    log, commands = runtime.driver.node.raft.log, list[bytes]()
+    for entry in log.slice(runtime.driver.applier.index + 1, log.last_index() + 1):
+        if entry.kind != EntryKind.MEMBERSHIP and entry.data:
+            commands += unpack_commands(entry.data)
             await trio.lowlevel.checkpoint()
-    for listener in runtime.driver.listeners:
-        listener()
+    return commands
+
+
+async def _apply(runtime: Runtime, commands: Sequence[bytes]) -> None:
+    done = 0
+    while done < len(commands):
+        done += len(runtime.replica.apply_some(commands[done : done + runtime.driver.applier.commands_per_look]))
+        await trio.lowlevel.checkpoint()
+
+
+async def _digest(replica: Replica) -> bytes:
+    """As :meth:`Replica.digest`, in slices."""
+    digest = hashlib.sha256()
+    for chunk in replica.snapshot(empty_chunks=True):
+        digest.update(chunk)
+        await trio.lowlevel.checkpoint()
+    return digest.digest()
 
 
 async def _copy(replica: Replica) -> Replica:
