@@ -501,6 +501,7 @@ class PeerLifetime:
                     self._health_tracker = HealthTracker(runtime, self.doctor, self._recovery)
                     runtime.observe = self._health_tracker.tick
                     nursery.start_soon(self._catch_up, runtime.driver)
+                    nursery.start_soon(self._notes.pass_to, runtime.identity.incarnation)
                     nursery.start_soon(runtime.decisions.look_around)
                     if self._host_peer is not None:
                         nursery.start_soon(self._host_peer.watch, runtime, self._transport)

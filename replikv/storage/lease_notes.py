@@ -39,12 +39,13 @@ _LEASE: Final = struct.Struct(">Q")
 class LeaseNotes:
     """The notes of this process, and those that the former one left. Use it only while the directory is locked.
 
-    ``add`` and ``close`` block, so they run in a thread, one at a time. They never raise OSError: notes that cannot be
-    written are skipped.
+    All methods but ``discard`` block, so they run in a thread, one at a time. They never raise OSError: notes that
+    cannot be written are skipped.
     """
 
     def __init__(self, directory: Path, incarnation: str) -> None:
         self._path = directory / NAME
+        self.incarnation = incarnation
         self._mark = _mark(directory / "lock", incarnation)
         self.former = self._read()
         """The leases that former processes held when they ended. They may still exist."""
@@ -73,6 +74,13 @@ class LeaseNotes:
             self._write()
         with contextlib.suppress(OSError):
             path.write_bytes(origin.encode())
+
+    def pass_to(self, incarnation: str) -> None:
+        """Keep the notes for the new incarnation of a peer that has rejoined its cluster."""
+        self.incarnation = incarnation
+        with contextlib.suppress(OSError):
+            self._mark = _mark(self._path.with_name("lock"), incarnation)
+        self._write()
 
     def add(self, lease: int, granted: Collection[int]) -> None:
         """Note a lease that a block holds from now on. ``granted`` are all leases of the cluster."""

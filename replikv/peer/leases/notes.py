@@ -36,6 +36,11 @@ class NoteKeeper:
             await self.claim()
             await run_in_thread(self._notes.add, lease, granted, limiter=self._limiter)
 
+    async def pass_to(self, incarnation: str) -> None:
+        """As :meth:`LeaseNotes.pass_to`. The notes of a worker do not depend on its incarnation."""
+        if self._notes is not None and not self._host_id and self._notes.incarnation != incarnation:
+            await run_in_thread(self._notes.pass_to, incarnation, limiter=self._limiter)
+
     def discard(self, lease: int) -> None:
         """As :meth:`LeaseNotes.discard`."""
         if self._notes is not None:

@@ -242,8 +242,15 @@ class Notes(LeaseNotes):
 
     def __init__(self, mount: Mount, directory: Path, incarnation: str) -> None:
         self._run = mount.run
-        self._noted = mount.volume.leases.setdefault((directory, incarnation), {})
+        self._all, self._directory, self.incarnation = mount.volume.leases, directory, incarnation
+        self._noted = self._all.setdefault((directory, incarnation), {})
         self.former = tuple(self._noted)
+
+    def pass_to(self, incarnation: str) -> None:
+        """As :meth:`LeaseNotes.pass_to`."""
+        if not self._run.over:
+            self._all.pop((self._directory, self.incarnation), None)
+            self._all[self._directory, incarnation], self.incarnation = self._noted, incarnation
 
     def claim(self, origin: str, *, trust_unnamed: bool) -> None:
         """As :meth:`LeaseNotes.claim`. A simulated volume belongs to one cluster."""
