@@ -61,6 +61,8 @@ class Chaos:
             site.network.nameless_until = random.random() * options.chaos_s
         if options.straggler and options.start != "expect" and len(site.first) >= 3:
             world.play(self._straggle(*random.sample(site.first[random.random() < 0.8 :], 2)))
+        if options.drills and options.start == "both" and len(site.first) >= 3:
+            world.play(self._start_twice(*random.sample(site.first[:3], 2)))
         for host in site.hosts:
             if host in site.first or options.start == "expect":
                 late = random.random() < options.late_starts
@@ -160,6 +162,16 @@ class Chaos:
             self._part(between(others, [straggler, victim]), random.choice((0.0, 8.0, 8.0, 8.0)), "all others")
             victim.start()
         reconnect()
+
+    def _start_twice(self, early: Host, late: Host) -> Script:
+        """Before the last member is there, another one starts again without its data. It has lost nothing."""
+        late.down = True
+        yield 0.6
+        early.lose_disk()
+        early.start()
+        yield 0.5
+        late.down = False
+        late.start()
 
     def _interrupt_join(self, host: Host, lagging: Host) -> Script:
         """Kill an emptied peer once it has been accepted, while another member misses all of that."""

@@ -59,12 +59,16 @@ class Disasters:
         return True
 
     def copied(self) -> bool:
-        """A second process starts on a copy of a directory. It must end before it takes part."""
+        """A second process starts on a copy of a directory. It must end as soon as it reaches the original."""
         options, site, original = self._options, self._site, self._random.choice(self._hosts)
         slow = 12 * (options.delay_s + options.jitter_s + options.turn_s) > site.settings.election_timeout_s
         if options.in_memory or slow or original.volume.flipped:
             return False
         self._world.advance(2 * site.settings.election_timeout_s)  # its newest address is on its disk by then
+        if self._random.random() < 0.5:  # it cannot reach anybody at first, and then only the original
+            links = [link for host in site.hosts for link in (("n0", host.name), (host.name, "n0"))]
+            site.network.part([link for link in links if original.name not in link], 10.0, "copy")
+            site.network.part(links, 2 * site.settings.election_timeout_s, "copy")
         self._refuse("copies end", original.volume.copy(self._random), settings=site.settings)
         return True
 
@@ -100,6 +104,7 @@ class Disasters:
         _, errors = self._try_start(volume, self._options.calm_s, **arguments)
         if not errors or not isinstance(errors[0], WrongClusterError):
             broken(invariant, f"the process has not ended with WrongClusterError: {errors}")
+        self._site.network.heal()
         self._expect(self._hosts, self._origin)
 
     def _hesitate(self, addresses: list[str]) -> None:
@@ -113,7 +118,7 @@ class Disasters:
     ) -> tuple[bool, list[BaseException | None]]:
         """Run a process on another machine for some time. Returns whether its block has begun, and how it has ended."""
         site, errors = self._site, list[BaseException | None]()
-        host = Host(site, 0)
+        host, cut_off = Host(site, 0), any("n0" in link for link in site.network.cut)
         process = Process(host, "n0", volume, site.oracle, core={}, old=False)
         process.cluster = Cluster(
             **arguments,
@@ -124,7 +129,9 @@ class Disasters:
         )
         process.start(process.main, errors.append)
         try:
-            self._world.advance_until(done or (lambda: process.is_open or bool(errors)), limit_s, 0.01)
+            self._world.advance_until(
+                done or (lambda: (process.is_open and not cut_off) or bool(errors)), limit_s, 0.01
+            )
             return process.is_open, errors
         finally:
             process.finish()
@@ -154,10 +161,11 @@ class Disasters:
         """All members in memory start again within a moment. Some of the new processes meet old ones."""
         if not self._options.in_memory or self._options.start == "members":
             return False
-        for host in self._random.sample(self._hosts, len(self._hosts)):
+        hosts, lingers = self._random.sample(self._hosts, len(self._hosts)), self._random.random() < 0.5
+        for host in hosts:
+            self._world.advance(float(host is hosts[-1]) if lingers else self._random.choice((0.0, 0.02, 0.3)))
             host.kill()
             host.start()
-            self._world.advance(self._random.choice((0.0, 0.02, 0.3)))
         self._world.advance(1.0)
         nodes = [node for host in self._hosts for process in host.processes.values() for node in process.nodes.values()]
         if any(node.driver.admission.origin == self._origin for node in nodes):  # it has joined just in time

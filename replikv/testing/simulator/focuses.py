@@ -172,7 +172,7 @@ FOCUSES: Final = {
         backup=(False, True),
         absences=(0.0, 0.5),
         chaos_s=3.0,
-        disaster="outnumbered",
+        disaster="outnumbered+outnumbered+outnumbered",
     ),
     "restore": Focus(
         _PODS, noise=0.1, start=("expect", "both"), peers=3, backup=True, chaos_s=3.0, disaster="recreated"
@@ -195,7 +195,7 @@ FOCUSES: Final = {
         stops=0.2,
     ),
     "read leases": Focus(
-        peers=3,
+        peers=(3, 3, 5),
         clients=3,
         think_s=0.1,
         reads=0.7,
@@ -211,7 +211,16 @@ FOCUSES: Final = {
         changes=(0.0, 0.5),
     ),
     "jobs": Focus(
-        peers=3, jobs=3, lease_ttl_s=0.8, own_limits=False, crashes=0.2, stops=0.4, ambushes=0.15, chaos_s=10.0
+        peers=3,
+        jobs=3,
+        lease_ttl_s=0.8,
+        own_limits=False,
+        crashes=0.2,
+        stops=0.4,
+        stalls=(0.0, 0.6),
+        partitions=(0.0, 0.8),
+        ambushes=0.15,
+        chaos_s=10.0,
     ),
     "busy leader": Focus(
         _FAST,
@@ -249,15 +258,44 @@ FOCUSES: Final = {
             "moved+relisted",
         ),
     ),
+    "drills": Focus(
+        _FAST,
+        noise=0.0,
+        drills=18,
+        start=("members", "members", "both", "both", "expect", "expect"),
+        peers=(1, 3, 3, 3, 5),
+        spares=(0, 1, 2),
+        in_memory=(False, False, False, True),
+        ephemeral=(False, True, True),
+        voters_max=(3, 3, 5),
+        remove_after_s=(0.0, 6.0),
+        lease_reads=(False, False, True),
+        slow_transfers=(False, True),
+        clients=0,
+        watchers=0,
+        chaos_s=0.0,
+        name_age_s=0.0,
+        stops=0.0,
+        deploys=0.0,
+        request_timeout_s=5.0,
+        replace_after_s=30.0,
+        founding_timeout_s=1.0,
+        sessions_max=1024,
+        trailing_entries=1,
+        apply_look_s=0.0004,
+        disaster="together+together+outnumbered+majority",
+    ),
 }
 
 _MORE: Final = ("bootstrap", "deploy", "recovery", "identity", "jobs")
 """The focuses that get a second seed in each cycle, because they have the most variants."""
+_MIXED: Final = (*list(FOCUSES)[:-1], *_MORE)
 _CYCLE: Final = [
-    name for place, focus in enumerate((*FOCUSES, *_MORE)) for name in (focus, *["none"] * (place % 3 == 0))
+    *(name for place, focus in enumerate(_MIXED) for name in (focus, *["none"] * (place % 3 == 0))),
+    *["drills"] * 4,
 ]
 
 
 def focus_of(seed: int) -> str:
-    """Return the focus of a seed. A quarter of the seeds has "none", and draws from all faults."""
+    """Return the focus of a seed. About a fifth of the seeds has "none", and draws from all faults."""
     return _CYCLE[seed % len(_CYCLE)]

@@ -86,7 +86,8 @@ class Holder(Actor):
         # Some renew when the time is almost over, and the leader may be about to end the lease.
         self._period = 1 / RENEWALS if self.random.random() < 0.8 else self.random.uniform(0.9, 1.2)
         asked, sent = world.now, clock()
-        lease = await self._store.grant_lease(ttl_s)
+        chosen = self.random.randrange(1 << 50, 1 << 60) if self.random.random() < 0.2 else None
+        lease = await self._store.grant_lease(ttl_s, id=chosen)
         world.log(f"{self.name} at {process.name} has lease {lease} of {ttl_s} s")
         self.oracle.tenures.promised(lease, ttl_s, asked)
         tenure = Tenure(process, lease, ttl_s, sent + ttl_s * (1 - MARGIN))
@@ -128,7 +129,7 @@ class Holder(Actor):
     async def _attach(self, tenure: Tenure, goes_on: Callable[[], bool]) -> None:
         """Attach and detach keys."""
         store, random, lease = self._store, self.random, tenure.lease
-        if random.random() < 0.2:
+        if random.random() < (0.8 if self.world.options.own_limits else 0.2):
             # More keys than some clusters delete with one command.
             for keys in (range(6), range(6, 6 + random.randint(1, 6))):
                 await store.update({f"l{self.name}/{number}": number for number in keys}, lease=lease)

@@ -7,7 +7,7 @@ import dataclasses
 import itertools
 from functools import partial
 from random import Random
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 from replikv.cluster import Cluster
 from replikv.errors import (
@@ -71,6 +71,8 @@ class Site:
         """The node ids of durable members among ephemeral ones."""
         self.long_leases: list[tuple[Process, Lease]] = []
         """Leases that would outlast the wait for a quorum recovery."""
+        self.operated = True
+        """Whether the operator looks after it. Drills do that themselves."""
         self.removals: set[str] = set()
         """The node ids whose removal the operator has asked for."""
         # (time, the addresses behind the name from then on).
@@ -135,6 +137,16 @@ class Host(Computer):
         """Whether it is a pod that disappears with its last process."""
         self.joins = number > options.peers
         """Whether it has only ``join=``, where the first members have only ``members=``."""
+        self.learner = False
+        """Whether it joins with ``learner=True``."""
+        self.given: Literal["usual", "join", "directory"] = "usual"
+        """The arguments of its next start: those of the run, only ``join=``, or only its directory."""
+        self.asks: list[str] = []
+        """Addresses that its next start has in place of the name of the service."""
+        self.errors: list[ReplikvError] | None = None
+        """If a drill expects its process to end, the list for the error."""
+        self.isolated = False
+        """Whether a drill has cut it off."""
         self.emptied = False
         """Whether it has lost a disk."""
         self.misled = False
@@ -202,7 +214,7 @@ class Host(Computer):
             core["entry_bytes_max"] = most  # it sends larger entries only with a snapshot
         name = f"{self.name}/{place}" if self.workers else self.name
         process = self.processes[place] = Process(self, name, self.volume, site.oracle, core=core, old=self.old)
-        arguments = self._arguments()
+        arguments = process.arguments = self.arguments()
         self.listed = {*arguments.get("members", {}).values(), *arguments.get("join", ())}
         process.cluster = Cluster(
             self.node_id,
@@ -220,10 +232,15 @@ class Host(Computer):
         self.world.log(f"{name} starts as {self.node_id} with {arguments}")
         process.start(process.main, partial(self._ended, process))
 
-    def _arguments(self) -> dict[str, Any]:
+    def arguments(self) -> dict[str, Any]:
+        """Return the arguments of its next start that say where its cluster is."""
         site, options = self.site, self.world.options
         members = {"members": {host.node_id: host.address for host in site.first}}
-        join = {"address": self.address, "join": [site.service]}
+        join = {"address": self.address, "join": self.asks or [site.service]}
+        if self.given == "directory":
+            return {"address": self.address}
+        if self.given == "join" or self.learner:
+            return {**join, "learner": self.learner}
         if options.start == "expect":
             return {**join, "expect": options.peers}
         if options.start == "both":
@@ -335,7 +352,10 @@ class Host(Computer):
         world.counts[f"peers ended by {type(error).__name__}"] += 1
         if isinstance(error, InternalError) or not isinstance(error, ReplikvError):
             raise error
-        if isinstance(error, CorruptionError):
+        if self.errors is not None:
+            self.down = True
+            self.errors.append(error)
+        elif isinstance(error, CorruptionError):
             if not self.volume.flipped:
                 broken("torn is not damaged", f"{self.name} reports a damaged disk, but it is not damaged: {error}")
             self.lose_disk()

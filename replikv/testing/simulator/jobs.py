@@ -120,6 +120,10 @@ class Jobs:
                 broken(
                     "jobs run once", f"a run of {job.name} is claimed at {revision} while another one holds its lease"
                 )
+            if key == keys.running and not value and job.active and self._world.options.drift <= DRIFT_ASSUMED:
+                process, run = job.active
+                if run.token == job.token and not process.over and run.remaining_s:
+                    broken("jobs run once", f"the fence of {job.name} breaks while {process.name} is running it")
             if key != keys.state or not value:
                 continue
             before, job.state = job.state, JobState.of(decode_value(value))

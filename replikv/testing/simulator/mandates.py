@@ -31,6 +31,7 @@ class Mandates(Invariants):
         super().__init__()
         # (term, candidate, pre-vote?) -> the nodes that granted their vote.
         self._told_yes: dict[tuple[int, str, bool], set[str]] = {}
+        self._leaders_seen: dict[int, str] = {}
         # Node id -> the last term whose election was checked.
         self._elected: dict[str, int] = {}
         # Node id -> the term and configuration in which it leads, and the tick at which that began.
@@ -39,6 +40,8 @@ class Mandates(Invariants):
     def observe(self, raft: Raft) -> None:
         """Check a core. A new leader must have the votes of a majority (paper 5.2)."""
         super().observe(raft)
+        if raft.leader and self._leaders_seen.setdefault(raft.term, raft.leader) != raft.leader:
+            broken("election safety", f"{raft.id} takes {raft.leader} for the leader of term {raft.term}")
         if raft.role is Role.LEADER and self._elected.get(raft.id) != raft.term:
             self._elected[raft.id] = raft.term
             self._expect_majority("elected by a majority", raft, raft.term, pre_vote=False)

@@ -18,6 +18,7 @@ from replikv.raft.reads import ReadState
 from replikv.storage.base import Storage
 from replikv.testing.simulator.disks import Mount
 from replikv.testing.simulator.oracle import Node, Oracle
+from replikv.testing.simulator.world import BrokenInvariantError
 
 __all__ = ["ObservedApplier", "ObservedTaker", "Observer"]
 
@@ -45,6 +46,7 @@ class Observer(Node):
         super().__init__(mount, driver, storage)
         self.oracle = oracle
         self._line = ""
+        self._route, self._since = (0, ""), 0.0
         assert isinstance(driver.applier, ObservedApplier)
         assert isinstance(driver.taker, ObservedTaker)
         driver.applier.observer = driver.taker.observer = self
@@ -73,8 +75,14 @@ class Observer(Node):
 
     def turned(self) -> None:
         """See the protocol."""
-        if self.raft.leader and not self.raft.leader_silence:
-            self.oracle.led_at[self.incarnation] = self.run.world.now
+        if self.raft.leader and (not self.raft.leader_silence or self.raft.leader == self.node_id):
+            now, route = self.run.world.now, (self.raft.term, self.raft.leader)
+            was_leaderless = self.oracle.leaderless_s(self) > self.driver.settings.election_timeout_s
+            self.oracle.led_at[self.incarnation] = now
+            if route != self._route or was_leaderless:
+                self._route, self._since = route, now
+            if now > self._since + 3 * self.driver.settings.heartbeat_interval_s:
+                self.oracle.settled_at[self.incarnation] = now
         self._turned()
 
     @_check
@@ -120,7 +128,11 @@ class ObservedApplier(Applier):
 
     def apply(self, until: float, clock: Callable[[], float]) -> list[Entry]:
         """As :meth:`Applier.apply`, by a clock that advances with each reading."""
-        return super().apply(until, itertools.count(clock(), self.observer.run.world.options.apply_look_s).__next__)
+        options, driver = self.observer.run.world.options, self.observer.driver
+        done = super().apply(until, itertools.count(clock(), options.apply_look_s).__next__)
+        if options.drills and not self.at_boundary:
+            driver.snapshot_wanted = True  # as if the application had asked for one just now
+        return done
 
 
 class ObservedTaker(SnapshotTaker):
@@ -138,5 +150,7 @@ class ObservedTaker(SnapshotTaker):
                 yield chunk
             self.observer.tell(Oracle.snapshot_seen, metadata, digest.digest())
 
+        if not self.observer.driver.applier.at_boundary:
+            self.observer.run.world.fail(BrokenInvariantError("equal snapshots: one begins in the middle of an entry"))
         self.observer.tell(Oracle.compare_machines)
         super().begin(metadata, hashed())

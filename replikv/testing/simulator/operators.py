@@ -77,7 +77,7 @@ class Operator:
 
     def _look(self) -> None:
         site, leader = self.site, self.site.leader()
-        if site.oracle.closed:
+        if site.oracle.closed or not site.operated:
             return
         self.world.after(1.0, self._look)
         for node_id in site.removals:

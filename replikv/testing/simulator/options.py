@@ -82,6 +82,8 @@ class Options:
     """How a minority stays broken when the other faults end: see ``outages.py``."""
     disaster: str = _one_of(_CHOICES["disaster"], default="none")
     """What happens at the end: see ``disasters.py`` and ``recoveries.py``. Several are joined by ``+``."""
+    drills: int = 0
+    """The number of drills after the faults: see ``drills/``. They need the other options of the focus "drills"."""
     clients: int = _one_of([1, 3, 5, 8], default=4)
     watchers: int = _one_of([1, 2], default=2)
     keys: int = _one_of([1, 3, 6], default=4)
@@ -250,7 +252,9 @@ class Options:
     @property
     def undisturbed(self) -> bool:
         """Whether nothing but graceful shutdowns happens to a fast cluster. Then no loss of the quorum is excused."""
-        return self.fast and self.outage == "none" and not any(getattr(self, name) for name in _DISTURBANCES)
+        return (
+            self.fast and self.outage == "none" and not any(getattr(self, name) for name in (*_DISTURBANCES, "drills"))
+        )
 
     def settings(self) -> Settings:
         """Return the settings of the peers."""
@@ -270,7 +274,7 @@ class Options:
             backup_bytes_per_s=self.backup_bytes_per_s,
             voters_max=self.voters_max,
             memory_member_remove_after_s=self.remove_after_s or 45.0,
-            member_remove_after_s=self.remove_after_s or None,
+            member_remove_after_s=None if self.disposable else self.remove_after_s or None,
             command_bytes_max=2048,
             entry_bytes_max=entry,
             message_bytes_max=message,
@@ -286,6 +290,8 @@ class Options:
             watch_progress_interval_s=1.5,
             wal_segment_bytes=self.segment_bytes,
         )
+        if self.drills:
+            settings = dataclasses.replace(settings, operations_per_command_max=8)
         return dataclasses.replace(settings, **_SLOW_TRANSFERS) if self.slow_transfers else settings
 
     def with_values(self, values: dict[str, str]) -> Options:
@@ -348,7 +354,7 @@ class Options:
         if self.chaos_s > 2:
             yield replace(self, chaos_s=round(self.chaos_s / 2, 2))
             yield replace(self, chaos_s=round(self.chaos_s * 0.8, 2))
-        for name in ("clients", "watchers", "holders", "spares", "users", "jobs", "workers", "keys"):
+        for name in ("clients", "watchers", "holders", "spares", "users", "jobs", "workers", "drills", "keys"):
             least = int(name in ("clients", "keys"))
             value = getattr(self, name)
             if value > least:
@@ -371,7 +377,7 @@ _SHARES: Final = (
     *("drift", "moves", "late_starts", "busy", "ambushes"),
 )
 """Options between 0 and 1. All other floats are rates or times."""
-_MAY_BE_NONE: Final = frozenset({"spares", "clients", "watchers", "holders", "users", "jobs", "workers"})
+_MAY_BE_NONE: Final = frozenset({"spares", "clients", "watchers", "holders", "users", "jobs", "workers", "drills"})
 _TRUTHS: Final = {"1": True, "true": True, "yes": True, "0": False, "false": False, "no": False}
 
 

@@ -27,6 +27,7 @@ from replikv.raft.roles import Role
 from replikv.raft.stable import MemoryStorage
 from replikv.storage.base import Storage
 from replikv.testing import linearizability
+from replikv.testing.simulator.copies import Copies
 from replikv.testing.simulator.disks import Mount
 from replikv.testing.simulator.machines import Machines
 from replikv.testing.simulator.mandates import Mandates
@@ -65,6 +66,7 @@ class Node:
         self.digested_index = -1
         self.questioned = 0
         """Its membership index when its refusals were last checked."""
+        self.began_at = mount.run.world.now
         self.committed_before = 0
         """The cluster's commit index when it began."""
         self.ticks = 0
@@ -89,6 +91,8 @@ class Oracle:
         """Node id whose last committed change is a removal -> whether that was for silence."""
         self.led_at: dict[str, float] = collections.defaultdict(lambda: -math.inf)
         """Incarnation -> when it last heard from a leader, or led. Also kept after the checks have ended."""
+        self.settled_at: dict[str, float] = collections.defaultdict(lambda: -math.inf)
+        """The same, for a leader that it had known for some ticks. A peer may not notice a briefer one."""
         self.moments = itertools.count(1)
         """The clock of the history: it counts the calls and returns of clients."""
         self.history: list[linearizability.Operation] = []
@@ -126,6 +130,7 @@ class Oracle:
         # Index -> digest of a replica at it.
         self._digests: dict[int, bytes] = {}
         self._digest_at = 0.0
+        self._copies = Copies()
 
     # -- members -------------------------------------------------------------------------------------------------------
 
@@ -241,7 +246,6 @@ class Oracle:
     def sending(self, node: Node, message: Message) -> None:
         """Check a message."""
         self.core.note_vote(message)
-        self.read_leases.sending(message)
         if self._is_bound(node):
             if isinstance(message, RequestVote):
                 self.observe(node)
@@ -365,6 +369,8 @@ class Oracle:
         machines = self.machines
         if machines is not None and machines.violation:
             broken("state machine", machines.violation)
+        self._copies.applied(replica)
+        self.tenures.chosen |= {number: lease for lease, number in replica.map.leases.numbers.items()}
         self._note_changes(node)
         self._note_executions(commands, results, position - len(commands))
 
@@ -381,7 +387,7 @@ class Oracle:
                 continue
             if command[HEADER_BYTES] == _REVOKE:
                 lease = REVOKE.unpack_from(command, HEADER_BYTES)[1]
-                self.tenures.ended(lease, by_leader=not session)
+                self.tenures.ended(self.tenures.chosen.get(lease, lease), by_leader=not session)
             if not session:
                 continue
             # A repeated sequence number gets the stored result: the same bytes, with the same revision.
@@ -451,6 +457,7 @@ class Oracle:
                 return
             self._digest_at = self.world.now + DIGEST_S
             self._digests[index] = node.replica.digest()
+            self._copies.sample(node.replica)
             node.digested_index = index
             self.compare_machines(node)
         elif node.digested_index != index:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Awaitable, Callable
+import types
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from random import Random
 from typing import Any
@@ -35,6 +36,8 @@ class Process(Run):
     """``core`` replaces fields of the configuration of Raft. An ``old`` program knows only the first commands."""
 
     cluster: Cluster
+    arguments: Mapping[str, Any] = types.MappingProxyType({})
+    """Those that say where its cluster is."""
 
     def __init__(
         self, computer: Computer, name: str, volume: Volume, oracle: Oracle, *, core: dict[str, Any], old: bool
@@ -67,6 +70,8 @@ class Process(Run):
     def ready(self) -> bool:
         """What a readiness probe would say, which is also checked. A paused process does not answer."""
         peer = self.cluster._peer
+        if self.is_open and peer is not None and peer.leaving.ends_peer and peer.ready:
+            broken("ready means ready", f"{self.name} is ready while it shuts down")
         if not self.is_open or self.stalled or self.stopping or peer is None or not peer.ready:
             return False
         membership = peer._alive.admission.membership
@@ -91,10 +96,23 @@ class Process(Run):
                 if self.world.options.backup and not self.node.raft.log.last_index():
                     broken("recovery keeps the newest data", f"the block of {self.name} begins before the restore")
                 self._application = nursery
+                if self.world.options.drills or self.world.options.focus == "deploy":
+                    self.spawn(Process._await_ready)
                 try:
                     await trio.sleep_forever()
                 finally:
                     self._application = None
+
+    async def _await_ready(self) -> None:
+        committed = self.oracle.committed_index
+        await self.cluster.wait_ready()
+        if not self.oracle.closed and self.node.driver.applier.index < committed:
+            broken("ready means ready", f"wait_ready() returns in {self.name} before it has entry {committed}")
+
+    def compute(self, *, busy: bool) -> None:
+        """Let the application begin or cease to compute."""
+        self._cpu_s()
+        self.busy = busy
 
     def stop(self) -> None:
         """End the process in good order, as SIGTERM does."""

@@ -35,7 +35,7 @@ class ReadLeases:
         # The terms of elections that a leader has asked for, which the promises do not cover.
         self._transfers: set[int] = set()
         self._abdicated: set[int] = set()
-        self._checked: dict[str, float] = {}
+        self._checked: dict[str, tuple[float, int]] = {}
 
     def stepped(self, run: Run, driver: Driver, message: Message) -> None:
         """Record the promise that a follower makes by answering a heartbeat."""
@@ -44,24 +44,34 @@ class ReadLeases:
             lasts_s = (settings.election_ticks - 1) * settings.heartbeat_interval_s / run.computer.rate
             self._promises[driver.node_id] = _Promise(message.term, self._world.now, lasts_s)
 
+    def binds(self, node_id: str) -> bool:
+        """Return whether a node's last promise still lasts."""
+        promise = self._promises.get(node_id)
+        return promise is not None and self._world.now - promise.since < 0.9 * promise.lasts_s
+
     def sending(self, message: Message) -> None:
-        """Check a vote, or a request for votes, against the promise of its sender."""
+        """Check a vote, or a request for votes, against the promise of its sender, before it waits for the disk."""
         if isinstance(message, RequestVote) and message.transfer:
             self._transfers.add(message.term)
         elif isinstance(message, TimeoutNow):
             self._abdicated.add(message.term)
         votes = isinstance(message, RequestVote) or (isinstance(message, RequestVoteResponse) and not message.reject)
-        if votes and message.term not in self._transfers and (promise := self._promises.get(message.sender)):
+        if (
+            votes
+            and message.to != message.sender
+            and message.term not in self._transfers
+            and (promise := self._promises.get(message.sender))
+        ):
             after_s = self._world.now - promise.since
             if message.term > promise.term and after_s < 0.9 * promise.lasts_s:
                 broken("promises are kept", f"{message.sender} votes {after_s:.3f} s after it answered a leader")
 
     def check(self, run: Run, driver: Driver) -> None:
-        """Check a leader's lease whenever it has been extended."""
+        """Check a leader's lease whenever it has been extended, or the membership has changed."""
         raft, now = driver.node.raft, self._world.now
-        if not raft.lease.holds(0.0) or self._checked.get(raft.id) == raft.lease.expires:
+        if not raft.lease.holds(0.0) or self._checked.get(raft.id) == (raft.lease.expires, raft.membership_index):
             return
-        self._checked[raft.id] = raft.lease.expires
+        self._checked[raft.id] = raft.lease.expires, raft.membership_index
         self._world.counts["read leases extended"] += 1
         if raft.term in self._abdicated:
             broken("read leases are backed", f"{raft.id} has a lease after it has asked another voter to campaign")

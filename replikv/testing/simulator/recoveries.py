@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import datetime
 import errno
 import itertools
 import math
@@ -13,14 +14,17 @@ import trio
 
 from replikv.errors import ConfigurationError, LeaseExpiredError, OutcomeUnknownError, UnavailableError
 from replikv.peer.membership.gathering import name_age_max_s
+from replikv.raft.errors import InvalidChangeError, ProposalDroppedError
+from replikv.raft.membership import ChangeKind, MemberChange, MembershipChange, Transition
+from replikv.storage.generations import Generation
 from replikv.testing.simulated_disk import SimulatedDisk
 from replikv.testing.simulator.disasters import Disasters
-from replikv.testing.simulator.disks import Backups, Mount, Volume
+from replikv.testing.simulator.disks import BACKUPS, Backups, Mount, Volume
 from replikv.testing.simulator.host import Host, Site
 from replikv.testing.simulator.network import between
 from replikv.testing.simulator.oracle import Node
 from replikv.testing.simulator.process import Process
-from replikv.testing.simulator.world import Script, broken
+from replikv.testing.simulator.world import EPOCH, Script, broken
 
 __all__ = ["Recoveries", "check_recovery"]
 
@@ -66,8 +70,11 @@ class Recoveries(Disasters):
     def outnumbered(self) -> bool:
         """A majority of the pods is deleted at once. The survivors recover, with all that any of them has."""
         site, world, random, options = self._site, self._world, self._random, self._options
-        if not options.pods or options.own_limits or options.old_peers:
+        if not options.pods or options.own_limits or options.old_peers or site.durable:
             return False
+        while len(site.wanted()) < max(2, options.peers):
+            site.add_host().want()
+        self._expect(site.wanted(), self._origin)
         mixed = not options.in_memory and random.random() < 0.15
         if mixed:
             durable = site.add_host()
@@ -84,12 +91,20 @@ class Recoveries(Disasters):
         survivors = [host for host in hosts if host not in victims]
         if len(voters) >= 3 and random.random() < 0.5:
             self._depose(survivors)
+        elif len(voters) >= 3 and not mixed and random.random() < 0.4:
+            self._begin_demotion(victims)
+        else:
+            self._spawn(survivors[:1], lambda process: process.cluster.transfer_leadership(survivors[0].node_id))
         self._spawn(survivors[-1:], self._hold)
         writers = [self._spawn(victims, self._keep_writing), self._spawn(hosts, self._keep_writing)]
         world.advance(1.0)
         site.network.part(between(survivors[: random.randint(0, len(survivors))], victims), math.inf, "survivors lag")
         world.advance(random.choice((0.3, 2.5)))
+        if len(survivors) >= 2 and not (options.in_memory or mixed) and random.random() < 0.3:
+            self._roll_back(survivors[-1])
         site.network.part(between(survivors, victims), math.inf, "the majority is unreachable")
+        if (leader := site.leader()) and leader.run.computer in survivors:
+            self._propose(MembershipChange((MemberChange(ChangeKind.ADD_LEARNER, victims[0].node_id),)))
         waited_s = name_age_max_s(site.settings)
         world.advance(random.choice((0.0, 0.0, waited_s + 3.0)))  # they are listed, so nobody may recover yet
         for stop_writing in writers:
@@ -110,9 +125,16 @@ class Recoveries(Disasters):
             site.add_host().want()
         if random.random() < 0.4 and not options.in_memory:  # workers are replaced more often than recovery waits
             world.play(self._keep_restarting(survivors, until=world.now + 3 * waited_s))
+        foreign = (
+            BACKUPS / Generation(1000, "f" * 32, 1 << 50, datetime.datetime.fromtimestamp(EPOCH, datetime.UTC)).name
+        )
+        if planted := options.backup and any(node.raft.log.last_index() for node in logs) and random.random() < 0.4:
+            site.backups.disk.open(foreign, create=True).close()  # as if another cluster had taken the location
         before = world.counts["quorum recoveries"]
         self._written.clear()
         self._expect(site.wanted(), self._origin)
+        if planted and foreign in site.backups.disk.files():
+            site.backups.disk.unlink(foreign)
         if world.counts["quorum recoveries"] > before + 1:
             broken("recovery is the last resort", "the cluster was recovered twice")
         self._check_data(site, kept, renumbered=world.counts["quorum recoveries"] > before)
@@ -128,6 +150,25 @@ class Recoveries(Disasters):
         self._world.advance(2.5 * self._site.settings.election_timeout_s)
         for stop_writing in writers:
             stop_writing()
+
+    def _begin_demotion(self, victims: list[Host]) -> None:
+        """Leave the cluster in a joint configuration, of which the survivors are the new half."""
+        changes = tuple(MemberChange(ChangeKind.ADD_LEARNER, host.node_id) for host in victims)
+        self._propose(MembershipChange(changes, Transition.JOINT_EXPLICIT))
+
+    def _propose(self, change: MembershipChange) -> None:
+        if (leader := self._site.leader()) is not None and not leader.run.stalled:
+            with contextlib.suppress(ProposalDroppedError, InvalidChangeError):
+                leader.run.do(leader.driver.node.propose_membership, change)
+
+    def _roll_back(self, host: Host) -> None:
+        """Leave a survivor that has noticed a disk rollback, and is about to rejoin."""
+        copy = host.volume.copy(self._random)
+        self._world.advance(0.5)
+        host.kill()
+        host.insert(copy)
+        host.start()
+        self._world.advance_until(lambda: any(node.driver.outdated for node in _nodes([host])), 1.0, 0.002)
 
     async def _write_in_vain(self, process: Process) -> None:
         while True:
@@ -152,24 +193,36 @@ class Recoveries(Disasters):
             if stepping_in:
                 self._fail_leaders_backups()
             world.advance(random.choice((0.3, 0.3, 3.5)) if again else 4.5)
-            if (
-                not (again or stepping_in)
-                and options.start == "expect"
-                and options.backup_bytes_per_s > 1000
-                and random.random() < 0.6
-            ):
+            if not (again or stepping_in) and options.start == "expect" and options.backup_bytes_per_s > 1000:
+                if idle := random.random() < 0.6:  # then the other cluster gets to write a backup
+                    stop_writing()
+                    world.advance(2.5)
                 self._start_staging()
+                if idle:
+                    stop_writing = self._spawn(site.wanted(), self._keep_writing)
+                    world.advance(3.5)
             stop_writing()
             gracefully = options.fast and not stepping_in and random.random() < 0.5
             kept |= set(self._acknowledged) if gracefully else self._backed_up(world.now)
             self._replace_all(gracefully=gracefully)
-            if random.random() < 0.4:
+            if options.start == "expect" and options.pods and random.random() < 0.4:
+                self._delete_first_founder()
+            elif random.random() < 0.5:
                 site.backups.disk.fail(errno.EIO, random.choice(("*", "open", "list_directory")))
                 world.after(4.0, site.backups.disk.heal)
             self._origin = self._expect(site.wanted(), None)
             self._check_data(site, kept, renumbered=True)
             self._acknowledged = {key: one for key, one in self._acknowledged.items() if key in kept}
         return True
+
+    def _delete_first_founder(self) -> None:
+        """The founder that is to restore the backup is deleted before it has. The others must not start empty."""
+        site, hosts = self._site, self._site.wanted()
+        site.backups.disk.fail(errno.EIO)
+        if self._world.advance_until(lambda: len(_nodes(hosts)) == len(hosts), 10.0):
+            min(hosts, key=lambda host: host.node_id).delete(gracefully=False)
+            site.add_host().want()
+        site.backups.disk.heal()
 
     def _fail_leaders_backups(self) -> None:
         """Only the leader cannot reach the location, so another voter has to step in."""
@@ -246,7 +299,7 @@ class Recoveries(Disasters):
 
     async def _keep_writing(self, process: Process) -> None:
         while True:
-            key = f"kept/{next(self._numbers):04}"
+            key = f"kept/{self._world.counts['quorum recoveries']}/{next(self._numbers):04}"
             with contextlib.suppress(OutcomeUnknownError, UnavailableError):
                 revision = await process.cluster.store.put(key, 1)
                 self._acknowledged[key] = self._world.now, revision

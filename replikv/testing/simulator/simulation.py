@@ -26,6 +26,7 @@ from replikv.storage import backups, generations
 from replikv.testing.linearizability import Operation, check, check_revisions
 from replikv.testing.simulator.chaos import Chaos
 from replikv.testing.simulator.clients import Client
+from replikv.testing.simulator.drills import run_drills
 from replikv.testing.simulator.holders import Holder
 from replikv.testing.simulator.host import Host, Site
 from replikv.testing.simulator.jobs import LATE_S, JobError
@@ -118,6 +119,8 @@ class Simulation(World):
             if self.options.outage != "none":
                 Outage(chaos).run()
             recovered = self.recover()
+            if recovered and self.options.drills:
+                run_drills(self.site)
             self._judge(recovered)
             self.oracle.closed = True
             for name in self.options.disaster.split("+") if recovered and self.options.disaster != "none" else ():

@@ -1,4 +1,4 @@
-"""Asks a peer what it would say to callers that must be refused.
+"""Asks a peer what it would say to callers that must be refused, and to callers that must be admitted.
 
 Such a caller rarely arrives at the moment that matters, such as between a restart and the first commit. The decision
 has no side effects, so it is checked at every start and after every membership change instead.
@@ -6,7 +6,9 @@ has no side effects, so it is checked at every start and after every membership 
 
 from __future__ import annotations
 
+import copy
 import dataclasses
+import sys
 
 from replikv.peer.membership.admission import EMPTY, FOR_SILENCE, ORIGIN, Admission, Refused
 from replikv.raft.entries import EntryKind
@@ -47,7 +49,57 @@ def check_refusals(admission: Admission, log: MemoryStorage) -> None:
         expect("one origin", Refused.CLUSTER, dataclasses.replace(other, cluster_id="other"))
         if admission.origin:
             expect("one origin", Refused.CLUSTER, other)
+    _check_admissions(admission, bound - members.keys())
+    _check_first_hellos(admission)
     expect("copies end", Refused.NODE_ID, own)
     former = dataclasses.replace(own, node_id="forgotten", incarnation="old", bound_index=admission.applied_index)
     if admission.applied_index and FOR_SILENCE in expect("removed members stay out", Refused.REMOVED, former):
         broken("removed members stay out", f"{own.node_id} invites a peer back without knowing why it was removed")
+
+
+def _check_admissions(admission: Admission, pending: set[str]) -> None:
+    """Members are admitted, and so are those that have joined or rejoined after the end of this peer's log."""
+    own, later = admission.hello(), sys.maxsize
+    attributes = {ORIGIN: admission.origin or "unknown here"}
+    callers = {(node_id, "later", later) for node_id in (*admission.membership.ids, *pending, "newcomer")}
+    for node_id, record in admission.membership.members.items():
+        if record.incarnation and (record.bound_index or admission.known_incarnation(node_id) == record.incarnation):
+            callers.add((node_id, record.incarnation, record.bound_index))
+    for node_id, incarnation, index in sorted(callers):
+        hello = dataclasses.replace(
+            own, node_id=node_id, incarnation=incarnation, bound_index=index, attributes=attributes
+        )
+        if node_id == own.node_id:
+            continue
+        scratch = _copy(admission)
+        if (reason := scratch.admit(hello)) is not None or not scratch.listens_to(node_id):
+            broken("members are admitted", f"{own.node_id} would refuse {node_id}, bound at {index}: {reason}")
+        earlier = dataclasses.replace(hello, incarnation="earlier", bound_index=min(index, admission.applied_index))
+        if index < later and not (scratch.replaces(earlier) and scratch._refusal(earlier)):
+            broken("lost disks do not vote", f"{own.node_id} would admit an earlier incarnation of {node_id}")
+        unaware = dataclasses.replace(hello, attributes={ORIGIN: ""})
+        first_time = node_id in admission.membership.ids and admission._bound(node_id) is None
+        if admission.origin and not first_time and (admission.other_cluster(unaware) is None) != (index < later):
+            broken("one origin", f"{own.node_id} would misjudge {node_id}, bound at {index}, which has no origin")
+
+
+def _check_first_hellos(admission: Admission) -> None:
+    """Until a member's incarnation is recorded, the one in its first hello counts."""
+    own = admission.hello()
+    for node_id in sorted(admission.membership.ids - {own.node_id}):
+        if not (admission.known_incarnation(node_id) or admission.is_empty()):
+            scratch, hello = (
+                _copy(admission),
+                dataclasses.replace(own, node_id=node_id, bound_index=0, attributes={ORIGIN: ""}),
+            )
+            first, second = (scratch.admit(dataclasses.replace(hello, incarnation=one)) for one in "ab")
+            if first is not None or second is None:
+                broken(
+                    "lost disks do not vote", f"{own.node_id} would answer two disks of {node_id}: {first}, {second}"
+                )
+
+
+def _copy(admission: Admission) -> Admission:
+    scratch = copy.copy(admission)
+    scratch._told, scratch._hellos = dict(admission._told), dict(admission._hellos)
+    return scratch

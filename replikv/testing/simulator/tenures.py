@@ -64,6 +64,8 @@ class Tenures:
         options = world.options
         self._rate_max = 1 + options.drift
         self._clocks_agree = options.drift <= DRIFT_ASSUMED
+        self.chosen: dict[int, int] = {}
+        """The number of a lease with a chosen id -> that id. No id is chosen twice."""
         # Lease -> (time of the question, granted duration), in simulated time.
         self._promised: dict[int, tuple[float, float]] = {}
         # Lease -> (time when the first replica ended it, whether a leader did so).

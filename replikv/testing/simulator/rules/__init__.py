@@ -8,7 +8,11 @@ from __future__ import annotations
 
 from replikv.testing.simulator.patching import Patch
 from replikv.testing.simulator.rules.admission import AdmissionChecks
+from replikv.testing.simulator.rules.beliefs import BeliefChecks
+from replikv.testing.simulator.rules.leaders import LeaderChecks
 from replikv.testing.simulator.rules.lifecycle import LifecycleChecks
+from replikv.testing.simulator.rules.recovery import RecoveryChecks
+from replikv.testing.simulator.rules.variations import VariationChecks
 from replikv.testing.simulator.rules.voters import VoterChecks
 from replikv.testing.simulator.world import World
 
@@ -17,5 +21,13 @@ __all__ = ["check_rules"]
 
 def check_rules(world: World, patch: Patch) -> None:
     """Check all rules for as long as the patch lasts."""
-    for checks in (AdmissionChecks, LifecycleChecks, VoterChecks):
+    for checks in (
+        AdmissionChecks,
+        BeliefChecks,
+        LeaderChecks,
+        LifecycleChecks,
+        RecoveryChecks,
+        VariationChecks,
+        VoterChecks,
+    ):
         checks(world, patch).install()

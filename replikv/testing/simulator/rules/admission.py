@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import copy
+import itertools
 from collections.abc import Sequence
 
 from replikv.peer.connections import Connections
@@ -16,7 +18,10 @@ from replikv.peer.membership.admission import (
 from replikv.peer.membership.gathering import VIEW, Gathering, name_age_max_s
 from replikv.peer.membership.joining import Joiner
 from replikv.peer.runtime import Runtime
-from replikv.raft.membership import Membership
+from replikv.raft.entries import EntryKind
+from replikv.raft.membership import ChangeKind, Membership, MembershipChange
+from replikv.raft.messages import RequestVote
+from replikv.testing.simulator.oracle import Node
 from replikv.testing.simulator.process import Process
 from replikv.testing.simulator.rules.hooks import Checks, host_of, node_of
 from replikv.testing.simulator.strangers import foreigner
@@ -35,6 +40,7 @@ class AdmissionChecks(Checks):
         self._called: dict[Gathering, dict[str, float]] = {}
         self._after(Gathering, "_found", self._discovered)
         self._after(Runtime, "found", self._bootstrapped)
+        self._after(Runtime, "note_hello", self._heard)
         self._after(Connections, "hello", self._greeted)
         self._after(Connections, "admit", self._admitted)
         self._before(Driver, "receive", self._received)
@@ -56,6 +62,10 @@ class AdmissionChecks(Checks):
         called |= {hello.address: self._world.now for hello in hellos}
         if not (silent or self._options.clock_jumps) and (dropped := recent - {hello.address for hello in hellos}):
             broken("agreed bootstrap", f"the view of {process.name} loses {min(dropped)} to a stale answer")
+        if isinstance(result, Membership) and len(result.voters) != min(
+            self._options.peers, self._options.voters_max, 5
+        ):
+            broken("agreed bootstrap", f"{process.name} bootstraps with the voters {sorted(result.voters)}")
         resolved = host_of(process).site.resolved.get(process, ())
         answered = {own.address, *(hello.address for hello in others)}.issuperset(resolved)
         if result is not None and not (agreed and first and enough and answered):
@@ -66,6 +76,8 @@ class AdmissionChecks(Checks):
         founding, first, oracle = runtime.founding, host_of(process).site.first, process.oracle
         if founding is None or runtime.driver.founding or self._options.start == "expect":
             return
+        if self._options.start == "both" and runtime._campaigns_first and runtime.identity.node_id != first[0].node_id:
+            broken("agreed bootstrap", f"{process.name} starts the first election, and is not the first by name")
         if any(node.raft.term for node in oracle.nodes.values()) or oracle.lost:
             return
         started = sum(host.starts > 0 for host in first)
@@ -74,6 +86,20 @@ class AdmissionChecks(Checks):
             broken("agreed bootstrap", f"{process.name} bootstraps without having asked the addresses of join=")
         if started < len(first) and not may_guess:
             broken("agreed bootstrap", f"{process.name} bootstraps with {started} of {len(first)} members")
+
+    def _heard(self, process: Process, runtime: Runtime, *_: object, **__: object) -> None:
+        """With ``join=``, an emptied member would answer no candidate, whoever has greeted it."""
+        node, founding = node_of(runtime.driver), runtime.founding
+        record = process.oracle.membership.members.get(node.node_id)
+        if founding is None or self._options.start != "both" or not (runtime.unused and record and record.bound_index):
+            return
+        if not process.oracle.is_member(node) and host_of(process).given == "usual":
+            for sender, term in itertools.product(sorted(runtime.admission.membership.voters), (1, 2)):
+                request = RequestVote(to=node.node_id, sender=sender, term=term, last_index=0, last_term=0)
+                request.pre_vote = term > 1 or sender != host_of(process).site.first[0].node_id
+                invited = founding._invited or not runtime.driver.founding
+                if not invited and copy.copy(founding).accepts(request, runtime.address_book.connected):
+                    broken("lost disks do not vote", f"{process.name} has lost its data, and would answer {request}")
 
     def _greeted(self, process: Process, connections: Connections, result: Hello) -> None:
         """What a hello says about its sender is true: others vote, heal and recover by it."""
@@ -85,12 +111,25 @@ class AdmissionChecks(Checks):
         just_led = leaderless_s < 3 * settings.heartbeat_interval_s  # it notices a new leader at its next tick
         wrong = {
             EMPTY: (EMPTY in said) != (node.raft.term == log.last_index() == 0),
-            PARTNER: PARTNER in said and (len(membership.voters) != 2 or membership.joint),
+            PARTNER: PARTNER in said and (membership.joint or not self._is_one_of_two(node, said[PARTNER])),
             REJOINS: commit.isdecimal() and int(commit) > log.committed,
             STRANDED: STRANDED in said and leaderless_s < stranded_s and not (just_led or self._options.clock_jumps),
         }
+        record = membership.members.get(node.node_id)
+        if record and record.incarnation == node.incarnation and result.bound_index != record.bound_index:
+            broken("true hellos", f"{process.name} says that it is bound at {result.bound_index}")
         if lies := [name for name in wrong if wrong[name]]:
             broken("true hellos", f"{process.name} sends {lies[0]}={said.get(lies[0])!r}")
+
+    @staticmethod
+    def _is_one_of_two(node: Node, partner: str) -> bool:
+        """Whether the node and this incarnation are the only voters, and no entry in its log would change that."""
+        membership, log = node.driver.admission.membership, node.image
+        voters = {membership.members[node_id].incarnation for node_id in membership.voters - {node.node_id}}
+        pending = log.entries(max(node.driver.applier.index + 1, log.first_index()), log.last_index() + 1)
+        changes = [MembershipChange.decode(one.data) for one in pending if one.kind == EntryKind.MEMBERSHIP]
+        promotes = any(one.kind is ChangeKind.ADD_VOTER for change in changes for one in change.changes)
+        return node.node_id in membership.voters and voters == {partner} and not promotes
 
     def _admitted(self, process: Process, connections: Connections, hello: Hello, result: str | None) -> None:
         admission = connections._runtime().admission

@@ -5,7 +5,7 @@ from __future__ import annotations
 import abc
 import inspect
 from collections.abc import Callable
-from typing import Any
+from typing import Any, ClassVar
 
 from replikv.peer.driver import Driver
 from replikv.testing.simulator.host import Host
@@ -21,8 +21,11 @@ __all__ = ["Checks", "host_of", "node_of"]
 class Checks(abc.ABC):
     """A group of checks. Each is called with the process, and then with the arguments of its method.
 
-    A check is skipped in a killed process and after the checks have ended. No peer can handle its failure.
+    A check is skipped in a killed process. No peer can handle its failure.
     """
+
+    in_disasters: ClassVar[bool] = False
+    """Whether the checks go on when the invariants of a single log have ended."""
 
     def __init__(self, world: World, patch: Patch) -> None:
         self._world = world
@@ -33,34 +36,33 @@ class Checks(abc.ABC):
     def install(self) -> None:
         """Attach the checks."""
 
-    def _before(self, owner: type, name: str, check: Callable[..., None]) -> None:
-        def call(*arguments: Any) -> Any:
-            _run(check, *arguments)
-            return method(*arguments)
+    def _before(self, owner: object, name: str, check: Callable[..., object]) -> None:
+        def call(*arguments: Any, **named: Any) -> Any:
+            self._run(check, *arguments)
+            return method(*arguments, **named)
 
         method = self._patch.set(owner, name, call)
 
-    def _after(self, owner: type, name: str, check: Callable[..., None]) -> None:
+    def _after(self, owner: object, name: str, check: Callable[..., object]) -> None:
         """The check also gets ``result``. For an async method, call this before :meth:`_before`."""
 
-        def call(*arguments: Any) -> Any:
-            _run(check, *arguments, result=(result := method(*arguments)))
+        def call(*arguments: Any, **named: Any) -> Any:
+            self._run(check, *arguments, result=(result := method(*arguments, **named)))
             return result
 
         async def call_async(*arguments: Any, **named: Any) -> Any:
-            _run(check, *arguments, result=(result := await method(*arguments, **named)))
+            self._run(check, *arguments, result=(result := await method(*arguments, **named)))
             return result
 
         method = self._patch.set(owner, name, call_async if inspect.iscoroutinefunction(getattr(owner, name)) else call)
 
-
-def _run(check: Callable[..., None], *arguments: Any, **result: Any) -> None:
-    process = Run.current
-    if isinstance(process, Process) and not (process.over or process.oracle.closed):
-        try:
-            check(process, *arguments, **result)
-        except Exception as exc:
-            process.world.fail(exc)
+    def _run(self, check: Callable[..., object], *arguments: Any, **result: Any) -> None:
+        process = Run.current
+        if isinstance(process, Process) and not process.over and (self.in_disasters or not process.oracle.closed):
+            try:
+                check(process, *arguments, **result)
+            except Exception as exc:
+                process.world.fail(exc)
 
 
 def node_of(driver: Driver) -> Node:

@@ -12,6 +12,7 @@ from replikv.peer.membership.decisions import Decisions
 from replikv.peer.membership.lifecycle import Decision, Rejoin
 from replikv.peer.membership.setbacks import SetbackCheck
 from replikv.peer.rest import Rest
+from replikv.raft.core import Raft
 from replikv.raft.messages import Heartbeat, Message
 from replikv.raft.roles import Role
 from replikv.store.leases import Lease
@@ -36,6 +37,7 @@ class LifecycleChecks(Checks):
         self._after(Lease, "__init__", self._granted)
         if self._options.lease_reads:
             self._after(Driver, "_step", lambda process, *step, **_: process.oracle.read_leases.stepped(process, *step))
+            self._after(Raft, "send", lambda process, _, message, **__: process.oracle.read_leases.sending(message))
         self._before(Decisions, "_decide", self._decided)
         self._after(SetbackCheck, "inspect", self._inspected)
         self._after(Decisions, "set_back", self._rolled_back)
@@ -67,7 +69,8 @@ class LifecycleChecks(Checks):
         needed = oracle.membership.is_voter(node.node_id) or (record and record.incarnation == node.incarnation)
         if oracle.is_member(node) and needed and node.incarnation not in oracle.lost:
             broken("members stay", f"{node.node_id} is a member with all its data, and gives that up: {decision!r}")
-        heard = oracle.leaderless_s(node) < node.driver.settings.election_timeout_s and not self._options.clock_jumps
+        lately_s = min(node.driver.settings.election_timeout_s, self._world.now - node.began_at)
+        heard = oracle.leaderless_s(node) < lately_s and not self._options.clock_jumps
         if oracle.removed.get(node.node_id):
             self._world.counts["members that return after their removal for silence"] += 1
             if isinstance(decision, RemovedError) and FORGOTTEN not in str(decision):

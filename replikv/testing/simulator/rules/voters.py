@@ -15,7 +15,7 @@ from replikv.peer.membership.requests import ChangeRequest
 from replikv.peer.membership.voters import VoterManager
 from replikv.peer.placement import Placement
 from replikv.raft.changer import apply_change
-from replikv.raft.membership import ChangeKind, Membership, MembershipChange
+from replikv.raft.membership import ChangeKind, MemberChange, Membership, MembershipChange
 from replikv.raft.progress import ProgressState
 from replikv.testing.simulator.oracle import Node, describe
 from replikv.testing.simulator.process import Process
@@ -46,6 +46,8 @@ class VoterChecks(Checks):
         self._demoted: set[Node] = set()
         # Busy leader -> the term and the time of its last attempt to move leadership.
         self._moved: dict[Node, tuple[int, float]] = {}
+        # Leader -> its term, and minus its first tick in that term.
+        self._elected: dict[Node, tuple[int, int]] = {}
         self._transferee = ""
         self._before(VoterManager, "tick", self._leader_ticks)
         self._after(VoterManager, "tick", self._leader_ticked)
@@ -65,12 +67,19 @@ class VoterChecks(Checks):
             self._commits[leader] = leader.raft.term, collections.deque(maxlen=leader.driver.settings.election_ticks)
         self._commits[leader][1].append(leader.raft.log.committed)
         self._checked[leader] = leader.raft.pending_membership_index
+        ticks, others = leader.driver.ticks, leader.raft.membership.ids - {leader.node_id}
+        term, since = self._elected[leader] = max(self._elected.get(leader, (0, 0)), (leader.raft.term, -ticks))
+        unheard = [node_id for node_id in others if manager.heard.get(node_id, 0) < -since]
+        if unheard and ticks + since < leader.driver.settings.election_ticks - 1 and manager.settled:
+            broken("changes keep the quorum", f"the new leader of term {term} takes {unheard} for alive")
 
     def _leader_ticked(self, process: Process, manager: VoterManager, *_: object, **__: object) -> None:
         leader = process.nodes[manager._node.raft.id]
         if self._checked[leader] == leader.raft.pending_membership_index:
             if manager.settled and not leader.raft.membership.joint:
                 self._ask_about_removals(leader, manager)
+                if leader.driver.ticks % 3 == 0:
+                    self._ask_about_shutdowns(leader, manager)
             return
         (change, after), before = self._proposal(leader), leader.raft.membership
         if change.only_updates:
@@ -94,6 +103,31 @@ class VoterChecks(Checks):
             if 2 * len(working - {node_id}) <= len(voters) - 1 and manager.objection(voters - {node_id}) is None:
                 broken(
                     "changes keep the quorum", f"{leader.node_id} would remove {node_id}; only {sorted(working)} work"
+                )
+
+    def _ask_about_shutdowns(self, leader: Node, manager: VoterManager) -> None:
+        """If a voter stopped now, a learner would succeed it, and a dead pod would not cost the quorum."""
+        before, settings, progress = leader.raft.membership, leader.driver.settings, leader.raft.tracker.progress
+        alive = {one for one in before.ids if _silent_s(leader, one) < settings.election_timeout_s / 2}
+        willing = {one for one in before.learners if LEARNER not in before.members[one].attributes}
+        current = {one for one in willing & alive if progress[one].match == leader.raft.log.last_index()}
+        able = {one for one in current if progress[one].state is ProgressState.REPLICATE}
+        able = {one for one in able if LEARNER not in leader.driver.admission.attributes_of(one)}
+        led_long = leader.driver.ticks - manager._since > settings.election_ticks
+        if before.voters <= alive and not before.learners:
+            return
+        for node_id in sorted(before.voters & alive) if len(before.voters) > 1 else ():
+            after = apply_change(before, MembershipChange((MemberChange(ChangeKind.ADD_LEARNER, node_id),)), 0)
+            promoted = {one.node_id for one in manager.successors(after) if one.kind is ChangeKind.ADD_VOTER}
+            room = min(len(before.voters), settings.voters_max) - len(after.voters)
+            if not promoted <= willing or not min(room, len(able)) <= len(promoted) <= max(0, room):
+                broken("voters are chosen well", f"{sorted(promoted)} of {sorted(able)} would succeed {node_id}")
+            dead = {one for one in after.voters if _silent_s(leader, one) > settings.election_timeout_s + 1e-6}
+            demoted = {one.node_id for one in manager.dead_weight(after)}
+            needed = self._options.pods and after.voters & alive and 2 * len(dead) >= len(after.voters)
+            if demoted & alive or (demoted and not self._options.pods) or (needed and demoted < dead and led_long):
+                broken(
+                    "graceful shutdown", f"if {node_id} stopped, {sorted(demoted)} of {sorted(dead)} would be demoted"
                 )
 
     def _check_demotions(self, leader: Node, after: Membership) -> None:
@@ -134,6 +168,9 @@ class VoterChecks(Checks):
             return
         after, before = self._proposal(leader)[1], leader.raft.membership
         named = {change.node_id for change in request.changes}
+        for node_id in sorted(before.ids - after.ids - named):
+            if (not self._options.disposable and "." not in node_id) or _silent_s(leader, node_id) == 0:
+                broken("removed for a reason", f"{node_id} is removed for the address that {min(named)} has")
         self._check_promotions(process, leader, after.voters - before.voters - named)
         if len(after.voters) < min(len(before.voters), leader.driver.settings.voters_max):
             for node_id in sorted(before.learners & after.learners - named):
@@ -162,15 +199,21 @@ class VoterChecks(Checks):
                 broken("changes keep the quorum", f"{leader.node_id} proposes {describe(after)}; only {working} work")
 
     def _check_promotions(self, process: Process, leader: Node, promoted: frozenset[str]) -> None:
-        term, commits = self._commits.get(leader, (0, collections.deque()))
         for node_id in sorted(promoted):
             self._world.counts["learners promoted"] += 1
             marked = LEARNER in leader.raft.membership.members[node_id].attributes
             if marked or "." in node_id or process.oracle.nodes.get(node_id) in self._demoted:
                 broken("voters are chosen well", f"{node_id} is promoted, but is a permanent learner or shutting down")
-            lags = term == leader.raft.term and leader.raft.tracker.progress[node_id].match < commits[0]
-            if lags or _silent_s(leader, node_id) > leader.driver.settings.election_timeout_s + 1e-6:
+            if (
+                self._is_behind(leader, node_id)
+                or _silent_s(leader, node_id) > leader.driver.settings.election_timeout_s + 1e-6
+            ):
                 broken("voters are chosen well", f"{node_id} is promoted, but is silent or lags behind")
+
+    def _is_behind(self, leader: Node, node_id: str) -> bool:
+        """Whether a member lacks entries that were committed an election timeout ago."""
+        term, commits = self._commits.get(leader, (0, collections.deque()))
+        return term == leader.raft.term and leader.raft.tracker.progress[node_id].match < commits[0]
 
     def _looks(self, _: Process, placement: Placement, __: object) -> None:
         self._transferee = placement._node.raft.transferee
@@ -186,6 +229,12 @@ class VoterChecks(Checks):
         self._moved[leader] = raft.term, now
         has_hung = successor.volume is not None and successor.volume.hangs_until > now - 3 * timeout_s
         computes = isinstance(successor.run, Process) and successor.run.busy and not (successor.run.over or has_hung)
+        if (
+            successor.volume is not None
+            and successor.volume.hung_s(now) > timeout_s
+            and self._is_behind(leader, raft.transferee)
+        ):
+            broken("leadership moves for a reason", f"{raft.id} transfers it to {raft.transferee}, whose disk hangs")
         if computes or not process.busy:
             broken("leadership moves for a reason", f"{raft.id} transfers it to {raft.transferee}, which is as busy")
         if term == raft.term and now < at + 10 * timeout_s and not self._options.clock_jumps:

@@ -1,0 +1,33 @@
+"""Drills: one event at a time in a healthy cluster, with the outcome and the time limit that the manual states.
+
+Random faults show that nothing bad happens. They rarely show that the right thing happens, because some later restart
+or election repairs what a broken rule has left undone. In a drill, nothing else happens.
+"""
+
+from __future__ import annotations
+
+from replikv.testing.simulator.drills import leaders, members, requests
+from replikv.testing.simulator.drills.cluster import DrillCluster
+from replikv.testing.simulator.drills.returns import Absence
+from replikv.testing.simulator.host import Site
+
+__all__ = ["run_drills"]
+
+
+def run_drills(site: Site) -> None:
+    """Run as many drills as the options say."""
+    cluster = DrillCluster(site)
+    kinds = (
+        *[lambda cluster: Absence(cluster).run()] * 7,
+        *(leaders.lose_leader, leaders.lose_leader, leaders.fail_transfer, leaders.interrupt_snapshot),
+        *(leaders.lose_frames, leaders.renew_late, leaders.split, leaders.load_leader),
+        *(members.end_holder, members.end_holder, members.move_two, members.replace_members),
+        *(requests.risk_quorum, requests.take_address, requests.stay_joint),
+    )
+    deck = cluster.random.sample(kinds, len(kinds))
+    for number in range(site.world.options.drills):
+        cluster.resize()
+        deck[number % len(deck)](cluster)
+        cluster.settle()
+        site.world.counts["drills"] += 1
+    cluster.restore_arguments()

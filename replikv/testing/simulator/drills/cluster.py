@@ -1,0 +1,225 @@
+"""The steps that drills are made of, and what a healthy cluster looks like between them."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+import trio
+
+from replikv.cluster import Cluster
+from replikv.errors import OutcomeUnknownError, RemovedError, ReplikvError, UnavailableError
+from replikv.peer.membership.admission import is_durable
+from replikv.peer.runtime import Runtime
+from replikv.testing.simulator.host import Host, Site
+from replikv.testing.simulator.network import between
+from replikv.testing.simulator.oracle import describe
+from replikv.testing.simulator.process import Process
+from replikv.testing.simulator.world import broken
+
+__all__ = ["LIMIT_S", "DrillCluster", "runtime_of"]
+
+LIMIT_S: Final = 12.0
+"""The time for a step that has no limit of its own: enough for two dead connections to time out."""
+
+
+def runtime_of(host: Host) -> Runtime:
+    """Return the runtime of the process on a machine."""
+    return host.processes[0].cluster._open_peer()._alive
+
+
+class DrillCluster:
+    """A cluster without faults, with one process on each machine."""
+
+    def __init__(self, site: Site) -> None:
+        self.site = site
+        self.world = site.world
+        self.options = site.world.options
+        self.random = site.world.random("drills")
+        self.timeout_s = site.settings.election_timeout_s
+        self._drill = ""
+        site.operated = False
+        site.first[0].joins |= len(site.first) == 1  # alone on its list, it would have no address to join at
+
+    def begin(self, drill: str) -> None:
+        """Name the drill that follows."""
+        self._drill = drill
+        self.world.log(f"drill: {drill}")
+
+    def fail(self, what: str) -> None:
+        """Report a wrong outcome."""
+        broken("drills", f"{what} ({self._drill})")
+
+    def expect(self, condition: Callable[[], object], what: str, limit_s: float = LIMIT_S) -> None:
+        """Let time pass until the condition holds, which it must within the limit."""
+        if not self.world.advance_until(condition, limit_s, min(0.05, limit_s / 20)):
+            self.fail(f"after {limit_s:g} s, {what}")
+
+    def up(self, *without: Host) -> list[Host]:
+        """Return the machines that run."""
+        return [host for host in self.site.wanted() if not host.down and host not in without]
+
+    def voters(self, *without: Host) -> list[Host]:
+        """Return those of them that vote."""
+        return [host for host in self.up(*without) if host.node_id in self.site.oracle.membership.voters]
+
+    def leader(self) -> Host:
+        """Return the machine of the leader, as soon as there is one."""
+        self.expect(self.site.leader, "there is no leader")
+        return next(host for host in self.site.hosts if host.node is self.site.leader())
+
+    def cut_off(self, host: Host) -> Callable[[], None]:
+        """Isolate a machine, also from later ones. Returns the function that reconnects it."""
+        host.isolated = True
+        reconnect = self.site.network.part(between([host], self.site.hosts), 1000.0, "drill")
+
+        def end() -> None:
+            host.isolated = False
+            reconnect()
+
+        return end
+
+    def call(self, host: Host, what: str, call: Callable[[Cluster], Awaitable[object]]) -> None:
+        """Make a call, and repeat it until it succeeds."""
+        done: list[object] = []
+
+        async def repeat(process: Process) -> None:
+            while not done:
+                with contextlib.suppress(UnavailableError, OutcomeUnknownError):
+                    done.append(await call(process.cluster))
+                await trio.sleep(0.1)
+
+        self.world.log(f"{host.name} is to {what}")
+        self.expect(lambda: host.processes and host.processes[0].is_open, f"{host.name} has not started")
+        host.processes[0].spawn(repeat)
+        self.expect(lambda: done, f"{host.name} cannot {what}")
+
+    def write(self, host: Host, times: int) -> None:
+        """Append some entries."""
+        for _ in range(times):
+            self.call(host, "write", lambda cluster: cluster.store.put("drill", self.world.now))
+
+    def grant(self, host: Host, ttl_s: float = 5 * LIMIT_S) -> int:
+        """Grant a lease, and return its id."""
+        leases: list[int] = []
+
+        async def grant(cluster: Cluster) -> None:
+            leases.append(await cluster.store.grant_lease(ttl_s))
+
+        self.call(host, "grant a lease", grant)
+        return leases[0]
+
+    def compact(self, hosts: list[Host]) -> None:
+        """Make these machines drop their logs."""
+        self.write(hosts[0], 3)
+        for host in hosts:
+            self.call(host, "take a snapshot", lambda cluster: cluster.snapshot())
+
+    def make_leader(self, host: Host) -> None:
+        """Transfer leadership, if the machine votes."""
+        if host in self.voters():
+            self.call(host, "lead", lambda cluster: cluster.transfer_leadership(host.node_id))
+
+    def remove(self, host: Host, *away: Host) -> None:
+        """Ask some other member to remove this one."""
+        asked = self.random.choice(self.up(host, *away))
+        self.call(asked, f"remove {host.node_id}", lambda cluster: cluster.remove_member(host.node_id))
+
+    def watch_end(self, host: Host) -> list[ReplikvError]:
+        """Return a list for the error that the process is expected to end with. The machine then stays down."""
+        host.errors = []
+        return host.errors
+
+    def expect_removed(self, host: Host, errors: list[ReplikvError], limit_s: float) -> None:
+        """Check that a running process ends with RemovedError."""
+        self.expect(lambda: errors, f"{host.name} runs on after its removal", limit_s)
+        if not isinstance(errors[0], RemovedError):
+            self.fail(f"{host.name} is removed, and ends with {errors[0]!r}")
+
+    def start(self, host: Host) -> None:
+        """Start a machine that is down."""
+        host.down = False
+        host.start()
+
+    def grow(self) -> Host:
+        """Add a machine, and return it once it is ready."""
+        host = next((host for host in self.site.hosts if not host.wanted), None) or self.site.add_host()
+        host.learner = len(self.voters()) >= 3 and self.random.random() < 0.25
+        for other in (other for other in self.site.hosts if other.isolated):
+            self.site.network.part(between([other], [host]), 1000.0, "drill")
+        host.want()
+        self.expect(lambda: host.ready, f"{host.name} has not joined")
+        return host
+
+    def resize(self) -> None:
+        """Keep three to five machines that may vote, and six at most."""
+        self.begin("resize")
+        while sum(not host.learner for host in self.up()) < max(3, self.options.peers + self.options.spares - 1):
+            self.grow()
+        while len(self.up()) > 6:
+            self._retire(self.up()[-1])
+        self.expect(lambda: not self._flaw(), "the cluster has not grown")
+
+    def restore_arguments(self) -> None:
+        """Leave only processes with the usual arguments, which disasters expect."""
+        self.begin("rolling restart")
+        for host in self.up():
+            if host.learner:
+                self._retire(host)
+            elif (process := host.processes[0]).arguments.keys() != host.arguments().keys():
+                host.stop(process)
+                self.expect(lambda: process.over, f"{host.name} has not stopped")  # noqa: B023
+                self.settle()
+
+    def _retire(self, host: Host) -> None:
+        errors = self.watch_end(host)
+        self.remove(host)
+        self.expect_removed(host, errors, self.timeout_s)
+        host.delete(gracefully=False)
+
+    def settle(self) -> None:
+        """Check that the cluster heals, and that every process then gets its answers at once."""
+        self.site.network.heal()
+        if not self.world.advance_until(lambda: not self._flaw(), LIMIT_S, 0.1):
+            self.fail(f"after {LIMIT_S:g} s, {self._flaw()}")
+        waiting, term = set(self.up()), self.leader().processes[0].node.raft.term
+
+        async def use(process: Process) -> None:
+            await process.cluster.store.put("drill", process.name)
+            await process.cluster.store.get("drill")
+            await process.cluster.wait_ready()
+            waiting.difference_update([process.computer])
+
+        for host in self.up():
+            host.errors, host.given = None, "usual"
+            host.processes[0].spawn(use)
+        self.expect(lambda: not waiting, "a put, a get and wait_ready() have not returned", 0.6 * self.timeout_s)
+        self.world.advance(0.3 * self.timeout_s)
+        for host in self.up():
+            if not host.ready or host.processes[0].node.raft.term != term:
+                self.fail(f"{host.name} has lost the leader of term {term} for no reason")
+
+    def _flaw(self) -> str:
+        membership, hosts, leader = self.site.oracle.membership, self.site.wanted(), self.site.leader()
+        if unready := [host for host in hosts if not host.ready]:
+            return f"{unready[0].name} is not ready: {unready[0].complaints()}"
+        willing = {host.node_id for host in hosts if not host.learner}
+        enough = min(len(willing), self.options.voters_max) <= len(membership.voters)
+        if not (enough and membership.voters <= willing and membership.ids == {host.node_id for host in hosts}):
+            return f"{sorted(willing)} may vote, and the members are {describe(membership)}"
+        if leader is None or leader.raft.transferee or leader.raft.pending_membership_index > leader.raft.log.applied:
+            return "the leader has not finished a change"
+        for host in hosts:
+            node, record = host.processes[0].node, membership.members[host.node_id]
+            if node.raft.leader != leader.node_id or node.raft.membership != membership:
+                return f"{host.name} lags behind"
+            truth = node.incarnation, host.address, not self.options.disposable
+            if (record.incarnation, record.address, is_durable(record.attributes)) != truth:
+                return f"the record of {host.node_id} is {record}"
+            needed = (membership.ids if host.node_id in membership.voters else membership.voters) - {host.node_id}
+            if absent := [
+                node_id for node_id in sorted(needed) if not runtime_of(host).address_book.connected(node_id)
+            ]:
+                return f"{host.node_id} is not connected to {absent}"
+        return ""

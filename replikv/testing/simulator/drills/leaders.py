@@ -1,0 +1,174 @@
+"""Drills for the leader: it is lost in each way that docs/membership.md lists, or fails at something."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+
+from replikv.errors import LeaseExpiredError, UnavailableError
+from replikv.testing.simulator.drills.calls import Calls
+from replikv.testing.simulator.drills.cluster import LIMIT_S, DrillCluster, runtime_of
+from replikv.testing.simulator.network import between
+from replikv.testing.simulator.process import Process
+
+__all__ = ["fail_transfer", "interrupt_snapshot", "load_leader", "lose_frames", "lose_leader", "renew_late", "split"]
+
+
+def lose_leader(cluster: DrillCluster) -> None:
+    """A successor is elected in time, and all calls that were made meanwhile return at once."""
+    world, random, site, timeout_s = cluster.world, cluster.random, cluster.site, cluster.timeout_s
+    ways = ("stopped", "killed", "killed", "cut off", *(() if cluster.options.in_memory else ("hung", "full")))
+    way, host = random.choice(ways), cluster.leader()
+    others, old = cluster.up(host), site.leader()
+    cluster.begin(f"the leader {host.name} is {way}")
+    lease = cluster.grant(others[0])
+    if random.random() < 0.4:
+        world.advance(3.5 * timeout_s)  # the followers rest
+    elif random.random() < 0.6:
+        lagging = random.choice(sorted(cluster.voters(host), key=lambda one: one.node_id)[:2])
+        reconnect = site.network.part(between([lagging], [host]), LIMIT_S, "lagging")
+        cluster.write(host, 1)
+        reconnect()
+    host.down = True
+    if way == "stopped":
+        host.stop(host.processes[0])
+    elif way == "killed":
+        host.kill()
+    elif way == "cut off":
+        cluster.cut_off(host)
+    elif way == "hung":
+        host.volume.hang(world.now, LIMIT_S)
+    else:
+        host.volume.disk.fail(errno.ENOSPC, "pwrite")
+    calls = Calls(cluster, others, lease)
+    prompt = way == "stopped" or (way == "killed" and not cluster.options.lease_reads)
+    waits_s = timeout_s * (way == "stopped" and cluster.options.disposable)  # for a learner that may succeed it
+    limit_s = waits_s + (0.75 if prompt else 8) * timeout_s
+    cluster.expect(lambda: site.leader() not in (None, old), "nobody else leads", limit_s)
+    calls.expect_answers()
+    host.volume.hangs_until, host.isolated = world.now, False
+    host.volume.disk.heal()
+    cluster.start(host)
+    if random.random() < 0.6:
+        cluster.settle()
+        cluster.make_leader(host)
+
+
+def fail_transfer(cluster: DrillCluster) -> None:
+    """A transfer to a voter that is cut off blocks writes for an election timeout, and no longer."""
+    host, random = cluster.leader(), cluster.random
+    successor = random.choice(cluster.voters(host))
+    cluster.begin(f"{host.name} transfers leadership to {successor.name}, which is cut off")
+    lease, reconnect = cluster.grant(host), cluster.cut_off(successor)
+
+    async def transfer(process: Process) -> None:
+        with contextlib.suppress(UnavailableError):
+            await process.cluster.transfer_leadership(successor.node_id)
+            cluster.fail("the transfer is reported as done")
+
+    random.choice(cluster.up(successor)).processes[0].spawn(transfer)
+    calls = Calls(cluster, cluster.up(successor), lease)
+    cluster.world.advance(1.2 * cluster.timeout_s)
+    calls.expect_answers()
+    cluster.world.advance(cluster.timeout_s)
+    reconnect()
+
+
+def interrupt_snapshot(cluster: DrillCluster) -> None:
+    """A follower catches up by a snapshot, whatever happens to either side meanwhile."""
+    world, random, leader = cluster.world, cluster.random, cluster.leader()
+    host = random.choice(cluster.up(leader))
+    for _ in range(3):
+        way = random.choice(("reset", "transfer", "kill", "stop", "stop"))
+        cluster.begin(f"{host.name} needs a snapshot, then: {way}")
+        reconnect = cluster.cut_off(host)
+        world.advance(1.2 * cluster.timeout_s)
+        cluster.compact(cluster.voters(host))
+        receiver = runtime_of(host).receiver
+        reconnect()
+        if world.advance_until(lambda: receiver.receiving, LIMIT_S / 2, 0.002):  # noqa: B023
+            world.advance(random.choice((0.0, 0.004, 0.05)) * random.random())
+        if way == "reset":
+            cluster.site.network.reject(between([host], cluster.up()), 0.0)
+        elif way == "transfer":
+            cluster.make_leader(random.choice(cluster.voters(host)))
+        else:
+            host.kill() if way == "kill" else host.stop(host.processes[0])
+        cluster.settle()
+        if cluster.leader() is host:
+            return
+
+
+def lose_frames(cluster: DrillCluster) -> None:
+    """Requests or answers are lost while the connection lasts. They are repeated."""
+    leader = cluster.leader()
+    host = cluster.random.choice(cluster.up(leader))
+    cluster.begin(f"frames between {host.name} and the leader are lost")
+    lease = cluster.grant(host)
+    cluster.site.network.part([cluster.random.choice(between([host], [leader]))], 0.55 * cluster.timeout_s, "drill")
+    Calls(cluster, [host], lease).expect_answers(3.5)
+
+
+def renew_late(cluster: DrillCluster) -> None:
+    """A renewal that arrives while the revocation waits for slow disks is not granted."""
+    world, host, ttl_s = cluster.world, cluster.leader(), cluster.timeout_s / 2
+    cluster.begin("a lease is renewed while it is being revoked")
+    lease, tenures = cluster.grant(host, ttl_s), cluster.site.oracle.tenures
+    for one in cluster.voters():
+        one.volume.hang(world.now, 1.8 * ttl_s)
+
+    async def renew(process: Process) -> None:
+        with contextlib.suppress(LeaseExpiredError):
+            sent = world.now
+            tenures.promised(lease, await process.cluster.store.keep_alive(lease), sent)
+
+    world.advance(cluster.random.choice((0.7, 1.6, 1.6)) * ttl_s)
+    host.processes[0].spawn(renew)
+    cluster.expect(lambda: lease not in host.processes[0].node.replica.map.leases.table, "it lasts", 3 * ttl_s)
+
+
+def split(cluster: DrillCluster) -> None:
+    """Two members that are no quorum are cut off together. They neither recover nor serve, whatever they list."""
+    world, site, random = cluster.world, cluster.site, cluster.random
+    leader, voters = cluster.leader(), cluster.voters()
+    partners = [host for host in cluster.up(leader) if host not in voters or len(voters) >= 5]
+    if not partners or cluster.options.remove_after_s:
+        return
+    pair = [leader, random.choice(partners)]
+    cluster.begin(f"{pair[0].name} and {pair[1].name} are cut off")
+    site.network.part(between(pair, cluster.up(*pair)), LIMIT_S, "drill")
+    for host in pair if cluster.options.pods and not cluster.options.in_memory else ():
+        host.asks = [one.address for one in pair]
+        host.kill()
+        host.start()
+    Calls(cluster, [host for host in pair if host.processes[0].is_open], 1 << 40)
+    world.advance(7 * cluster.timeout_s)
+    if any(host.ready for host in pair):
+        cluster.fail("one of them is ready")
+    for host in pair:
+        host.asks = []
+
+
+def load_leader(cluster: DrillCluster) -> None:
+    """The application computes wherever the leader is. Leadership moves, unless the user has placed it, and rests."""
+    world, first, voters = cluster.world, cluster.leader(), cluster.voters()
+    placed = cluster.random.random() < 0.25
+    cluster.begin(f"the leader is busy{', and chosen by the user' * placed}")
+    if len(voters) > 3:
+        return
+    if placed:
+        cluster.make_leader(first := voters[0])
+    placement = first.processes[0].node.driver.placement
+    moves = not placed and placement._stays_in_term != first.processes[0].node.raft.term
+    moves = moves and all(one.processes[0].node.driver.placement._silent_until < 0 for one in voters)
+    leaders = [first]
+    for _ in range(30 if placed else 90):
+        if cluster.leader() is not leaders[-1]:
+            leaders.append(cluster.leader())
+        for host in cluster.up():
+            host.processes[0].compute(busy=host is leaders[-1])
+        world.advance(cluster.timeout_s / 10)
+    for host in cluster.up():
+        host.processes[0].compute(busy=False)
+    if len(set(leaders)) < len(leaders) or (placed and len(leaders) > 1) or (moves and len(leaders) == 1):
+        cluster.fail(f"the leaders are {[host.name for host in leaders]}")

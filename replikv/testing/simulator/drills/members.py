@@ -1,0 +1,106 @@
+"""Drills for members that end, move, or are replaced."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+from functools import partial
+
+import trio
+
+from replikv.errors import ClusterClosedError, LeaseExpiredError
+from replikv.testing.simulator.drills.cluster import LIMIT_S, DrillCluster
+from replikv.testing.simulator.process import Process
+
+__all__ = ["end_holder", "move_two", "replace_members"]
+
+
+def end_holder(cluster: DrillCluster) -> None:
+    """The leases of a process last while it runs, and end with it: at once, or after their TTL if it is gone."""
+    world, random, options, timeout_s = cluster.world, cluster.random, cluster.options, cluster.timeout_s
+    host, leases = random.choice((cluster.leader(), random.choice(cluster.up()))), set[int]()
+    way = random.choice(("stopped", "stopped", "removed", "gone", "gone" if options.in_memory else "restarted"))
+    cluster.begin(f"{host.name} holds leases, and is {way}")
+    process, ttl_s = host.processes[0], timeout_s if way == "gone" else 5 * LIMIT_S
+
+    keys = itertools.count()
+
+    async def hold(process: Process) -> None:
+        with contextlib.suppress(ClusterClosedError, LeaseExpiredError):
+            async with process.cluster.store.lease(ttl_s) as lease:
+                for _ in range(3):  # more keys than one command deletes
+                    await process.cluster.store.update({f"{next(keys)}": 1 for _ in range(4)}, lease=lease)
+                leases.add(lease.id)
+                cleanup_s = random.choice((0.0, 0.05)) * random.random()
+                try:
+                    await trio.sleep_forever()
+                finally:
+                    with trio.CancelScope(shield=True):
+                        await trio.sleep(cleanup_s)
+
+    def held() -> set[int]:
+        leader = cluster.site.leader()
+        return leases if leader is None else leases & leader.replica.map.leases.table.keys()
+
+    for _ in range(3):  # a job is a task of the peer, and outlasts the application's block
+        process.do(process.cluster._open_peer().start_soon, partial(hold, process), "holder")
+    process.spawn(hold)
+    cluster.expect(lambda: len(leases) == 4, "no lease is granted")
+    world.advance(4 * timeout_s if way == "gone" or options.pods else 0.1)
+    if len(process.cluster._open_peer().lease_blocks.running & held()) < 4:
+        cluster.fail("a lease has ended while its holder runs")
+    errors, committed = cluster.watch_end(host), process.node.raft.log.committed
+    host.down = way != "restarted"
+    if way == "stopped":
+        host.stop(process)
+        cluster.expect(lambda: process.over, f"{host.name} has not stopped", (0.9 + options.disposable) * timeout_s)
+        if options.disposable and cluster.site.oracle.membership.is_voter(host.node_id):
+            cluster.fail(f"{host.name} has stopped with its vote")
+        if not options.in_memory and host.volume.durable.hard_state.commit < committed:
+            cluster.fail(f"{host.name} has not saved its commit index")
+    elif way == "removed":
+        cluster.remove(host)
+        cluster.expect_removed(host, errors, timeout_s)
+        host.given = "join" if options.in_memory else "usual"
+    else:
+        host.kill()
+        host.start()
+    limit_s = {"gone": 10 * timeout_s, "restarted": LIMIT_S}.get(way, 0.5 * timeout_s)
+    cluster.expect(lambda: not held(), "its leases have not ended", limit_s)
+    cluster.start(host)
+
+
+def move_two(cluster: DrillCluster) -> None:
+    """Two followers restart at new addresses, with nothing but their directories. The others introduce them."""
+    if not cluster.options.in_memory:
+        hosts = cluster.random.sample(cluster.up(cluster.leader()), 2)
+        cluster.begin(f"{hosts[0].name} and {hosts[1].name} move")
+        for host in hosts:
+            host.given = "directory"
+            host.kill()
+            host.move()
+        cluster.site.publish()
+        for host in hosts:
+            host.start()
+
+
+def replace_members(cluster: DrillCluster) -> None:
+    """One change replaces up to two voters, which end. They join again at their next start."""
+    random, oracle = cluster.random, cluster.site.oracle
+    leader = cluster.leader()
+    old = random.sample(cluster.voters(leader), random.choice((0, 1))) + [leader] * (random.random() < 0.7)
+    cluster.begin(f"{[host.name for host in old]} are replaced")
+    new, names = cluster.grow(), [host.node_id for host in old]
+    ends = [cluster.watch_end(host) for host in old]
+    cluster.world.advance(0.2)
+    wanted = min(len(oracle.membership.voters), cluster.options.voters_max)
+    promote = [] if new.learner else [new.node_id]
+    if promote or names:
+        cluster.call(new, "replace them", lambda one: one.change_members(promote=promote, remove=names))
+    membership, able = new.processes[0].node.raft.membership, [one for one in cluster.up(*old) if not one.learner]
+    if membership.joint or membership.ids & {*names} or len(membership.voters) < min(wanted, len(able)):
+        cluster.fail(f"the change is confirmed, and the voters are {sorted(membership.voters)}")
+    for host, errors in zip(old, ends, strict=True):
+        cluster.expect_removed(host, errors, 2 * cluster.timeout_s)
+        host.given = "join" if cluster.options.in_memory else "usual"
+        cluster.start(host)

@@ -1,0 +1,217 @@
+"""A member goes away, the cluster changes, and the member returns. docs/membership.md says what becomes of it."""
+
+from __future__ import annotations
+
+import sys
+
+from replikv.errors import ReplikvError
+from replikv.testing.simulator.disks import Volume
+from replikv.testing.simulator.drills.cluster import DrillCluster
+from replikv.testing.simulator.host import Host
+
+__all__ = ["Absence"]
+
+
+class Absence:
+    """One such drill."""
+
+    def __init__(self, cluster: DrillCluster) -> None:
+        self._cluster = cluster
+        self._site, self._world, self._options = cluster.site, cluster.world, cluster.options
+        self._random = random = cluster.random
+        self._host = host = random.choice(cluster.up())
+        self._incarnation = host.processes[0].node.incarnation
+        self._runs = random.random() < 0.3
+        removals = ("none", "none", "request", *["silence"] * (2 if self._options.remove_after_s else 0))
+        self._removal = random.choice(removals)
+        self._change = random.choice(("none", "none", "newcomer", "newcomer", "restart", "restart"))
+        disks = ("same", "same", "empty", "old" if self._removal == self._change == "none" else "same")
+        self._disk = "same" if self._runs else "empty" if self._options.in_memory else random.choice(disks)
+        host.given = random.choice(("usual", "usual", "join", "usual" if self._disk == "empty" else "directory"))
+
+    def run(self) -> None:
+        """Run the drill, and then the remedy that an error calls for."""
+        cluster, host, began = self._cluster, self._host, self._world.now
+        cluster.begin(
+            f"{host.name} is {'cut off' if self._runs else 'down'}, removal: {self._removal}, change: {self._change},"
+            f" disk: {self._disk}, arguments: {host.given}"
+        )
+        former = self._leave()
+        self._meanwhile(began)
+        expected = self._fates(self._world.now - began)
+        by_name = self._disk == "empty" and host.node_id not in self._site.oracle.membership.ids
+        if by_name := by_name and not host.learner and self._random.random() < 0.5:
+            self._add(learner=True)
+            expected = {"rejoins"}
+        fate = self._return(expected)
+        if by_name:
+            self._add(learner=False)
+        if fate == "WrongClusterError":
+            cluster.remove(host)
+        if fate.endswith("Error"):
+            host.given = "join" if self._options.in_memory or host.given == "directory" else host.given
+            self._return({"rejoins"})
+        elif fate == "rejoins" and former is not None and not by_name and self._random.random() < 0.4:
+            self._restore_former_disk(former)
+
+    def _leave(self) -> Volume | None:
+        """Returns a copy of the disk, if there is one."""
+        cluster, host, oracle = self._cluster, self._host, self._site.oracle
+        if self._disk == "old":
+            cluster.make_leader(cluster.voters(host)[0])
+        copy = None if self._options.in_memory else host.volume.copy(self._random)
+        if self._disk == "old":
+            cluster.write(host, 2)
+            self._world.advance(0.1)
+        if self._runs:
+            cluster.cut_off(host)
+            return copy
+        host.down, term = True, host.processes[0].node.raft.term
+        self._random.choice((host.kill, host.cut_power))()
+        if self._disk == "old" and copy is not None:
+            host.insert(copy.copy(self._random))
+            oracle.reverted(self._incarnation, host.node_id, term)
+        elif self._disk == "empty" and not self._options.in_memory:
+            joins = host.joins
+            host.lose_disk()
+            host.joins = joins
+        return copy
+
+    def _meanwhile(self, began: float) -> None:
+        cluster, host, options = self._cluster, self._host, self._options
+        self._world.advance(self._random.choice((0.0, 0.3, 2.5)) * cluster.timeout_s)
+        if self._removal != "none" or self._change != "none":
+            cluster.write(cluster.up(host)[0], 1)  # through a new leader, if this one led
+        if self._removal == "request":
+            cluster.remove(host)
+        if self._removal == "silence":
+            self._await_removal()
+        if self._change == "newcomer":
+            cluster.make_leader(self._renew_member() or cluster.grow())
+        elif self._change == "restart" and not options.in_memory:
+            others = cluster.up(host)
+            cluster.compact(others)
+            # No protocol helps a removed peer whose addresses are all out of date.
+            moves = self._removal == "none" and not options.remove_after_s and self._random.random() < 0.5
+            for other in others:
+                other.kill()
+                other.move("" if moves else other.address)
+            self._site.publish()
+            for other in others:
+                other.start()
+            cluster.write(others[0], 1)
+            cluster.expect(lambda: all(other.ready for other in others), "the others are not ready")
+        due = options.remove_after_s and self._world.now > began + options.remove_after_s - 3.0
+        if due and self._is_removable():
+            self._await_removal()
+
+    def _renew_member(self) -> Host | None:
+        """Perhaps let another member rejoin with a new incarnation."""
+        cluster = self._cluster
+        if len(voters := cluster.voters(self._host)) < 3 or self._random.random() < 0.4:
+            return None
+        other = self._random.choice(voters)
+        errors = cluster.watch_end(other)
+        cluster.remove(other, self._host)
+        cluster.expect_removed(other, errors, 2 * cluster.timeout_s)
+        other.given = "join"
+        cluster.start(other)
+        cluster.expect(lambda: other.ready, f"{other.name} has not joined")
+        return other
+
+    def _await_removal(self) -> None:
+        host, removed, after_s = self._host, self._site.oracle.removed, self._options.remove_after_s
+        if self._is_removable():
+            self._cluster.expect(lambda: host.node_id in removed, f"{host.name} is still a member", after_s + 8.0)
+            self._world.advance(0.1)
+        else:
+            self._world.advance(after_s + 1.5)
+
+    def _is_removable(self) -> bool:
+        """A silent member is removed, unless it is durable and one of three voters."""
+        voters = self._site.oracle.membership.voters
+        return self._options.disposable or len(voters) > 3 or self._host.node_id not in voters
+
+    def _fates(self, away_s: float) -> set[str]:
+        """What may become of the member. Members that have compacted their logs may differ in what they remember."""
+        host, options, oracle = self._host, self._options, self._site.oracle
+        replaces = host.given == "usual" and options.start != "members" and not host.learner
+        if host.node_id in oracle.membership.ids:
+            if self._disk == "empty":
+                return {"rejoins" if replaces or options.disposable else "WrongClusterError"}
+            return {"rejoins" if self._disk == "old" else "continues"}
+        silent = oracle.removed[host.node_id]
+
+        def fate(*, remembered: bool) -> str:
+            if self._runs:
+                rejoins = silent
+            elif self._disk == "empty":
+                listed = host.given == "usual" and options.start == "members" and not host.joins
+                rejoins = silent or not (remembered and listed and options.in_memory)
+            else:
+                expires = bool(options.remove_after_s) and not options.disposable and host.given != "directory"
+                rejoins = replaces or (silent if remembered else expires)
+            return "rejoins" if rejoins else "RemovedError"
+
+        nodes = [other.processes[0].node for other in self._cluster.up(host)]
+        memories = {self._change == "none" or host.node_id in node.driver.admission._removed for node in nodes}
+        self._world.counts["returns after a forgotten removal"] += False in memories
+        fates = {fate(remembered=remembered) for remembered in memories}
+        if self._runs and options.remove_after_s and away_s > options.remove_after_s - 5 * self._cluster.timeout_s:
+            fates.add("rejoins")  # by its own clock, it may have been removed for its silence
+        return fates
+
+    def _add(self, *, learner: bool) -> None:
+        host = self._host
+        asked = self._random.choice(self._cluster.up(host))
+        self._cluster.call(
+            asked, f"add {host.node_id}", lambda one: one.add_member(host.node_id, host.address, learner)
+        )
+
+    def _return(self, expected: set[str]) -> str:
+        cluster, host, world = self._cluster, self._host, self._world
+        errors, starts = cluster.watch_end(host), host.starts
+        host.isolated = False
+        self._site.network.heal()
+        cluster.start(host)
+        if expected == {"rejoins"} and host.starts > starts and host.given != "directory":
+            self._interrupt(errors)
+        cluster.expect(lambda: _fate(host, errors, self._incarnation), f"{host.name} is not back, and has not ended")
+        if (fate := _fate(host, errors, self._incarnation)) not in expected:
+            cluster.fail(f"{host.name}: {errors or fate}, instead of {' or '.join(sorted(expected))}")
+        world.counts[f"returns: {fate}"] += 1
+        return fate
+
+    def _interrupt(self, errors: list[ReplikvError]) -> None:
+        """Perhaps kill the process at some point of its attempt to join."""
+        if self._random.random() < 0.4:
+            self._world.advance(self._random.choice((0.03, 0.15)) * self._random.random())
+            if not (errors or self._host.ready):
+                self._host.kill()
+                self._host.start()
+
+    def _restore_former_disk(self, former: Volume) -> None:
+        cluster, host, oracle = self._cluster, self._host, self._site.oracle
+        cluster.settle()
+        host.given = self._random.choice(("usual", "join", "directory"))
+        cluster.begin(f"{host.name} gets the disk of its earlier incarnation, arguments: {host.given}")
+        host.down = True
+        host.kill()
+        oracle.lost.add(host.volume.incarnation)
+        host.insert(former)
+        oracle.reverted(self._incarnation, host.node_id, sys.maxsize)
+        self._return({"rejoins"})
+
+
+def _fate(host: Host, errors: list[ReplikvError], incarnation: str) -> str:
+    """What has become of a member; empty while that is open."""
+    if errors:
+        return type(errors[0]).__name__
+    if not host.ready:
+        return ""
+    node, leader = host.processes[0].node, host.site.leader()
+    if leader is None or node.raft.leader != leader.node_id or not host.site.oracle.is_member(node):
+        return ""
+    if node.driver.applier.index < leader.raft.log.committed or host.site.oracle.leaderless_s(node) > 0.05:
+        return ""
+    return "continues" if node.incarnation == incarnation else "rejoins"

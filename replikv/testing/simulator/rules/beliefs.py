@@ -1,0 +1,154 @@
+"""Checks of what a peer believes, and of what it would do, whenever its membership changes and as time passes.
+
+Most of these answers are needed only at rare moments, such as a shutdown in the middle of a change. They have no side
+effects, so they can be checked at all others too.
+"""
+
+from __future__ import annotations
+
+import math
+
+from replikv.peer.membership import demotion, readiness
+from replikv.peer.membership.admission import (
+    BACKUP,
+    EPHEMERAL,
+    LEARNER,
+    LEAVING,
+    ORIGIN,
+    RECOVERED,
+    RUN,
+    is_permanent_learner,
+)
+from replikv.peer.membership.gathering import name_age_max_s
+from replikv.peer.runtime import Runtime
+from replikv.raft import elections
+from replikv.raft.membership import Membership
+from replikv.raft.roles import Role
+from replikv.testing.simulator.oracle import describe
+from replikv.testing.simulator.process import Process
+from replikv.testing.simulator.rules.hooks import Checks, host_of, node_of
+from replikv.testing.simulator.world import broken
+
+__all__ = ["BeliefChecks"]
+
+
+class BeliefChecks(Checks):
+    """The checks of one run."""
+
+    def install(self) -> None:
+        """As :meth:`Checks.install`."""
+        self._known: dict[Runtime, Membership] = {}
+        self._after(Runtime, "_follow_membership", self._changed)
+        self._after(Runtime, "_look_around", self._ticked)
+
+    def _changed(self, process: Process, runtime: Runtime, membership: Membership, **_: object) -> None:
+        admission, own = runtime.admission, runtime.identity.node_id
+        if runtime not in self._known and own == host_of(process).node_id:
+            self._check_start(process, runtime)
+        before, self._known[runtime] = self._known.get(runtime, membership), membership
+        for node_id in sorted(before.ids - membership.ids - {own}):
+            if admission.known_incarnation(node_id) == before.members[node_id].incarnation != "":
+                broken("members are admitted", f"{own} would not let the removed {node_id} start afresh")
+        self._check_dialing(runtime)
+        self._check_records(runtime)
+        if own in membership.ids:
+            self._check_shutdown(runtime, membership)
+            self._check_readiness(runtime, membership)
+        recovers = self._options.pods and not host_of(process).site.durable and "expect" in process.arguments
+        if recovers and "." not in own and admission.recovers_after_s() > name_age_max_s(runtime.settings):
+            broken("holders stop in time", f"holders in {process.name} would rely on a lease beyond a quorum recovery")
+
+    def _check_start(self, process: Process, runtime: Runtime) -> None:
+        """The peer begins as its arguments ask."""
+        given, options, raft = process.arguments, self._options, runtime.driver.node.raft
+        said, told, own = runtime.decisions._situation(), runtime.admission.hello().attributes, runtime.identity
+        both = "members" in given and "join" in given
+        others = {*given.get("members", {}).values(), *given.get("join", ())} - {own.address}
+        waits = runtime.unused and (both or "expect" in given or options.backup or raft.membership.ids != {own.node_id})
+        wrong = {
+            "replaces": said.replaces != (both or "expect" in given),
+            "addressed": said.addressed != bool(others),
+            "expires": said.expires != (runtime.settings.member_remove_after_s is not None),
+            "alone": said.alone != (raft.membership.ids == {own.node_id}),
+            "waiting for the others": waits and not (runtime.founding and runtime.driver.founding),
+            "asking join=": runtime.founding and runtime.founding.asks != both,
+            "waiting for the backup": runtime.unused and runtime.awaits_restore != options.backup,
+            EPHEMERAL: (EPHEMERAL in told) != options.pods,
+            RUN: (RUN in told) != (options.pods and not options.in_memory),
+            BACKUP: (BACKUP in told) != options.backup,
+        }
+        if names := [name for name in wrong if wrong[name]]:
+            broken("true hellos", f"{process.name} starts with {dict(given)}, and is wrong about {names[0]}")
+
+    def _ticked(self, process: Process, runtime: Runtime, **_: object) -> None:
+        node = node_of(runtime.driver)
+        bound = node.raft.role is not Role.LEADER and process.oracle.read_leases.binds(node.node_id)
+        if bound and not elections.sticks_to_leader(node.raft):
+            broken("promises are kept", f"{node.node_id} would vote, just after it has answered a leader")
+        if runtime.driver.ticks % runtime.settings.election_ticks == 0 and not runtime.driver.outdated:
+            self._check_dialing(runtime)
+            self._check_situation(process, runtime)
+
+    def _check_dialing(self, runtime: Runtime) -> None:
+        """A voter dials all members, a learner the voters and its leader; all of them when it has had none for long."""
+        membership, own, raft = runtime.admission.membership, runtime.identity.node_id, runtime.driver.node.raft
+        lost = raft.role is not Role.LEADER and raft.leader_silence > 6 * runtime.settings.election_ticks
+        needed = membership.ids if membership.is_voter(own) or lost else membership.voters | membership.outgoing
+        if missing := needed - runtime.address_book.dialed - {own}:
+            broken("members find each other", f"{own} does not dial {sorted(missing)} of {describe(membership)}")
+
+    def _check_records(self, runtime: Runtime) -> None:
+        """As the next leader, a peer would record hellos without losing what the cluster has granted."""
+        admission, change = runtime.admission, runtime.admission.unrecorded()
+        for one in change.changes if change else ():
+            record, hello = admission.membership.members[one.node_id], admission.hello_of(one.node_id)
+            before, after = record.attributes, record.attributes if one.attributes is None else one.attributes
+            same_run = hello is not None and before.get(LEARNER) == LEAVING + hello.attributes.get(RUN, "")
+            kept = [RECOVERED, ORIGIN, *[LEARNER] * (same_run or is_permanent_learner(before))]
+            lost = [name for name in kept if before.get(name) and after.get(name) != before[name]]
+            foreign = hello is not None and record.incarnation not in ("", hello.incarnation)
+            if lost or foreign or (record.incarnation and one.incarnation):
+                broken("true records", f"{runtime.identity.node_id} would change {record} by {one}")
+
+    def _check_shutdown(self, runtime: Runtime, membership: Membership) -> None:
+        """A member that is connected to all voters would stay until it has no vote, and cannot get one."""
+        own = runtime.identity.node_id
+        others = membership.voters - {own}
+        if others and all(map(runtime.address_book.connected, others)) and not runtime.driver.founding:
+            free = not membership.is_voter(own) and LEARNER in membership.members[own].attributes
+            if demotion._needed(runtime) == free:
+                broken("graceful shutdown", f"{own} would {'wait' if free else 'stop'} in {describe(membership)}")
+
+    def _check_readiness(self, runtime: Runtime, membership: Membership) -> None:
+        """``wait_ready()`` would return only if any voter may stop."""
+        own, voters = runtime.identity.node_id, sorted(membership.voters)
+        for down in range(len(voters)) if own in voters and not membership.joint else ():
+            spare = not down or 2 * (len(voters) - down - 1) > len(voters)
+            if bool(readiness.why_unready(own, membership, voters[:down], runtime.settings)) == spare:
+                broken("ready means ready", f"wait_ready() is wrong while {down} of {len(voters)} voters are down")
+
+    def _check_situation(self, process: Process, runtime: Runtime) -> None:
+        """The facts by which a peer decides to stay, rejoin or stop are true."""
+        node, oracle, settings = node_of(runtime.driver), process.oracle, runtime.settings
+        said, timeout_s = runtime.decisions._situation(), settings.election_timeout_s
+        running_s = self._world.now - node.began_at
+        leaderless_s = min(running_s, oracle.leaderless_s(node))
+        unsettled_s = min(running_s, self._world.now - oracle.settled_at[node.incarnation])
+        exact = not (self._options.drift or self._options.clock_jumps or process.stalled_until)
+        volatile = node.volume is None or host_of(process).ephemeral
+        removal_s = (settings.memory_member_remove_after_s if volatile else settings.member_remove_after_s) or math.inf
+        wrong = {
+            "unused": said.unused != (node.raft.term == node.raft.log.last_index() == 0),
+            "has_origin": said.has_origin != bool(runtime.admission.origin),
+            "unbound": said.unbound
+            and any(record.incarnation == node.incarnation for record in node.raft.membership.members.values()),
+            "volatile": said.volatile != (node.volume is None),
+            "has_followed": said.has_followed < (oracle.leaderless_s(node) < running_s),
+            "leaderless": exact
+            and (unsettled_s < 2 * timeout_s if said.leaderless else leaderless_s > 4.5 * timeout_s),
+            "silent": exact
+            and (leaderless_s > max(removal_s, 5 * timeout_s) if not said.silent else unsettled_s < removal_s - 3.0)
+            and not runtime.admission.removed_for_silence(node.node_id),
+        }
+        if names := [name for name in wrong if wrong[name]]:
+            broken("members stay", f"{node.node_id} is wrong about {names[0]} after {leaderless_s:.1f} s: {said}")

@@ -1,0 +1,100 @@
+"""Checks of quorum recovery and of continuous backup."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from replikv.peer.membership import seeding
+from replikv.peer.membership.admission import LEARNER, ORIGIN, RECOVERED, is_permanent_learner
+from replikv.peer.membership.quorum_recovery import QuorumRecovery, Survivor
+from replikv.peer.runtime import Runtime
+from replikv.peer.snapshots.continuous import ContinuousBackup
+from replikv.raft.membership import MemberRecord
+from replikv.storage.generations import Generation, generations_in, newest_backup
+from replikv.testing.simulator.disks import BACKUPS
+from replikv.testing.simulator.oracle import Node
+from replikv.testing.simulator.process import Process
+from replikv.testing.simulator.rules.hooks import Checks, host_of, node_of
+from replikv.testing.simulator.world import broken
+
+__all__ = ["RecoveryChecks"]
+
+
+class RecoveryChecks(Checks):
+    """The checks of one run."""
+
+    in_disasters = True
+
+    def install(self) -> None:
+        """As :meth:`Checks.install`."""
+        self._survivors: dict[Runtime, list[Node]] = {}
+        self._after(QuorumRecovery, "_leaderless_s", self._counted)
+        self._before(seeding.Seeder, "_recover", self._recovers)
+        self._before(seeding, "_write", self._seeds)
+        self._before(ContinuousBackup, "_read", self._reads)
+        self._after(ContinuousBackup, "_save", self._saved)
+
+    def _counted(self, process: Process, recovery: QuorumRecovery, result: float) -> None:
+        """The time without a leader, with what earlier processes have noted, is never more than the true one."""
+        driver = recovery._runtime().driver
+        true_s = self._world.now - process.oracle.settled_at[node_of(driver).incarnation]
+        lag_s = (4 if driver.rest.scope or driver.dozing else 1.5) * driver.settings.election_timeout_s  # it may rest
+        exact = not (self._options.clock_jumps or process.stalled_until)
+        if exact and result > true_s * (1 + self._options.drift) + lag_s:
+            broken("recovery is the last resort", f"{process.name} counts {result:.1f} s of {true_s:.1f} s")
+
+    def _recovers(
+        self, process: Process, _: object, runtime: Runtime, survivors: Sequence[Survivor], *__: object
+    ) -> None:
+        names = {survivor.node_id for survivor in survivors if not survivor.rejoins} | {runtime.identity.node_id}
+        hosts = [host for host in host_of(process).site.hosts if host.node_id in names]
+        nodes = [one.nodes.get(host.node_id) for host in hosts for one in host.processes.values()]
+        self._survivors[runtime] = [node for node in nodes if node is not None]
+
+    def _seeds(
+        self,
+        process: Process,
+        runtime: Runtime,
+        _: object,
+        index: int,
+        term: int,
+        voters: set[str],
+        records: Mapping[str, MemberRecord],
+    ) -> None:
+        """The new log outranks all old ones. Survivors with data vote, and workers stay members."""
+        if (survivors := self._survivors.pop(runtime, None)) is None:
+            return
+        own, before = runtime.identity.node_id, runtime.admission.membership.members
+        members = [one for one in survivors if one.node_id in before]
+        members = [one for one in members if before[one.node_id].incarnation == one.incarnation]
+        with_data = {one.node_id for one in survivors if one.raft.log.last_index()} | {own}
+        able = {one.node_id for one in members if LEARNER not in one.driver.admission.hello().attributes} & with_data
+        settled = runtime.driver.node.raft.log.last_index() == runtime.driver.node.raft.log.applied
+        workers = {name for name, record in before.items() if is_permanent_learner(record.attributes)}
+        wrong = {
+            "its term": any(one.raft.term >= term or one.raft.log.last_index() >= index for one in survivors),
+            "its voters": own not in voters or not voters <= with_data or len(voters) > runtime.settings.voters_max,
+            "too few voters": settled and len(voters) < min(len(able), runtime.settings.voters_max),
+            "missing members": settled and not records.keys() >= workers | {one.node_id for one in members},
+            "its origin": runtime.admission.origin not in ("", records[own].attributes[ORIGIN]),
+            "no mark": RECOVERED not in records[own].attributes,
+        }
+        if names := [name for name in wrong if wrong[name]]:
+            broken("recovery keeps the newest data", f"the log that {process.name} starts is wrong by {names[0]}")
+
+    def _reads(self, process: Process, backup: ContinuousBackup, generation: Generation) -> None:
+        runtime = backup._runtime()
+        if runtime.driver.node.raft.log.last_index() and generation.origin != runtime.admission.origin:
+            broken(
+                "recovery keeps the newest data", f"{process.name} has data, and reads the backup of another cluster"
+            )
+
+    def _saved(self, process: Process, backup: ContinuousBackup, wanted: int, **_: object) -> None:
+        """When a peer is content, the cluster's newest backup is in the location."""
+        origin, wanted = backup._runtime().admission.origin, min(wanted, backup._position())
+        site = host_of(process).site
+        if wanted and backup.location.files.volume is site.backups:  # type: ignore[attr-defined]
+            generations = generations_in([path.name for path in site.backups.disk.files() if path.parent == BACKUPS])
+            newest = newest_backup(each for each in generations if each.origin == origin)
+            if newest is None or newest.position < wanted:
+                broken("recovery keeps the newest data", f"{process.name} has not backed up position {wanted}")

@@ -1,0 +1,189 @@
+"""Checks of the pure decisions, on variations of a running peer's state.
+
+A run reaches few of the combinations that these rules tell apart, so each is also asked what it would decide if a few
+facts were different. The checks state what docs/membership.md promises.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Collection, Sequence
+
+from replikv.peer.membership import lifecycle, voters
+from replikv.peer.membership.admission import EMPTY, FOR_SILENCE, FORGOTTEN, Refused
+from replikv.peer.membership.founding import Founding
+from replikv.peer.membership.lifecycle import Rejoin, Situation
+from replikv.peer.membership.setbacks import SetbackCheck
+from replikv.peer.membership.voters import Standing
+from replikv.peer.runtime import Runtime
+from replikv.raft.membership import ChangeKind
+from replikv.raft.messages import AppendEntries, AppendEntriesResponse, Heartbeat, RequestVote
+from replikv.raft.roles import Role
+from replikv.testing.simulator.process import Process
+from replikv.testing.simulator.rules.hooks import Checks
+from replikv.testing.simulator.world import broken
+from replikv.transport.base import Hello
+
+__all__ = ["VariationChecks"]
+
+
+class VariationChecks(Checks):
+    """The checks of one run."""
+
+    def install(self) -> None:
+        """As :meth:`Checks.install`."""
+        self._random = self._world.random("variations")
+        self._after(Runtime, "_follow_membership", self._vary)
+
+    def _vary(self, _: Process, runtime: Runtime, *__: object, **___: object) -> None:
+        random, situation = self._random, runtime.decisions._situation()
+        flipped = random.sample([field.name for field in dataclasses.fields(situation)], 5)
+        self._check_fate(dataclasses.replace(situation, **{name: not getattr(situation, name) for name in flipped}))
+        self._check_rollback(runtime)
+        if runtime.driver.node.raft.role is Role.LEADER:
+            standings = [self._varied(standing) for standing in runtime.driver.voter_manager.standings()]
+            self._check_appointments(standings, runtime.settings.voters_max)
+            self._check_removals(standings)
+        elif len(runtime.admission.membership.voters) >= 3:
+            self._check_first_votes(runtime)
+
+    def _check_fate(self, it: Situation) -> None:
+        recognized, cause = self._random.random() < 0.7, self._random.choice(("", FOR_SILENCE, FORGOTTEN))
+        may_join = it.addressed and (it.replaces or not it.volatile)
+        asked_to = it.removed_before or it.unused
+        while_down = not it.has_followed and (it.replaces or (it.expires and cause == FORGOTTEN))
+        removed = "rejoins" if it.silent or cause == FOR_SILENCE or (may_join and (asked_to or while_down)) else "stops"
+        if it.volatile or (it.unused and (it.replaces or it.removed_before)):
+            replaced = "rejoins"
+        elif recognized and not it.unused:
+            replaced = "outdated"
+        else:
+            replaced = "rejoins" if it.removed_before and may_join and not it.has_followed else "stops"
+        trusted = recognized or it.unused or (it.leaderless and not it.has_origin)
+        if not trusted or (it.unbound and not it.leaderless):
+            removed = replaced = "stays"
+        elif it.unbound and may_join:
+            removed = replaced = "rejoins"
+        for word, fate in {Refused.REMOVED: removed, Refused.INCARNATION: replaced, Refused.CLUSTER: "stays"}.items():
+            decision = lifecycle.judge_refusal(it, word, cause, recognized=recognized)
+            rejoins = isinstance(decision, Rejoin) and ("outdated" if decision.outdated else "rejoins")
+            if (rejoins or ("stays" if decision is None else "stops")) != fate:
+                broken("members stay", f"{it}, refused as {word} ({cause}; {recognized=}), decides {decision!r}")
+        follows = (
+            it.leaderless and not it.replaces if it.unused else recognized or (it.leaderless and not it.has_origin)
+        )
+        if (
+            lifecycle.believes_caller(it, recognized=recognized) != follows
+            or bool(lifecycle.judge_meeting(it, "")) != (it.founding and may_join)
+            or bool(lifecycle.judge_other_cluster(it, "")) != (it.alone or it.leaderless)
+        ):
+            broken("one cluster", f"{it} is wrong about a peer of another cluster ({recognized=})")
+
+    def _check_rollback(self, runtime: Runtime) -> None:
+        """The peer would notice each sign of an entry that it has acknowledged and lost, and raise no false alarm."""
+        raft = runtime.driver.node.raft
+        last, last_term = raft.log.last_entry_id()
+        own, term, check = raft.id, raft.term, SetbackCheck(raft)
+
+        def append(previous_term: int) -> AppendEntries:
+            return AppendEntries(to=own, term=term, previous_index=last, previous_term=previous_term)
+
+        answer = AppendEntriesResponse(to=own, sender=own, term=term, index=last + 1)
+        messages = (
+            (append(last_term + 1), False),
+            (Heartbeat(to=own, term=term - 1, commit=last + 1), False),
+            (Heartbeat(to=own, term=term, commit=last), False),
+            (append(last_term), False),
+            (append(last_term + 1), raft.log.committed < last),
+            (Heartbeat(to=own, term=term + self._random.randrange(2), commit=last + 1), True),
+            (answer, raft.role is Role.LEADER and own in raft.tracker.progress),
+        )
+        for message, is_evidence in messages:
+            if (check.inspect(message) is not None) != is_evidence:
+                broken("old disks do not vote", f"{own}, whose log ends at {last}, would misjudge {message}")
+
+    def _check_first_votes(self, runtime: Runtime) -> None:
+        """With ``join=``, an empty peer votes, and starts the cluster, only as ``founding.py`` argues."""
+        random, own, membership = self._random, runtime.identity.node_id, runtime.admission.membership
+        if own not in membership.voters:
+            return
+        founding, others = Founding(own, membership, 0.0, asks=True), sorted(membership.voters - {own})
+        states = {name: random.choice(("empty", "empty", "unbound", "unbound", "bound", "silent")) for name in others}
+        admitting = {name for name in others if states[name].endswith("bound") and random.random() < 0.7}
+        for name, state in states.items():
+            if state != "silent":
+                attributes, index = {EMPTY: "yes"} if state == "empty" else {}, int(state == "bound")
+                founding.note_hello(
+                    Hello(cluster_id="", node_id=name, incarnation="", bound_index=index, attributes=attributes)
+                )
+        empty, first = {name for name in others if states[name] == "empty"}, min(membership.voters)
+        request = RequestVote(
+            to=own, sender=random.choice(others), term=random.choice((1, 2)), last_index=0, last_term=0
+        )
+        request.pre_vote, founding.asked = random.random() < 0.7, founding.asked or (asked := random.random() < 0.5)
+        invited = request.pre_vote and (request.sender, request.term) == (first, 1)
+        vouched = any(states[name] == "bound" for name in admitting) or (admitting and empty | admitting == {*others})
+        if founding.accepts(request, admitting.__contains__) != bool(invited or vouched):
+            broken("lost disks do not vote", f"{own} would be wrong about {request}: {states}, admitted by {admitting}")
+        if founding.possible != (asked and own == first and empty == {*others}):
+            broken("agreed bootstrap", f"{own} would be wrong to start or to wait: {states}, {asked=}")
+
+    # -- the leader. Times are in election timeouts --------------------------------------------------------------------
+
+    def _varied(self, standing: Standing) -> Standing:
+        random = self._random
+        silent_s, ephemeral = random.choice((0, 0, 0, 0, 0, 0, 2, 4, 50)), random.random() < 0.5
+        return dataclasses.replace(
+            standing,
+            silent_s=silent_s,
+            willing=random.random() < 0.8,
+            caught_up=random.random() < 0.8,
+            ephemeral=ephemeral,
+            volatile=ephemeral,
+            gone=silent_s > 3,
+        )
+
+    def _check_appointments(self, standings: Sequence[Standing], most: int) -> None:
+        changes = voters.appoint(standings, voters_max=most, replace_after_s=30, alive_within_s=1, ephemeral_after_s=3)
+        promoted = {one.node_id for one in changes if one.kind is ChangeKind.ADD_VOTER}
+        demoted = {one.node_id for one in changes} - promoted
+        before = {one.node_id for one in standings if one.voter}
+        alive = {one.node_id for one in standings if not one.silent_s}
+        able = {one.node_id for one in standings if one.willing and one.caught_up} & alive - before
+        silent = {one.node_id for one in standings if one.voter and one.silent_s > 3}
+        pods = {one.node_id for one in standings if one.ephemeral} & silent
+        lost = pods | {one.node_id for one in standings if one.voter and one.silent_s > 30}
+        after, stayed = before - demoted | promoted, silent - demoted
+        if not _is_majority(alive, before):
+            right = not changes
+        else:
+            right = (
+                promoted <= able
+                and demoted <= silent
+                and len(promoted) == min(len(able), len(lost) + max(0, most - len(before)))
+                and len(lost & demoted) >= min(len(lost), len(promoted))
+                and (len(after) >= len(before) or len(after) % 2 == 1 or bool(pods and len(after) >= 3))
+                and len(after) >= min(len(before) - (len(before) % 2 == 0), 3)
+                and not (stayed and able <= promoted and len(after) % 2 == 0)
+                and not (stayed & pods and len(after) > 3)
+            )
+        if not right:
+            broken("voters are chosen well", f"a leader would promote {promoted} and demote {demoted} of {standings}")
+        wanted = {one.node_id for one in standings if (self._random.random() < 0.75) == one.voter}
+        working = {one.node_id for one in standings if one.caught_up} & alive
+        safe = _is_majority(working, before) and _is_majority(working, wanted) and wanted - before <= working
+        if (voters.objection(standings, wanted, alive_within_s=1) is None) != safe:
+            broken("changes keep the quorum", f"a leader would be wrong about the voters {wanted} of {standings}")
+
+    def _check_removals(self, standings: Sequence[Standing]) -> None:
+        removed = {one.node_id for one in voters.dismiss(standings, alive_within_s=1)}
+        before = {one.node_id for one in standings if one.voter}
+        has_quorum = _is_majority({one.node_id for one in standings if not one.silent_s}, before)
+        gone = [one for one in standings if one.gone and has_quorum]
+        due = {one.node_id for one in gone if not one.voter or one.volatile or len(before) > 3}
+        if not due - before <= removed <= due or len(removed & before) != min(1, len(due & before)):
+            broken("removed for a reason", f"a leader would remove {removed} of {standings}")
+
+
+def _is_majority(some: Collection[str], among: set[str]) -> bool:
+    return 2 * len(among.intersection(some)) > len(among)
