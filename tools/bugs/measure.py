@@ -4,7 +4,7 @@
 
 A file lists bugs as objects with ``name``, ``path``, the ``old`` source text, its ``new`` replacement, and what that
 ``breaks``. Each bug is put into a temporary copy of the package, which runs seeds until one fails. A bug that no seed
-detects costs some five minutes of one core. Run ``simulate --seeds 1..200`` first: the result means nothing unless the
+detects costs some six minutes of one core. Run ``simulate --seeds 1..200`` first: the result means nothing unless the
 seeds pass without a bug.
 """
 
@@ -35,7 +35,7 @@ for options in sorted(map(Options.draw, range(1, {SEEDS + 1})), key=lambda optio
 else:
     print("missed")
 """
-"""Focused seeds come first, because they are faster."""
+"""Focused seeds come first, because they find more in less time."""
 
 
 def search(bug: dict[str, str]) -> str:

@@ -132,7 +132,7 @@ def split(cluster: DrillCluster) -> None:
     world, site, random = cluster.world, cluster.site, cluster.random
     leader, voters = cluster.leader(), cluster.voters()
     partners = [host for host in cluster.up(leader) if host not in voters or len(voters) >= 5]
-    if not partners or cluster.options.remove_after_s:
+    if not partners:
         return
     pair = [leader, random.choice(partners)]
     cluster.begin(f"{pair[0].name} and {pair[1].name} are cut off")
