@@ -87,3 +87,12 @@ def test_damaged_or_missing_notes_are_ignored(directory: Path) -> None:
     shutil.rmtree(directory)
     notes.add(6, ())
     notes.close(running=())
+
+
+def test_notes_pass_to_the_next_incarnation(directory: Path) -> None:
+    notes = LeaseNotes(directory, "before")
+    notes.add(7, ())
+    notes.pass_to("after")
+    notes.add(8, ())
+
+    assert (7, 8) == LeaseNotes(directory, "after").former

@@ -17,12 +17,15 @@ from pathlib import Path
 
 import pytest
 
+from replikv.peer.lifetime import PeerLifetime
 from replikv.testing.__main__ import command_of, main
 from replikv.testing.linearizability import Operation, check, read_history
 from replikv.testing.simulator import Options, Report, Simulation, run
+from replikv.testing.simulator.drills.cluster import DrillCluster
 from replikv.testing.simulator.focuses import FOCUSES
 from replikv.testing.simulator.network import Network
 from replikv.testing.simulator.options import FAULT_GROUPS
+from replikv.testing.simulator.patching import Patch
 from replikv.testing.simulator.planted import planted
 from replikv.testing.simulator.shrinking import shrink
 from replikv.testing.simulator.simulation import EVERYTHING
@@ -31,7 +34,7 @@ from replikv.testing.watch_validation import read_streams
 from replikv.testing.watch_validation.__main__ import main as validate_files
 
 SEEDS = range(1, 9)
-"""Few, since .ci/run simulates 112 larger clusters."""
+"""Few, since .ci/run simulates 128 larger clusters."""
 LONG_SEEDS = range(1, 2001)
 SHORT = {"chaos_s": "3", "clients": "3", "think_s": "0.2", "disaster": "none", "late_starts": "0"}
 BLOCK = 2
@@ -195,7 +198,34 @@ def test_the_timer_of_a_healed_partition_does_not_end_a_later_one() -> None:
 
 
 def test_consecutive_seeds_have_every_focus() -> None:
-    assert {"none", *FOCUSES} == {Options.draw(seed).focus for seed in range(1000, 1028)}
+    assert {"none", *FOCUSES} == {Options.draw(seed).focus for seed in range(1000, 1032)}
+
+
+def test_a_drill_reports_a_wrong_outcome() -> None:
+    """A removed peer rejoins at its next start, but not if it has failed to note the removal on its disk."""
+    options = Options(seed=1, spares=0, clients=0, holders=0, watchers=0, drills=1)
+
+    def replace_leader() -> None:
+        simulation = Simulation(options)
+        with simulation.running():
+            for host in simulation.site.first:
+                host.want()
+            cluster = DrillCluster(simulation.site)
+            cluster.resize()
+            errors = cluster.watch_end(host := cluster.leader())
+            cluster.remove(host)
+            cluster.expect_removed(host, errors, 2.0)
+            cluster.start(host)
+            cluster.settle()
+
+    async def forget(_: PeerLifetime) -> None:
+        pass
+
+    replace_leader()
+    with Patch() as patch:
+        patch.set(PeerLifetime, "_abandon_storage", forget)
+        with pytest.raises(BrokenInvariantError, match=r"drills: after 12 s, n\d is not ready"):
+            replace_leader()
 
 
 def test_another_focus_draws_its_own_options() -> None:

@@ -44,6 +44,8 @@ RULES: Final = frozenset(
         *("graceful shutdowns", "reloads", "pods rolled", "simultaneous scale-downs"),
         *("outages survived: crashed", "outages survived: hung", "outages survived: partitioned"),
         *("followers that rest", "read leases extended", "machines suspended", "leases expired"),
+        *("returns: continues", "returns: rejoins", "returns: RemovedError", "returns: WrongClusterError"),
+        "returns after a forgotten removal",
         *("runs of jobs", "runs repeated", "runs recorded as cut off", "runs recorded as not begun"),
     }
 )

@@ -189,6 +189,26 @@ def test_a_learner_succeeds_a_voter_that_stops_while_another_is_down():
         assert can_write(simulation, leader, 3.0)
 
 
+def test_a_restart_frees_the_leases_of_a_peer_that_had_rejoined():
+    with machines() as (simulation, hosts):
+        leader, host, _ = start(simulation, hosts)
+        host.lose_disk()
+        assert can_write(simulation, host)
+
+        async def hold(process):
+            async with process.cluster.store.lease(60):
+                await trio.sleep_forever()
+
+        host.processes[0].spawn(hold)
+        leases = leader.node.replica.map.leases
+        simulation.advance(1.0)
+        assert 1 == len(leases)
+        host.kill()
+        host.start()
+
+        assert simulation.advance_until(lambda: not len(leases), 3.0)
+
+
 def test_a_survivor_answers_hellos_while_it_recovers_the_quorum():
     pods = {"start": "expect", "ephemeral": True, "founding_timeout_s": 0.5, "write_s": 0.02}
     with machines(**pods) as (simulation, hosts):

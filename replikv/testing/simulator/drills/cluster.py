@@ -169,7 +169,7 @@ class DrillCluster:
                 self._retire(host)
             elif (process := host.processes[0]).arguments.keys() != host.arguments().keys():
                 host.stop(process)
-                self.expect(lambda: process.over, f"{host.name} has not stopped")  # noqa: B023
+                self.expect(lambda: process.over, f"{host.name} has not stopped")
                 self.settle()
 
     def _retire(self, host: Host) -> None:
