@@ -18,7 +18,7 @@ from replikv.raft.reads import ReadState
 from replikv.storage.base import Storage
 from replikv.testing.simulator.disks import Mount
 from replikv.testing.simulator.oracle import Node, Oracle
-from replikv.testing.simulator.world import BrokenInvariantError
+from replikv.testing.simulator.world import BrokenInvariantError, broken
 
 __all__ = ["ObservedApplier", "ObservedTaker", "Observer"]
 
@@ -64,6 +64,8 @@ class Observer(Node):
     @_check
     def read_begun(self, context: int) -> None:
         """See the protocol."""
+        if self.oracle.readers.setdefault((self.node_id, context), self.run) is not self.run:
+            broken("linearizable reads", f"{self.node_id} would take a late answer to its former process for its own")
         self.oracle.core.read_asked(self.node_id, context)
 
     @_check

@@ -93,6 +93,8 @@ class Oracle:
         """Incarnation -> when it last heard from a leader, or led. Also kept after the checks have ended."""
         self.settled_at: dict[str, float] = collections.defaultdict(lambda: -math.inf)
         """The same, for a leader that it had known for some ticks. A peer may not notice a briefer one."""
+        self.readers: dict[tuple[str, int], object] = {}
+        """(node id, context of a read) -> the process that has used it."""
         self.moments = itertools.count(1)
         """The clock of the history: it counts the calls and returns of clients."""
         self.history: list[linearizability.Operation] = []

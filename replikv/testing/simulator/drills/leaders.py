@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import errno
 
+import trio
+
 from replikv.errors import LeaseExpiredError, UnavailableError
 from replikv.testing.simulator.drills.calls import Calls
 from replikv.testing.simulator.drills.cluster import LIMIT_S, DrillCluster, runtime_of
@@ -121,6 +123,9 @@ def renew_late(cluster: DrillCluster) -> None:
         with contextlib.suppress(LeaseExpiredError):
             sent = world.now
             tenures.promised(lease, await process.cluster.store.keep_alive(lease), sent)
+            while True:  # a question is no renewal
+                await process.cluster.store.time_to_live(lease)
+                await trio.sleep(ttl_s / 4)
 
     world.advance(cluster.random.choice((0.7, 1.6, 1.6)) * ttl_s)
     host.processes[0].spawn(renew)

@@ -118,6 +118,13 @@ class BeliefChecks(Checks):
             free = not membership.is_voter(own) and LEARNER in membership.members[own].attributes
             if demotion._needed(runtime) == free:
                 broken("graceful shutdown", f"{own} would {'wait' if free else 'stop'} in {describe(membership)}")
+        heirs = [one for one in sorted(membership.learners) if runtime.admission.is_promotable(one)]
+        if (
+            membership.voters == {own}
+            and any(map(runtime.address_book.connected, heirs))
+            and not demotion._needed(runtime)
+        ):
+            broken("graceful shutdown", f"the only voter {own} would stop before one of {heirs} votes")
 
     def _check_readiness(self, runtime: Runtime, membership: Membership) -> None:
         """``wait_ready()`` would return only if any voter may stop."""

@@ -36,6 +36,7 @@ class LeaderChecks(Checks):
         self._after(Driver, "_apply_membership", self._changed)
         self._before(ReadQueue, "confirmed", self._confirms)
         self._before(ReadLease, "confirm", self._confirms)
+        self._before(elections, "_request_votes", self._campaigns)
         self._after(elections, "record_vote", self._counted)
         self._before(RawNode, "report_commit", self._reported)
         self._before(LeaseMessages, "take", self._taken)
@@ -74,6 +75,14 @@ class LeaderChecks(Checks):
         answered = {node_id for node_id, known in raft.reads.acknowledged.items() if known >= position}
         if position and not is_majority(raft.membership, answered):
             broken("linearizable reads", f"{raft.id} confirms round {position}, which only {sorted(answered)} answered")
+
+    def _campaigns(self, process: Process, raft: Raft) -> None:
+        """A candidate has applied every change that it knows to be committed, and does not wait for a bootstrap."""
+        known = [index for index in process.oracle.memberships if raft.membership_index < index <= raft.log.committed]
+        if known and raft.role is Role.FOLLOWER:
+            broken("elected by a majority", f"{raft.id} campaigns before it has applied the change at {known[0]}")
+        if process.nodes[raft.id].driver.founding:
+            broken("agreed bootstrap", f"{raft.id} campaigns while it waits for the other members")
 
     def _counted(self, _: Process, raft: Raft, message: RequestVoteResponse, **__: object) -> None:
         """A voter may be the only one to know that its own removal is committed."""

@@ -92,6 +92,8 @@ class LifecycleChecks(Checks):
         if node.driver.outdated:
             return
         self._world.counts["old disks healed in place"] += 1
+        if node.raft.term <= message.term:
+            broken("old disks do not vote", f"{node.node_id} stays in a term whose leader relies on its lost entries")
         if len(sender.raft.membership.voters) != 2 and len(process.oracle.membership.voters) != 2:
             broken("old disks do not vote", f"{node.node_id} has noticed a disk rollback, and continues")
 

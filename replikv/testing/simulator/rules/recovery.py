@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from replikv.machine.envelope import unpack_commands
+from replikv.machine.replica import Replica
 from replikv.peer.membership import seeding
 from replikv.peer.membership.admission import LEARNER, ORIGIN, RECOVERED, is_permanent_learner
 from replikv.peer.membership.quorum_recovery import QuorumRecovery, Survivor
 from replikv.peer.runtime import Runtime
 from replikv.peer.snapshots.continuous import ContinuousBackup
+from replikv.raft.entries import EntryKind
 from replikv.raft.membership import MemberRecord
 from replikv.storage.generations import Generation, generations_in, newest_backup
 from replikv.testing.simulator.disks import BACKUPS
@@ -28,8 +31,11 @@ class RecoveryChecks(Checks):
     def install(self) -> None:
         """As :meth:`Checks.install`."""
         self._survivors: dict[Runtime, list[Node]] = {}
+        self._log_ends: dict[Runtime, int] = {}
         self._after(QuorumRecovery, "_leaderless_s", self._counted)
         self._before(seeding.Seeder, "_recover", self._recovers)
+        self._after(seeding, "_apply_committed", self._applied)
+        self._after(seeding.Seeder, "_newest_state", self._chosen)
         self._before(seeding, "_write", self._seeds)
         self._before(ContinuousBackup, "_read", self._reads)
         self._after(ContinuousBackup, "_save", self._saved)
@@ -50,6 +56,17 @@ class RecoveryChecks(Checks):
         hosts = [host for host in host_of(process).site.hosts if host.node_id in names]
         nodes = [one.nodes.get(host.node_id) for host in hosts for one in host.processes.values()]
         self._survivors[runtime] = [node for node in nodes if node is not None]
+
+    def _applied(self, _: Process, runtime: Runtime, **__: object) -> None:
+        log = runtime.driver.node.raft.log
+        tail = [one for one in log.slice(runtime.driver.applier.index + 1, log.last_index() + 1) if one.data]
+        commands = sum(len(unpack_commands(one.data)) for one in tail if one.kind != EntryKind.MEMBERSHIP)
+        self._log_ends[runtime] = runtime.replica.position + commands
+
+    def _chosen(self, process: Process, _: object, runtime: Runtime, result: Replica) -> None:
+        """Entries that are not known to be committed may have been acknowledged. Only a backup can refute them."""
+        if not self._options.backup and result.position != self._log_ends[runtime]:
+            broken("recovery keeps the newest data", f"{process.name} recovers without the end of its log")
 
     def _seeds(
         self,
