@@ -68,7 +68,8 @@ class AddressBook:
         self._leaderless = False
         # Node id -> its hello, for nodes that are bound at an index that this peer has not applied yet.
         self._newer: dict[str, Hello] = {}
-        # Node id -> the tick at which its link is closed. A removed member learns of its removal before that.
+        # Node id -> the ticks until its link is closed. A removed member releases its leases meanwhile. This counts
+        # down, because ``_ticks`` is stale in a quiet cluster.
         self._leaving: dict[str, int] = {}
         # Node id -> its last known address, while this peer joins again.
         self._last_known: dict[str, str] = {}
@@ -86,7 +87,7 @@ class AddressBook:
             self._disconnect(node_id)  # it was replaced, and learns that from the refusal of its next dial
         for node_id in sorted(self._recorded.keys() - membership.ids):
             del self._recorded[node_id]
-            self._leaving[node_id] = self._ticks + 2 * self._settings.election_ticks
+            self._leaving[node_id] = 2 * self._settings.election_ticks
         self._dial_needed()
 
     def admitted(self, hello: Hello, *, replaces: bool) -> None:
@@ -152,9 +153,11 @@ class AddressBook:
     def tick(self, ticks: int, leader: str, silent_ticks: int) -> None:
         """Act on the passing of a heartbeat interval. The last ``leader`` has been silent for ``silent_ticks``."""
         self._ticks = ticks
-        for node_id in [node_id for node_id, due in self._leaving.items() if due <= ticks]:
-            del self._leaving[node_id]
-            self._disconnect(node_id)
+        for node_id in list(self._leaving):
+            self._leaving[node_id] -= 1
+            if not self._leaving[node_id]:
+                del self._leaving[node_id]
+                self._disconnect(node_id)
         self._drop_known_newer()
         leaderless = silent_ticks >= LEADERLESS_TIMEOUTS * self._settings.election_ticks
         if (leader, leaderless) != (self._leader, self._leaderless):

@@ -517,7 +517,7 @@ class Admission:
             return f"{Refused.INCARNATION}: {fact}: it may join with a new incarnation, not {hello.incarnation[:8]}"
         if silent:
             return f"{Refused.REMOVED}: {fact}: {FOR_SILENCE}, and may join again"
-        if hello.bound_index and hello.node_id not in self._removed:
+        if EMPTY not in hello.attributes and hello.node_id not in self._removed:
             fact += f" ({FORGOTTEN})"
         return f"{Refused.REMOVED}: {fact}: it may join again, with an empty data_dir and join="
 

@@ -77,6 +77,7 @@ class Decisions:
 
     async def wait(self) -> Rejoin:
         """Wait until the peer has to join again. Raises the error with which it ends."""
+        self.tick()  # a peer with an outdated disk has no other, and has to count its time without a leader
         await self._decided.wait()
         if isinstance(self.decision, Rejoin):
             return self.decision

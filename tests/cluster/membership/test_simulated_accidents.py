@@ -11,6 +11,7 @@ from support.simulated import can_write, machines, start
 from support.tiers import slow
 
 from replikv import UnavailableError
+from replikv.testing.simulator.drills.cluster import DrillCluster
 from replikv.testing.simulator.network import between
 
 
@@ -207,6 +208,61 @@ def test_a_restart_frees_the_leases_of_a_peer_that_had_rejoined():
         host.start()
 
         assert simulation.advance_until(lambda: not len(leases), 3.0)
+
+
+def test_a_member_that_is_removed_from_a_quiet_cluster_frees_its_leases():
+    """The leader of a quiet cluster looks at its connections every 30 ticks. This is just before the next time."""
+    with machines(write_s=0.001, spares=1, voters_max=3) as (simulation, hosts):
+        leader, host = start(simulation, hosts)[0], hosts[-1]
+        host.errors = []
+
+        async def hold(process):
+            async with process.cluster.store.lease(60):
+                await trio.sleep_forever()
+
+        host.processes[0].spawn(hold)
+        simulation.advance(5.5)
+        assert simulation.advance_until(lambda: leader.node.driver.ticks % 30 == 27, 4.0, 0.005)
+        leader.processes[0].spawn(lambda process: process.cluster.remove_member(host.node_id))
+
+        assert simulation.advance_until(lambda: not len(leader.node.replica.map.leases), 2.0)
+
+
+def test_a_founder_rejoins_when_the_cause_of_its_removal_is_forgotten():
+    """The founders of a cluster with ``expect=`` are bound at index 0."""
+    with machines(start="expect", peers=4, remove_after_s=5.0, trailing_entries=1) as (simulation, hosts):
+        *others, host = start(simulation, hosts)
+        cluster = DrillCluster(simulation.site)
+        host.down, host.given = True, "join"
+        host.kill()
+        cluster.expect(lambda: host.node_id in simulation.oracle.removed, "it is still a member")
+        cluster.compact(others)
+        for other in others:
+            other.kill()
+        cluster.write(others[0], 1)
+        cluster.start(host)
+
+        assert can_write(simulation, host)
+
+
+def test_a_survivor_that_restarts_with_an_outdated_disk_does_not_block_recovery():
+    with machines(start="expect", ephemeral=True, founding_timeout_s=0.5, peers=4) as (simulation, hosts):
+        *victims, survivor, outdated = start(simulation, hosts)
+        simulation.oracle.closed = True
+        copy = outdated.volume.copy(outdated.random)
+        assert can_write(simulation, outdated)
+        outdated.kill()
+        outdated.insert(copy)
+        outdated.start()
+        assert simulation.advance_until(
+            lambda: outdated.processes[0].nodes and outdated.processes[0].node.driver.outdated, 2.0, 0.001
+        )
+        for host in victims:
+            host.delete(gracefully=False)
+        simulation.advance(0.5)
+        outdated.kill()
+
+        assert can_write(simulation, survivor)
 
 
 def test_a_survivor_answers_hellos_while_it_recovers_the_quorum():
