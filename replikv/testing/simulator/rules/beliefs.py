@@ -47,7 +47,7 @@ class BeliefChecks(Checks):
             self._check_start(process, runtime)
         before, self._known[runtime] = self._known.get(runtime, membership), membership
         for node_id in sorted(before.ids - membership.ids - {own}):
-            if admission.known_incarnation(node_id) == before.members[node_id].incarnation != "":
+            if node_id in admission._told or admission.hello_of(node_id):
                 broken("members are admitted", f"{own} would not let the removed {node_id} start afresh")
         self._check_dialing(runtime)
         self._check_records(runtime)
@@ -118,12 +118,9 @@ class BeliefChecks(Checks):
             free = not membership.is_voter(own) and LEARNER in membership.members[own].attributes
             if demotion._needed(runtime) == free:
                 broken("graceful shutdown", f"{own} would {'wait' if free else 'stop'} in {describe(membership)}")
-        heirs = [one for one in sorted(membership.learners) if runtime.admission.is_promotable(one)]
-        if (
-            membership.voters == {own}
-            and any(map(runtime.address_book.connected, heirs))
-            and not demotion._needed(runtime)
-        ):
+        connected = filter(runtime.address_book.connected, sorted(membership.learners))
+        heirs = list(filter(runtime.admission.is_promotable, connected))
+        if membership.voters == {own} and heirs and not demotion._needed(runtime):
             broken("graceful shutdown", f"the only voter {own} would stop before one of {heirs} votes")
 
     def _check_readiness(self, runtime: Runtime, membership: Membership) -> None:
@@ -148,7 +145,7 @@ class BeliefChecks(Checks):
             "unused": said.unused != (node.raft.term == node.raft.log.last_index() == 0),
             "has_origin": said.has_origin != bool(runtime.admission.origin),
             "unbound": said.unbound
-            and any(record.incarnation == node.incarnation for record in node.raft.membership.members.values()),
+            and any(record.incarnation == node.incarnation for record in runtime.admission.membership.members.values()),
             "volatile": said.volatile != (node.volume is None),
             "has_followed": said.has_followed < (oracle.leaderless_s(node) < running_s),
             "leaderless": exact

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from replikv.errors import RemovedError
 from replikv.peer.driver import Driver
+from replikv.peer.leaving import LeavingTime
 from replikv.peer.lifetime import PeerLifetime
 from replikv.peer.membership.admission import (
     FORGOTTEN,
@@ -32,6 +33,9 @@ class LifecycleChecks(Checks):
         """As :meth:`Checks.install`."""
         # Peer that is shutting down -> whether all other machines were ready when it began to.
         self._leaving: dict[Node, bool] = {}
+        # Process -> when the cluster last answered a block before its peer began to stop, which restarts the time.
+        self._answered_at: dict[Process, float] = {}
+        self._before(LeavingTime, "answered", self._answered)
         self._after(Decisions, "caught_up", self._caught_up)
         self._after(Rest, "wait", self._rested)
         self._after(Lease, "__init__", self._granted)
@@ -110,6 +114,10 @@ class LifecycleChecks(Checks):
         others = [other for other in host.site.hosts if other is not host and (other.wanted or other.deleted)]
         return self._options.undisturbed and len(others) >= 2 and all(other.ready for other in others)
 
+    def _answered(self, process: Process, leaving: LeavingTime) -> None:
+        if not leaving.ends_peer:
+            self._answered_at[process] = self._world.now
+
     def _leaves(self, process: Process, lifetime: PeerLifetime) -> None:
         if lifetime._caught_up and process.stopping:
             self._leaving[node_of(lifetime._driver)] = self._is_steady(process)
@@ -117,7 +125,8 @@ class LifecycleChecks(Checks):
     def _left(self, process: Process, lifetime: PeerLifetime, **_: object) -> None:
         node, membership = node_of(lifetime._driver), process.oracle.membership
         limit_s = node.driver.settings.shutdown_timeout_s / (1 - self._options.drift) + 0.3
-        if len(process.nodes) == 1 and self._world.now > max(process.stopped_at, process.stalled_until) + limit_s:
+        since = max(process.stopped_at, process.stalled_until, self._answered_at.get(process, 0.0))
+        if len(process.nodes) == 1 and self._world.now > since + limit_s:
             broken("graceful shutdown", f"{process.name} needs longer than shutdown_timeout_s")
         if node not in self._leaving or not self._options.undisturbed:
             return
