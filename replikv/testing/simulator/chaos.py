@@ -442,6 +442,8 @@ class Chaos:
         oracle.reverted(node.incarnation, node.node_id, term)
         self.world.counts["disks reverted"] += 1
         self.world.log(f"{host.name} gets an old copy of its disk")
+        if len(oracle.membership.voters) == 2:
+            host.start()  # before the leader steps down, and forgets what this disk has acknowledged
 
     # -- changes of the cluster ----------------------------------------------------------------------------------------
 
