@@ -36,6 +36,7 @@ class NoteKeeper:
             await self.claim()
             await run_in_thread(self._notes.add, lease, granted, limiter=self._limiter)
 
+    @trio.lowlevel.enable_ki_protection
     async def pass_to(self, incarnation: str) -> None:
         """As :meth:`LeaseNotes.pass_to`. The notes of a worker do not depend on its incarnation."""
         if self._notes is not None and not self._host_id and self._notes.incarnation != incarnation:

@@ -190,6 +190,7 @@ def test_a_learner_succeeds_a_voter_that_stops_while_another_is_down():
         assert can_write(simulation, leader, 3.0)
 
 
+@pytest.mark.slow
 def test_a_restart_frees_the_leases_of_a_peer_that_had_rejoined():
     with machines() as (simulation, hosts):
         leader, host, _ = start(simulation, hosts)
@@ -210,6 +211,7 @@ def test_a_restart_frees_the_leases_of_a_peer_that_had_rejoined():
         assert simulation.advance_until(lambda: not len(leases), 3.0)
 
 
+@pytest.mark.slow
 def test_a_member_that_is_removed_from_a_quiet_cluster_frees_its_leases():
     """The leader of a quiet cluster looks at its connections every 30 ticks. This is just before the next time."""
     with machines(write_s=0.001, spares=1, voters_max=3) as (simulation, hosts):
@@ -228,6 +230,7 @@ def test_a_member_that_is_removed_from_a_quiet_cluster_frees_its_leases():
         assert simulation.advance_until(lambda: not len(leader.node.replica.map.leases), 2.0)
 
 
+@pytest.mark.slow
 def test_a_founder_rejoins_when_the_cause_of_its_removal_is_forgotten():
     """The founders of a cluster with ``expect=`` are bound at index 0."""
     with machines(start="expect", peers=4, remove_after_s=5.0, trailing_entries=1) as (simulation, hosts):
@@ -245,6 +248,7 @@ def test_a_founder_rejoins_when_the_cause_of_its_removal_is_forgotten():
         assert can_write(simulation, host)
 
 
+@pytest.mark.slow
 def test_a_survivor_that_restarts_with_an_outdated_disk_does_not_block_recovery():
     with machines(start="expect", ephemeral=True, founding_timeout_s=0.5, peers=4) as (simulation, hosts):
         *victims, survivor, outdated = start(simulation, hosts)
