@@ -34,5 +34,6 @@ class Copies:
             self._ending |= leases.ending
             restored = Replica(OpaqueMachine())
             restored.restore(replica.snapshot())
-            if vars(restored.map.leases) != vars(leases):
-                broken("equal snapshots", f"a snapshot changes the leases {vars(leases)}")
+            copy = restored.map.leases
+            if (copy.table, copy.ending, copy.numbers) != (leases.table, leases.ending, leases.numbers):
+                broken("equal snapshots", f"a snapshot changes the leases {leases.table}, of which {leases.ending} end")

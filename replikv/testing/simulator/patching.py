@@ -7,7 +7,13 @@ from typing import Any, Self
 
 from replikv.errors import ConfigurationError
 
-__all__ = ["Patch"]
+__all__ = ["Patch", "compiled_module"]
+
+
+def compiled_module(owner: Any) -> str | None:
+    """Return the name of the module that is, or defines, ``owner``, if it is a compiled module of replikv."""
+    module: str = getattr(owner, "__module__", None) or owner.__name__
+    return module if module.startswith("replikv.") and not str(sys.modules[module].__file__).endswith(".py") else None
 
 
 class Patch:
@@ -21,8 +27,7 @@ class Patch:
 
         Raises ConfigurationError for a compiled module of replikv, whose code would not notice the change.
         """
-        module = getattr(owner, "__module__", None) or owner.__name__
-        if module.startswith("replikv.") and not str(sys.modules[module].__file__).endswith(".py"):
+        if module := compiled_module(owner):
             raise ConfigurationError(
                 f"{module} is compiled, and cannot be changed: use the pure Python build of replikv"
             )

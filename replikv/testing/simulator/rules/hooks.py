@@ -10,7 +10,7 @@ from typing import Any, ClassVar
 from replikv.peer.driver import Driver
 from replikv.testing.simulator.host import Host
 from replikv.testing.simulator.oracle import Node
-from replikv.testing.simulator.patching import Patch
+from replikv.testing.simulator.patching import Patch, compiled_module
 from replikv.testing.simulator.process import Process
 from replikv.testing.simulator.runs import Run
 from replikv.testing.simulator.world import World
@@ -21,7 +21,8 @@ __all__ = ["Checks", "host_of", "node_of"]
 class Checks(abc.ABC):
     """A group of checks. Each is called with the process, and then with the arguments of its method.
 
-    A check is skipped in a killed process. No peer can handle its failure.
+    A check is skipped in a killed process, and where the compiled build has no method to wrap. No peer can handle
+    its failure.
     """
 
     in_disasters: ClassVar[bool] = False
@@ -41,7 +42,8 @@ class Checks(abc.ABC):
             self._run(check, *arguments)
             return method(*arguments, **named)
 
-        method = self._patch.set(owner, name, call)
+        if not compiled_module(owner):
+            method = self._patch.set(owner, name, call)
 
     def _after(self, owner: object, name: str, check: Callable[..., object]) -> None:
         """The check also gets ``result``. For an async method, call this before :meth:`_before`."""
@@ -54,7 +56,9 @@ class Checks(abc.ABC):
             self._run(check, *arguments, result=(result := await method(*arguments, **named)))
             return result
 
-        method = self._patch.set(owner, name, call_async if inspect.iscoroutinefunction(getattr(owner, name)) else call)
+        if not compiled_module(owner):
+            is_async = inspect.iscoroutinefunction(getattr(owner, name))
+            method = self._patch.set(owner, name, call_async if is_async else call)
 
     def _run(self, check: Callable[..., object], *arguments: Any, **result: Any) -> None:
         process = Run.current
