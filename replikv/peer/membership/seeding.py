@@ -244,7 +244,7 @@ async def _apply(runtime: Runtime, commands: Sequence[bytes]) -> None:
 
 
 async def _digest(replica: Replica) -> bytes:
-    """As :meth:`Replica.digest`, in slices."""
+    """A hash of the snapshot, computed in slices."""
     digest = hashlib.sha256()
     for chunk in replica.snapshot(empty_chunks=True):
         digest.update(chunk)

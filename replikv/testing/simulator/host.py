@@ -145,8 +145,6 @@ class Host(Computer):
         """Addresses that its next start has in place of the name of the service."""
         self.errors: list[ReplikvError] | None = None
         """If a drill expects its process to end, the list for the error."""
-        self.isolated = False
-        """Whether a drill has cut it off."""
         self.emptied = False
         """Whether it has lost a disk."""
         self.misled = False

@@ -32,7 +32,7 @@ from replikv.testing.simulator.disks import Mount
 from replikv.testing.simulator.machines import Machines
 from replikv.testing.simulator.mandates import Mandates
 from replikv.testing.simulator.read_leases import ReadLeases
-from replikv.testing.simulator.strangers import check_refusals
+from replikv.testing.simulator.strangers import changes_after, check_refusals
 from replikv.testing.simulator.tenures import Tenures
 from replikv.testing.simulator.world import World, broken
 from replikv.testing.watch_validation import WatchStream
@@ -149,12 +149,8 @@ class Oracle:
         self.core.restarted(node.node_id)
         self.observe(node)
         self._check_refusals(node)
-        pending = node.image.entries(
-            max(node.image.hard_state.commit + 1, node.image.first_index()), node.image.last_index() + 1
-        )
-        self.world.counts["starts with an uncommitted membership change"] += any(
-            entry.kind == EntryKind.MEMBERSHIP for entry in pending
-        )
+        pending = changes_after(node.image, node.image.hard_state.commit)
+        self.world.counts["starts with an uncommitted membership change"] += bool(pending)
         node.committed_before = self.committed_index
 
     def _check_refusals(self, node: Node) -> None:

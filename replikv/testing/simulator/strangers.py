@@ -17,7 +17,7 @@ from replikv.raft.stable import MemoryStorage
 from replikv.testing.simulator.world import broken
 from replikv.transport.base import Hello
 
-__all__ = ["check_refusals", "foreigner"]
+__all__ = ["changes_after", "check_refusals", "foreigner"]
 
 
 def foreigner(admission: Admission, node_id: str, incarnation: str) -> Hello:
@@ -25,6 +25,12 @@ def foreigner(admission: Admission, node_id: str, incarnation: str) -> Hello:
     return dataclasses.replace(
         admission.hello(), node_id=node_id, incarnation=incarnation, attributes={ORIGIN: "other"}
     )
+
+
+def changes_after(log: MemoryStorage, index: int) -> list[MembershipChange]:
+    """Return the membership changes that a log has beyond this index."""
+    entries = log.entries(max(index + 1, log.first_index()), log.last_index() + 1)
+    return [MembershipChange.decode(entry.data) for entry in entries if entry.kind == EntryKind.MEMBERSHIP]
 
 
 def check_refusals(admission: Admission, log: MemoryStorage) -> None:
@@ -37,9 +43,8 @@ def check_refusals(admission: Admission, log: MemoryStorage) -> None:
         return reason
 
     bound = {node_id for node_id, record in members.items() if record.incarnation}
-    for entry in log.entries(max(admission.applied_index + 1, log.first_index()), log.last_index() + 1):
-        if entry.kind == EntryKind.MEMBERSHIP:
-            bound.update(one.node_id for one in MembershipChange.decode(entry.data).changes if one.incarnation)
+    for change in changes_after(log, admission.applied_index):
+        bound.update(one.node_id for one in change.changes if one.incarnation)
     for node_id in sorted(bound & members.keys() - {own.node_id}):
         empty = Hello(
             cluster_id=own.cluster_id, node_id=node_id, incarnation="new", attributes={EMPTY: "yes", ORIGIN: ""}

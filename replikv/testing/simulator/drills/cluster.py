@@ -39,6 +39,7 @@ class DrillCluster:
         self.random = site.world.random("drills")
         self.timeout_s = site.settings.election_timeout_s
         self._drill = ""
+        self._isolated: list[Host] = []
         site.operated = False
         site.first[0].joins |= len(site.first) == 1  # alone on its list, it would have no address to join at
 
@@ -70,15 +71,14 @@ class DrillCluster:
         return next(host for host in self.site.hosts if host.node is self.site.leader())
 
     def cut_off(self, host: Host) -> Callable[[], None]:
-        """Isolate a machine, also from later ones. Returns the function that reconnects it."""
-        host.isolated = True
-        reconnect = self.site.network.part(between([host], self.site.hosts), 1000.0, "drill")
+        """Isolate a machine, also from those that are added before :meth:`heal`. Returns what ends the present cut."""
+        self._isolated.append(host)
+        return self.site.network.part(between([host], self.site.hosts), 1000.0, "drill")
 
-        def end() -> None:
-            host.isolated = False
-            reconnect()
-
-        return end
+    def heal(self) -> None:
+        """End all cuts."""
+        self._isolated.clear()
+        self.site.network.heal()
 
     def call(self, host: Host, what: str, call: Callable[[Cluster], Awaitable[object]]) -> None:
         """Make a call, and repeat it until it succeeds."""
@@ -146,7 +146,7 @@ class DrillCluster:
         """Add a machine, and return it once it is ready."""
         host = next((host for host in self.site.hosts if not host.wanted), None) or self.site.add_host()
         host.learner = len(self.voters()) >= 3 and self.random.random() < 0.25
-        for other in (other for other in self.site.hosts if other.isolated):
+        for other in self._isolated:
             self.site.network.part(between([other], [host]), 1000.0, "drill")
         host.want()
         self.expect(lambda: host.ready, f"{host.name} has not joined")
@@ -180,7 +180,7 @@ class DrillCluster:
 
     def settle(self) -> None:
         """Check that the cluster heals, and that every process then gets its answers at once."""
-        self.site.network.heal()
+        self.heal()
         if not self.world.advance_until(lambda: not self._flaw(), LIMIT_S, 0.1):
             self.fail(f"after {LIMIT_S:g} s, {self._flaw()}")
         waiting, term = set(self.up()), self.leader().processes[0].node.raft.term

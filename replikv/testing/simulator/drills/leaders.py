@@ -48,7 +48,7 @@ def lose_leader(cluster: DrillCluster) -> None:
     limit_s = waits_s + (0.75 if prompt else 8) * timeout_s
     cluster.expect(lambda: site.leader() not in (None, old), "nobody else leads", limit_s)
     calls.expect_answers()
-    host.volume.hangs_until, host.isolated = world.now, False
+    host.volume.hangs_until = world.now
     host.volume.disk.heal()
     cluster.start(host)
     if random.random() < 0.6:

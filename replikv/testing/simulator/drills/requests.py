@@ -45,7 +45,7 @@ def risk_quorum(cluster: DrillCluster) -> None:
     cluster.expect(lambda: len(errors) == 2, "the requests have no answer", 3.5 * cluster.timeout_s)
     if cluster.site.oracle.membership.ids != before:
         cluster.fail("the change is refused, and made")
-    host.volume.hangs_until, host.isolated = world.now, False
+    host.volume.hangs_until = world.now
 
 
 def take_address(cluster: DrillCluster) -> None:
@@ -98,6 +98,5 @@ def stay_joint(cluster: DrillCluster) -> None:
         cluster.world.advance(1.5 * cluster.timeout_s)
         if process.node.raft.membership.joint:
             cluster.fail("the leader has not left the joint configuration")
-        others[0].isolated = False
     process.do(process.node.driver.wake)
     cluster.world.advance(0.2)

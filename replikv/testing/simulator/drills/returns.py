@@ -171,8 +171,7 @@ class Absence:
     def _return(self, expected: set[str]) -> str:
         cluster, host, world = self._cluster, self._host, self._world
         errors, starts = cluster.watch_end(host), host.starts
-        host.isolated = False
-        self._site.network.heal()
+        cluster.heal()
         cluster.start(host)
         if expected == {"rejoins"} and host.starts > starts and host.given != "directory":
             self._interrupt(errors)

@@ -18,13 +18,12 @@ from replikv.peer.membership.admission import (
 from replikv.peer.membership.gathering import VIEW, Gathering, name_age_max_s
 from replikv.peer.membership.joining import Joiner
 from replikv.peer.runtime import Runtime
-from replikv.raft.entries import EntryKind
-from replikv.raft.membership import ChangeKind, Membership, MembershipChange
+from replikv.raft.membership import ChangeKind, Membership
 from replikv.raft.messages import RequestVote
 from replikv.testing.simulator.oracle import Node
 from replikv.testing.simulator.process import Process
 from replikv.testing.simulator.rules.hooks import Checks, host_of, node_of
-from replikv.testing.simulator.strangers import foreigner
+from replikv.testing.simulator.strangers import changes_after, foreigner
 from replikv.testing.simulator.world import broken
 from replikv.transport.base import Hello
 
@@ -124,10 +123,8 @@ class AdmissionChecks(Checks):
     @staticmethod
     def _is_one_of_two(node: Node, partner: str) -> bool:
         """Whether the node and this incarnation are the only voters, and no entry in its log would change that."""
-        membership, log = node.driver.admission.membership, node.image
+        membership, changes = node.driver.admission.membership, changes_after(node.image, node.driver.applier.index)
         voters = {membership.members[node_id].incarnation for node_id in membership.voters - {node.node_id}}
-        pending = log.entries(max(node.driver.applier.index + 1, log.first_index()), log.last_index() + 1)
-        changes = [MembershipChange.decode(one.data) for one in pending if one.kind == EntryKind.MEMBERSHIP]
         promotes = any(one.kind is ChangeKind.ADD_VOTER for change in changes for one in change.changes)
         return node.node_id in membership.voters and voters == {partner} and not promotes
 

@@ -120,7 +120,8 @@ class VariationChecks(Checks):
         request = RequestVote(
             to=own, sender=random.choice(others), term=random.choice((1, 2)), last_index=0, last_term=0
         )
-        request.pre_vote, founding.asked = random.random() < 0.7, founding.asked or (asked := random.random() < 0.5)
+        request.pre_vote, asked = random.random() < 0.7, random.random() < 0.5
+        founding.asked |= asked
         invited = request.pre_vote and (request.sender, request.term) == (first, 1)
         vouched = any(states[name] == "bound" for name in admitting) or (admitting and empty | admitting == {*others})
         if founding.accepts(request, admitting.__contains__) != bool(invited or vouched):

@@ -46,8 +46,8 @@ class VoterChecks(Checks):
         self._demoted: set[Node] = set()
         # Busy leader -> the term and the time of its last attempt to move leadership.
         self._moved: dict[Node, tuple[int, float]] = {}
-        # Leader -> its term, and minus its first tick in that term.
-        self._elected: dict[Node, tuple[int, int]] = {}
+        # Leader -> its first tick in its present term.
+        self._first_ticks: dict[Node, int] = {}
         self._transferee = ""
         self._before(VoterManager, "tick", self._leader_ticks)
         self._after(VoterManager, "tick", self._leader_ticked)
@@ -65,13 +65,13 @@ class VoterChecks(Checks):
         leader = process.nodes[manager._node.raft.id]
         if self._commits.get(leader, (0,))[0] != leader.raft.term:
             self._commits[leader] = leader.raft.term, collections.deque(maxlen=leader.driver.settings.election_ticks)
+            self._first_ticks[leader] = leader.driver.ticks
         self._commits[leader][1].append(leader.raft.log.committed)
         self._checked[leader] = leader.raft.pending_membership_index
-        ticks, others = leader.driver.ticks, leader.raft.membership.ids - {leader.node_id}
-        term, since = self._elected[leader] = max(self._elected.get(leader, (0, 0)), (leader.raft.term, -ticks))
-        unheard = [node_id for node_id in others if manager.heard.get(node_id, 0) < -since]
-        if unheard and ticks + since < leader.driver.settings.election_ticks - 1 and manager.settled:
-            broken("changes keep the quorum", f"the new leader of term {term} takes {unheard} for alive")
+        since, others = self._first_ticks[leader], leader.raft.membership.ids - {leader.node_id}
+        unheard = [node_id for node_id in others if manager.heard.get(node_id, 0) < since]
+        if unheard and leader.driver.ticks - since < leader.driver.settings.election_ticks - 1 and manager.settled:
+            broken("changes keep the quorum", f"the new leader of term {leader.raft.term} takes {unheard} for alive")
 
     def _leader_ticked(self, process: Process, manager: VoterManager, *_: object, **__: object) -> None:
         leader = process.nodes[manager._node.raft.id]
