@@ -212,7 +212,8 @@ class DrillCluster:
             return "the leader has not finished a change"
         for host in hosts:
             node, record = host.processes[0].node, membership.members[host.node_id]
-            if node.raft.leader != leader.node_id or node.raft.membership != membership:
+            follows = node.raft.leader == leader.node_id and node.raft.membership == membership
+            if not follows or node.driver.applier.index < leader.raft.log.committed:
                 return f"{host.name} lags behind"
             truth = node.incarnation, host.address, not self.options.disposable
             if (record.incarnation, record.address, is_durable(record.attributes)) != truth:

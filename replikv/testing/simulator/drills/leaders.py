@@ -115,7 +115,7 @@ def renew_late(cluster: DrillCluster) -> None:
     """A renewal that arrives while the revocation waits for slow disks is not granted."""
     world, host, ttl_s = cluster.world, cluster.leader(), cluster.timeout_s / 2
     cluster.begin("a lease is renewed while it is being revoked")
-    lease, tenures = cluster.grant(host, ttl_s), cluster.site.oracle.tenures
+    lease, tenures, told = cluster.grant(host, ttl_s), cluster.site.oracle.tenures, trio.Event()
     for one in cluster.voters():
         one.volume.hang(world.now, 1.8 * ttl_s)
 
@@ -126,10 +126,12 @@ def renew_late(cluster: DrillCluster) -> None:
             while True:  # a question is no renewal
                 await process.cluster.store.time_to_live(lease)
                 await trio.sleep(ttl_s / 4)
+        told.set()
 
     world.advance(cluster.random.choice((0.7, 1.6, 1.6)) * ttl_s)
     host.processes[0].spawn(renew)
     cluster.expect(lambda: lease not in host.processes[0].node.replica.map.leases.table, "it lasts", 3 * ttl_s)
+    cluster.expect(told.is_set, "its holder has not been told", 2 * cluster.timeout_s)
 
 
 def split(cluster: DrillCluster) -> None:

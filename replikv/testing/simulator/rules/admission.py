@@ -35,8 +35,10 @@ class AdmissionChecks(Checks):
 
     def install(self) -> None:
         """As :meth:`Checks.install`."""
-        # For a process that looks for the others: address -> when it last answered.
+        # For a process that looks for the others: address -> the start of the last round in which it answered.
         self._called: dict[Gathering, dict[str, float]] = {}
+        self._round_began: dict[Gathering, float] = {}
+        self._before(Gathering, "_call_all", self._calls)
         self._after(Gathering, "_found", self._discovered)
         self._after(Runtime, "found", self._bootstrapped)
         self._after(Runtime, "note_hello", self._heard)
@@ -44,6 +46,9 @@ class AdmissionChecks(Checks):
         self._after(Connections, "admit", self._admitted)
         self._before(Driver, "receive", self._received)
         self._before(Joiner, "_choose", self._joins)
+
+    def _calls(self, _: Process, gathering: Gathering, __: Sequence[str]) -> None:
+        self._round_began[gathering] = self._world.now
 
     def _discovered(
         self, process: Process, gathering: Gathering, hellos: Sequence[Hello], silent: Sequence[str], result: object
@@ -58,7 +63,7 @@ class AdmissionChecks(Checks):
         self._world.counts["bootstraps delayed by a silent address"] += first and enough and bool(silent)
         called = self._called.setdefault(gathering, {})
         recent = {address for address, at in called.items() if self._world.now < at + self._options.name_age_s}
-        called |= {hello.address: self._world.now for hello in hellos}
+        called |= {hello.address: self._round_began[gathering] for hello in hellos}
         if not (silent or self._options.clock_jumps) and (dropped := recent - {hello.address for hello in hellos}):
             broken("agreed bootstrap", f"the view of {process.name} loses {min(dropped)} to a stale answer")
         if isinstance(result, Membership) and len(result.voters) != min(
