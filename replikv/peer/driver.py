@@ -11,6 +11,7 @@ about seven such turns on three peers, and each of them would need another round
 
 from __future__ import annotations
 
+import math
 import random
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
@@ -144,8 +145,8 @@ class Driver:
         """Whether to take a snapshot as soon as possible, even if none is due."""
         self.ended = False
         """Whether the driver has ended: there are no more turns."""
-        self.has_followed = False
-        """Whether this peer has known a leader since it was started."""
+        self.leader_found_at = -math.inf
+        """When this peer last learned of a new leader, which may be gone again by the next tick."""
         self.founding = False
         """Whether this peer has no data and waits for the start of a new cluster, without elections (founding.py)."""
         self.accepts: Callable[[Message], bool] = lambda _: True
@@ -239,6 +240,11 @@ class Driver:
         """Something has happened that the next ticks may have to act on."""
         self._stirred_ticks, self._stirred_index = self.ticks, self.applier.index
         self._woken.set()
+
+    @property
+    def has_followed(self) -> bool:
+        """Whether this peer has known a leader since it was started."""
+        return self.leader_found_at > -math.inf
 
     @property
     def calm(self) -> bool:
@@ -537,7 +543,7 @@ class Driver:
             self._log.info("leader changed", leader=raft.leader, term=raft.term)
         self._role, self._stirred_ticks = raft.role, self.ticks
         if raft.leader != NO_NODE:
-            self.has_followed = True
+            self.leader_found_at = trio.current_time()
             if raft.term != self._led_term:
                 self._led_term = raft.term
                 self.leader_changes += 1

@@ -110,7 +110,9 @@ class Decisions:
     @property
     def leaderless_s(self) -> float:
         """The time since this runtime last had a leader, or since it started."""
-        return 0.0 if self._led_at is None else trio.current_time() - self._led_at
+        if self._led_at is None:
+            return 0.0
+        return trio.current_time() - max(self._led_at, self._runtime.driver.leader_found_at)
 
     def _situation(self) -> Situation:
         runtime, settings, leaderless_s = self._runtime, self._runtime.settings, self.leaderless_s

@@ -11,6 +11,7 @@ from support.simulated import can_write, machines, start
 from support.tiers import slow
 
 from replikv import UnavailableError
+from replikv.peer.membership.admission import STRANDED
 from replikv.testing.simulator.drills.cluster import DrillCluster
 from replikv.testing.simulator.network import between
 
@@ -285,3 +286,22 @@ def test_a_survivor_answers_hellos_while_it_recovers_the_quorum():
         survivor.processes[0].spawn(greet)
         assert can_write(simulation, survivor)
         assert (1, 1) == (simulation.counts["quorum recoveries"], survivor.starts)
+
+
+@pytest.mark.slow
+def test_a_peer_is_not_stranded_from_the_moment_it_has_a_leader():
+    """That leader may add a member, and be gone again before this peer's next tick."""
+    with machines(start="expect", ephemeral=True, founding_timeout_s=0.5) as (simulation, hosts):
+        *_, host = start(simulation, hosts)
+        process, reconnect = host.processes[0], cut_off(simulation, host)
+
+        def is_stranded():
+            hellos = []
+            process.do(lambda: hellos.append(process.cluster._peer.connections.hello()))
+            return STRANDED in hellos[0].attributes
+
+        assert simulation.advance_until(is_stranded, 5.0)
+        reconnect()
+        assert simulation.advance_until(lambda: host.node.raft.leader, 5.0, 0.0005)
+
+        assert not is_stranded()

@@ -112,12 +112,11 @@ class AdmissionChecks(Checks):
         commit = said.get(REJOINS, "").partition(" ")[0]
         settings, leaderless_s = node.driver.settings, process.oracle.leaderless_s(node)
         stranded_s = (name_age_max_s(settings) - settings.election_timeout_s) / (1 + self._options.drift)
-        just_led = leaderless_s < 3 * settings.heartbeat_interval_s  # it notices a new leader at its next tick
         wrong = {
             EMPTY: (EMPTY in said) != (node.raft.term == log.last_index() == 0),
             PARTNER: PARTNER in said and (membership.joint or not self._is_one_of_two(node, said[PARTNER])),
             REJOINS: commit.isdecimal() and int(commit) > log.committed,
-            STRANDED: STRANDED in said and leaderless_s < stranded_s and not (just_led or self._options.clock_jumps),
+            STRANDED: STRANDED in said and leaderless_s < stranded_s and not self._options.clock_jumps,
         }
         record = membership.members.get(node.node_id)
         if record and record.incarnation == node.incarnation and result.bound_index != record.bound_index:
