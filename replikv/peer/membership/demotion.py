@@ -94,12 +94,16 @@ def _handing_over(runtime: Runtime) -> bool:
     return not runtime.admission.membership.is_voter(runtime.identity.node_id) and bool(_others(runtime))
 
 
+def _reaches_quorum(runtime: Runtime) -> bool:
+    """A leader stands for its quorum: just after a promotion, the connections to new voters are not up yet."""
+    node_id, voters, others = runtime.identity.node_id, runtime.admission.membership.voters, _others(runtime)
+    return runtime.driver.node.raft.leader in others or len(others) + (node_id in voters) > len(voters) // 2
+
+
 def _needed(runtime: Runtime) -> bool:
-    """Whether this peer votes or may yet be promoted, and is connected to a quorum that could change that."""
+    """Whether this peer votes or may yet be promoted, and reaches a quorum that could change that."""
     node_id, membership = runtime.identity.node_id, runtime.admission.membership
-    if runtime.driver.founding or node_id not in membership.members:
-        return False
-    if len(_others(runtime)) + (node_id in membership.voters) <= len(membership.voters) // 2:
+    if runtime.driver.founding or node_id not in membership.members or not _reaches_quorum(runtime):
         return False
     if not membership.is_voter(node_id):
         return LEARNER not in membership.members[node_id].attributes

@@ -305,3 +305,21 @@ def test_a_peer_is_not_stranded_from_the_moment_it_has_a_leader():
         assert simulation.advance_until(lambda: host.node.raft.leader, 5.0, 0.0005)
 
         assert not is_stranded()
+
+
+@pytest.mark.slow
+def test_a_voter_that_stops_just_after_its_promotion_gives_up_its_vote():
+    """Learners are not connected to each other, so it has yet to reach those that were promoted with it."""
+    with machines(in_memory=True, peers=1, spares=3, voters_max=5, delay_s=0.01) as (simulation, (first, *others)):
+        start(simulation, [first])
+        for host in others:
+            host.learner = True
+        start(simulation, others)
+        host, names = others[0], [other.node_id for other in others]
+        first.processes[0].spawn(lambda process: process.cluster.change_members(promote=names))
+        assert simulation.advance_until(lambda: host.node.raft.membership.is_voter(host.node_id), 2.0, 0.001)
+        host.down = True
+        host.stop(host.processes[0])
+
+        assert simulation.advance_until(lambda: not host.processes, 3.0)
+        assert not simulation.oracle.membership.is_voter(host.node_id)
