@@ -13,6 +13,7 @@ from typing import Final
 import trio
 
 from replikv.errors import ConfigurationError, LeaseExpiredError, OutcomeUnknownError, UnavailableError
+from replikv.machine.record import mod_revision_of
 from replikv.peer.membership.gathering import name_age_max_s
 from replikv.raft.errors import InvalidChangeError, ProposalDroppedError
 from replikv.raft.membership import ChangeKind, MemberChange, MembershipChange, Transition
@@ -328,7 +329,8 @@ class Recoveries(Disasters):
                 broken("recovery keeps the newest data", f"{process.name} has the data of another cluster")
             if renumbered and keyspace.revision < issued + 1_000_000:
                 broken("tokens grow", f"{process.name} continues at revision {keyspace.revision}, after {issued}")
-            if renumbered and keyspace.get_value("held") is not None:
+            held = keyspace.get("held")  # a grant that was waiting for a leader may succeed after the recovery
+            if renumbered and held is not None and mod_revision_of(held) < issued + 1_000_000:
                 broken("ended leases are over", f"{process.name} has a key of a lease from before the recovery")
 
 

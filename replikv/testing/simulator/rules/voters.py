@@ -168,8 +168,10 @@ class VoterChecks(Checks):
             return
         after, before = self._proposal(leader)[1], leader.raft.membership
         named = {change.node_id for change in request.changes}
+        running = {node.node_id for node in process.oracle.running()}
         for node_id in sorted(before.ids - after.ids - named):
-            if (not self._options.disposable and "." not in node_id) or _silent_s(leader, node_id) == 0:
+            answers = node_id in running and _silent_s(leader, node_id) == 0
+            if answers or (not self._options.disposable and "." not in node_id):
                 broken("removed for a reason", f"{node_id} is removed for the address that {min(named)} has")
         self._check_promotions(process, leader, after.voters - before.voters - named)
         if len(after.voters) < min(len(before.voters), leader.driver.settings.voters_max):
