@@ -100,13 +100,13 @@ class AddressBook:
         if replaces:
             self._disconnect(node_id)
         if node_id not in self._admission.membership.ids:
-            self.dial_newer(hello)
+            self._dial_newer(hello)
             return
         address = hello.address or self._recorded.get(node_id, "")
         if address:
             self._dial(node_id, address)
 
-    def dial_newer(self, hello: Hello) -> None:
+    def _dial_newer(self, hello: Hello) -> None:
         """Dial a node that, by its hello, became a member after the end of our log. It may be the leader, and the
         members that this peer knows may all be gone.
         """
@@ -126,11 +126,10 @@ class AddressBook:
         ):
             self._dial(moved.node_id, moved.address)
 
-    def answered(self, hello: Hello) -> None:
-        """Dial a member that has answered at an address from the arguments of this peer."""
-        if hello.node_id not in self._recorded:
-            self.dial_newer(hello)
-        elif hello.address:
+    def found(self, hello: Hello) -> None:
+        """Dial a member that has answered at one of this peer's given addresses, or has dialed and refused it."""
+        self._dial_newer(hello)
+        if hello.address:
             self.moved(Moved(hello.node_id, hello.incarnation, hello.address))
 
     def disconnect_all(self) -> None:

@@ -169,7 +169,7 @@ class Decisions:
             and admission.other_cluster(hello) is None
             and lifecycle.believes_caller(self._situation(), recognized=admission.recognizes(hello))
         ):
-            runtime.address_book.dial_newer(hello)
+            runtime.address_book.found(hello)
 
     @property
     def ends_by_removal(self) -> bool:
@@ -235,7 +235,7 @@ class Decisions:
             return
         if runtime.admission.other_cluster(hello) is None:
             runtime.note_hello(hello)
-            runtime.address_book.answered(hello)
+            runtime.address_book.found(hello)
         elif self._has_begun(hello):
             self._decide(lifecycle.judge_meeting(self._situation(), f"{hello.node_id} at {address}"))
         elif runtime.driver.founding and (theirs := hello.attributes.get(NAME, "")) != name:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
+import sys
 
 import pytest
 import trio
@@ -323,3 +324,28 @@ def test_a_voter_that_stops_just_after_its_promotion_gives_up_its_vote():
 
         assert simulation.advance_until(lambda: not host.processes, 3.0)
         assert not simulation.oracle.membership.is_voter(host.node_id)
+
+
+@pytest.mark.slow
+def test_an_earlier_disk_heals_although_the_others_have_moved():
+    """It has only its directory, with their old addresses. They dial it, and refuse it."""
+    with machines() as (simulation, hosts):
+        *others, host = start(simulation, hosts)
+        former, incarnation = host.volume.copy(host.random), host.node.incarnation
+        host.lose_disk()
+        assert can_write(simulation, host)
+        assert simulation.recover()
+        host.down, host.given = True, "directory"
+        host.kill()
+        simulation.oracle.lost.add(host.volume.incarnation)
+        host.insert(former)
+        simulation.oracle.reverted(incarnation, host.node_id, sys.maxsize)
+        for other in others:
+            other.kill()
+            other.move()
+        simulation.site.publish()
+        assert can_write(simulation, others[0])
+        host.down = False
+        host.start()
+
+        assert can_write(simulation, host)

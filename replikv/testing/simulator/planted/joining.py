@@ -48,7 +48,7 @@ def send_a_newcomer_any_snapshot(patch: Patch) -> None:
 @bug()
 def dial_only_recorded_addresses(patch: Patch) -> None:
     """Members that have all moved do not find each other by their arguments."""
-    patch.set(AddressBook, "answered", lambda self, hello: None)
+    patch.set(AddressBook, "found", lambda self, hello: None)
 
 
 @bug()
