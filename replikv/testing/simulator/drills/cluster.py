@@ -167,7 +167,7 @@ class DrillCluster:
         for host in self.up():
             if host.learner:
                 self._retire(host)
-            elif (process := host.processes[0]).arguments.keys() != host.arguments().keys():
+            elif (process := host.processes[0]).arguments != host.arguments():
                 host.stop(process)
                 self.expect(lambda: process.over, f"{host.name} has not stopped")
                 self.settle()
