@@ -31,19 +31,21 @@ class Rest:
         self._settings = settings
         self.scope: trio.CancelScope | None = None
         """Cancelled to end the present rest; None without one."""
-        self._heard_at = self._ends_at = self._patience_s = 0.0
+        self.heard_at = -math.inf
+        """When the last rest began, or the leader last sent a message during it."""
+        self._ends_at = self._patience_s = 0.0
 
     def heard(self) -> None:
         """The leader has sent a message during a rest."""
         assert self.scope is not None
-        self._heard_at = now = trio.current_time()
+        self.heard_at = now = trio.current_time()
         self.scope.deadline = now if now >= self._ends_at else now + self._patience_s
 
     async def wait(self, *, votes: bool, silent_ticks: int) -> tuple[int, float]:
         """Rest, just after a tick. Returns the number of ticks to make up for, and the time of the next one."""
         settings, tick_s = self._settings, self._settings.heartbeat_interval_s
         patience = (resting_voter_ticks if votes else resting_learner_ticks)(settings.election_ticks) + SLACK_TICKS
-        self._heard_at = now = trio.current_time()
+        self.heard_at = now = trio.current_time()
         if not silent_ticks < patience < settings.election_ticks:
             return 0, now + tick_s
         self._patience_s, self._ends_at = patience * tick_s, now + REST_TIMEOUTS * settings.election_timeout_s
@@ -52,7 +54,7 @@ class Rest:
                 await trio.sleep_forever()
         finally:
             self.scope = None
-        ticks = math.floor((trio.current_time() - self._heard_at) / tick_s)
+        ticks = math.floor((trio.current_time() - self.heard_at) / tick_s)
         if ticks > patience:  # the process could not run: as in Driver.tick, that time does not count
-            return 0, self._heard_at + (patience - SLACK_TICKS) * tick_s
-        return ticks, self._heard_at + (ticks + 1) * tick_s
+            return 0, self.heard_at + (patience - SLACK_TICKS) * tick_s
+        return ticks, self.heard_at + (ticks + 1) * tick_s

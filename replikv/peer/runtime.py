@@ -314,16 +314,15 @@ class Runtime:
                 self.tick_due = math.inf
                 votes = raft.membership.is_voter(raft.id)
                 ticks, self.tick_due = await driver.rest.wait(votes=votes, silent_ticks=raft.leader_silence + 1)
-                self.decisions.tick()
                 driver.make_up(ticks)
             await trio.sleep_until(self.tick_due)
             driver.tick()
+            self.decisions.tick()
             if not driver.dozing or trio.current_time() > self.tick_due + settings.heartbeat_interval_s:
                 self._look_around()
 
     def _look_around(self) -> None:
         driver, raft = self.driver, self.driver.node.raft
-        self.decisions.tick()
         self.address_book.tick(driver.ticks, raft.leader, 0 if raft.role is Role.LEADER else raft.leader_silence)
         self.address_book.dial_senders(driver.voter_manager.heard)
         self.found()

@@ -112,7 +112,8 @@ class Decisions:
         """The time since this runtime last had a leader, or since it started."""
         if self._led_at is None:
             return 0.0
-        return trio.current_time() - max(self._led_at, self._runtime.driver.leader_found_at)
+        driver = self._runtime.driver
+        return trio.current_time() - max(self._led_at, driver.leader_found_at, driver.rest.heard_at)
 
     def _situation(self) -> Situation:
         runtime, settings, leaderless_s = self._runtime, self._runtime.settings, self.leaderless_s

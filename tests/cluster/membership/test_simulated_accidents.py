@@ -21,6 +21,12 @@ def has_heard(host, other):
     return host.node is not None and host.node.driver.admission.hello_of(other.node_id) is not None
 
 
+def is_stranded(host):
+    process, hellos = host.processes[0], []
+    process.do(lambda: hellos.append(process.cluster._peer.connections.hello()))
+    return STRANDED in hellos[0].attributes
+
+
 def cut_off(simulation, *hosts):
     """Returns the function that reconnects them."""
     return simulation.site.network.part(between(hosts, simulation.site.hosts), math.inf, "test")
@@ -294,18 +300,12 @@ def test_a_peer_is_not_stranded_from_the_moment_it_has_a_leader():
     """That leader may add a member, and be gone again before this peer's next tick."""
     with machines(start="expect", ephemeral=True, founding_timeout_s=0.5) as (simulation, hosts):
         *_, host = start(simulation, hosts)
-        process, reconnect = host.processes[0], cut_off(simulation, host)
-
-        def is_stranded():
-            hellos = []
-            process.do(lambda: hellos.append(process.cluster._peer.connections.hello()))
-            return STRANDED in hellos[0].attributes
-
-        assert simulation.advance_until(is_stranded, 5.0)
+        reconnect = cut_off(simulation, host)
+        assert simulation.advance_until(lambda: is_stranded(host), 5.0)
         reconnect()
         assert simulation.advance_until(lambda: host.node.raft.leader, 5.0, 0.0005)
 
-        assert not is_stranded()
+        assert not is_stranded(host)
 
 
 @pytest.mark.slow
@@ -349,3 +349,12 @@ def test_an_earlier_disk_heals_although_the_others_have_moved():
         host.start()
 
         assert can_write(simulation, host)
+
+
+@pytest.mark.slow
+def test_no_peer_of_a_quiet_cluster_is_stranded():
+    """They skip most of the work of their ticks, for longer than this cluster waits before a recovery."""
+    with machines(start="expect", ephemeral=True, founding_timeout_s=0.5) as (simulation, hosts):
+        start(simulation, hosts)
+
+        assert not simulation.advance_until(lambda: any(map(is_stranded, hosts)), 10.0, 0.1)

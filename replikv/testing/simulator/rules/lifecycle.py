@@ -56,7 +56,7 @@ class LifecycleChecks(Checks):
 
     def _rested(self, process: Process, rest: Rest, **_: object) -> None:
         """A quiescent follower wakes before an election timeout has passed without a message from its leader."""
-        silent_s = process.current_time() - rest._heard_at
+        silent_s = process.current_time() - rest.heard_at
         self._world.counts["followers that rest"] += silent_s > 0
         paused = process.stalled_until > self._world.now - silent_s - 1 or self._options.clock_jumps
         if silent_s > rest._settings.election_timeout_s and not paused:

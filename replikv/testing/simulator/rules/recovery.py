@@ -44,7 +44,7 @@ class RecoveryChecks(Checks):
         """The time without a leader, with what earlier processes have noted, is never more than the true one."""
         driver = recovery._runtime().driver
         true_s = self._world.now - process.oracle.settled_at[node_of(driver).incarnation]
-        lag_s = (4 if driver.rest.scope or driver.dozing else 1.5) * driver.settings.election_timeout_s  # it may rest
+        lag_s = 1.5 * driver.settings.election_timeout_s
         exact = not (self._options.clock_jumps or process.stalled_until)
         if exact and result > true_s * (1 + self._options.drift) + lag_s:
             broken("recovery is the last resort", f"{process.name} counts {result:.1f} s of {true_s:.1f} s")
