@@ -65,7 +65,9 @@ class Disasters:
         if options.in_memory or slow or original.volume.flipped:
             return False
         self._world.advance(2 * site.settings.election_timeout_s)  # its newest address is on its disk by then
-        if self._random.random() < 0.5:  # it cannot reach anybody at first, and then only the original
+        # The copy of the only voter would record its own address meanwhile, as if that voter had moved.
+        alone = any(process.node.raft.membership.voters == {original.node_id} for process in site.processes())
+        if self._random.random() < 0.5 and not alone:  # it cannot reach anybody at first, and then only the original
             links = [link for host in site.hosts for link in (("n0", host.name), (host.name, "n0"))]
             site.network.part([link for link in links if original.name not in link], 10.0, "copy")
             site.network.part(links, 2 * site.settings.election_timeout_s, "copy")
