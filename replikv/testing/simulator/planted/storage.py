@@ -47,7 +47,7 @@ def skip_a_directory_sync(patch: Patch) -> None:
     patch.set(SimulatedDisk, "sync_directory", lambda self, path: None)
 
 
-@bug()
+@bug(SMALL, failing_syncs=1, seeds=30)
 @replaces(Wal, "write")
 def retry_a_failed_sync(right: Right, self: Wal, writes: Any) -> None:
     """After a failed sync the write is repeated, as if nothing was lost (fsyncgate)."""

@@ -66,7 +66,7 @@ def resume_a_transfer_after_the_next_chunk(right: Right, frame: bytes) -> int:
     return (had := right(frame)) + bool(had)
 
 
-@bug()
+@bug(LAGGING, slow_transfers=1, loss=0.2, seeds=40)
 @replaces(SnapshotReceiver, "_take")
 def resume_a_transfer_with_another_snapshot(right: Right, self: SnapshotReceiver, offer: Any, transfer: Any) -> Any:
     """A receiver continues a partial snapshot with the chunks of a newer one."""
