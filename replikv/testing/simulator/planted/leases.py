@@ -19,8 +19,8 @@ def end_leases_with_their_leader(right: Right, self: LeaseServer, now: float) ->
     known = self._newest
     right(self, now)
     if not known:
-        for lease in self._deadlines:
-            self._set(lease, now)
+        self._deadlines = dict.fromkeys(self._deadlines, now)
+        self._rebuild(now, grant_again=False)
 
 
 @bug()

@@ -67,8 +67,8 @@ def delete_segments_before_the_snapshot_is_durable(right: Right, self: Driver) -
     """The log is compacted when a snapshot begins, not when it is durable (canonical/raft#199)."""
     busy = self.taker.busy
     right(self)
-    if self.taker.busy and not busy:
-        self._storage._wal.release(self.applier.index)  # type: ignore[attr-defined]
+    if self.taker.busy and not busy and isinstance(self._storage, DiskStorage):
+        self._storage._wal.release(self.applier.index)  # type: ignore[union-attr]
 
 
 @bug()
