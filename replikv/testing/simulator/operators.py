@@ -97,10 +97,16 @@ class Operator:
                 and record.incarnation in site.oracle.lost
             ):
                 self.request([], [host.node_id])
-            # No protocol helps a removed peer whose addresses are all out of date. It must say so, and gets new ones.
+            # No protocol helps a peer that nobody dials, and whose addresses are all out of date. It must say so, and
+            # gets new ones.
             reachable = {site.service, *(member.address for member in membership.members.values())}
-            if self.world.calm and not record and host.listed.isdisjoint(reachable) and host.complaints():
-                self.world.counts["removed peers that reach no member"] += 1
+            known = host.listed
+            if record and host.node:
+                members = host.node.raft.membership.members
+                known = known | {members[node_id].address for node_id in members.keys() - {host.node_id}}
+            dialed = record and (record.address == host.address or not host.node)
+            if self.world.calm and not dialed and known.isdisjoint(reachable) and host.complaints():
+                self.world.counts["peers that reach no member"] += 1
                 host.kill()
 
     def request(self, promote: list[str], remove: list[str]) -> None:
