@@ -112,6 +112,7 @@ class Shop:
     discount: int = 0
 
 
+@pytest.mark.slow
 def test_workers_read_without_a_majority_and_go_on_with_one(monkeypatch):
     """Changes are refused meanwhile. A subscription from that time misses nothing."""
     monkeypatch.setenv("REPLIKV_MEMBERS", "a=a:1, b=b:1, c=c:1")

@@ -96,6 +96,7 @@ async def test_a_cancelled_wait_leaves_nothing_behind(autojump_clock: trio.abc.C
         await wait()
 
 
+@pytest.mark.slow
 async def test_cancelled_waiters_are_forgotten(autojump_clock: trio.abc.Clock) -> None:
     """Thousands of cancelled calls do not accumulate in the peer."""
     async with running() as peers:

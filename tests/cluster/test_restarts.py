@@ -187,6 +187,7 @@ async def test_a_cluster_of_one_starts_without_room(monkeypatch: pytest.MonkeyPa
             await cluster.store.put("key", 2)
 
 
+@pytest.mark.slow
 async def test_a_long_replay_reports_progress_and_does_not_block_the_loop(tmp_path: Path) -> None:
     """The log reports the progress after a second, and the doctor at any time. Other tasks run meanwhile."""
     async with Cluster("a", data_dir=tmp_path, machine=Sum()) as cluster, trio.open_nursery() as nursery:

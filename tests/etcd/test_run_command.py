@@ -36,6 +36,7 @@ async def client(address):
         yield connected
 
 
+@pytest.mark.slow
 def test_a_directory_is_enough(tmp_path):
     """A single peer is ready after its first line, and has its data again after a restart. A file may name it."""
     with running_peer("--data-dir", tmp_path / "data") as (node_id, address):

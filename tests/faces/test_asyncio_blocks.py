@@ -224,6 +224,7 @@ def test_a_block_may_be_left_in_another_task() -> None:
     run(main)
 
 
+@pytest.mark.slow
 def test_a_peer_without_its_cluster_gives_up_its_lock() -> None:
     """A holder that is cut off is cancelled before another process gets the lock."""
 

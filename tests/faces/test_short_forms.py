@@ -57,6 +57,7 @@ def test_lead_on_threads_ignores_the_result_of_a_function_that_has_lost():
         assert cluster.lock("job").locked()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("face", [aio, blocking])
 def test_a_failure_in_a_lifespan_stops_the_server(face, tmp_path):
     """The server handles SIGTERM, and then leaves the lifespan, which raises the error."""

@@ -53,6 +53,7 @@ def blocks_of(cluster, recipes):
     ]
 
 
+@pytest.mark.slow
 def test_a_thread_sees_the_loss_of_each_kind_of_block():
     """``lost`` is set when the time of the lease is up, the block raises, and an unfinished item stays in its queue."""
     with blocking.Cluster("a") as cluster:
@@ -135,6 +136,7 @@ def check_probes(cluster):
     assert {"key": 1} == dict(cluster.store.items())
 
 
+@pytest.mark.slow
 def test_time_limits_and_probes_hold_on_threads():
     """A call that was refused as not applied is never applied, and a watch loses nothing."""
     with blocking.Cluster("a", settings=SETTINGS) as cluster:

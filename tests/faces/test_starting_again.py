@@ -88,6 +88,7 @@ def test_a_cluster_of_asyncio_serves_several_loops(tmp_path):
     assert [1, 2, 3, 4, 5] == counts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [DataDirInUseError, AddressError])
 def test_the_error_in_a_notebook_explains_how_to_end_the_earlier_cluster(tmp_path, error):
     """The error also names the remedy for several workers."""

@@ -39,6 +39,7 @@ def traced_bytes() -> int:
     return tracemalloc.get_traced_memory()[0]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("traced")
 def test_keys_and_changes_use_the_documented_memory() -> None:
     """A key takes its characters, its value and KEY_BYTES at most, and a retained change CHANGE_BYTES more. They take

@@ -255,6 +255,7 @@ async def test_a_command_with_an_issued_token_holds_the_mark_past_its_deadline(p
     assert 1 == peer.counted.times[b"1"]
 
 
+@pytest.mark.slow
 async def test_abandoned_commands_never_block_the_window(peer: Peer) -> None:
     """Thousands of callers that left: the bound on what is remembered of them lets the others go on."""
     for number in range(2 * WINDOW):

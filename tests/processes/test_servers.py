@@ -192,6 +192,7 @@ with Cluster("a", address=sys.argv[1], data_dir="state", workers=True) as cluste
 """
 
 
+@pytest.mark.slow
 def test_a_new_worker_revokes_the_leases_of_a_killed_one(tmp_path: Path) -> None:
     """It does not wait for the end of the lease: nobody else can have the place."""
     address = f"{HOST}:{ports_in_a_row(3)}"

@@ -29,7 +29,7 @@ async def read_line(process: trio.Process) -> str:
     return line.decode()
 
 
-@pytest.mark.sampled(every=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 async def test_a_terminated_service_is_unlisted(number: signal.Signals, tmp_path: Path) -> None:
     """It ends with exit code 0 and without an error, and the others have removed its address by then."""

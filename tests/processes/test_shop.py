@@ -85,11 +85,8 @@ def wait_for_both_workers(port, discount):
             workers.add(pid)
 
 
-@pytest.mark.parametrize(
-    "server",
-    [UVICORN, pytest.param(PRELOADED, marks=pytest.mark.slow), pytest.param(GUNICORN, marks=pytest.mark.slow)],
-    ids=["uvicorn", "preload", "gunicorn"],
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("server", [UVICORN, PRELOADED, GUNICORN], ids=["uvicorn", "preload", "gunicorn"])
 def test_all_workers_see_a_setting_and_one_runs_the_job(tmp_path, server):
     """Nothing is configured. A value that the class refuses is refused by the shell."""
     with serving(tmp_path, server) as port:

@@ -64,6 +64,7 @@ async def test_leaders_never_overlap_under_kills_and_pauses(tmp_path: Path, roun
         assert {} == await group["a"].call("items")
 
 
+@pytest.mark.slow
 async def test_a_write_of_a_deposed_leader_is_refused(tmp_path: Path) -> None:
     """The process was stopped in its body until another one had led. Its token is too small, and its block ends at its
     next checkpoint."""

@@ -109,6 +109,7 @@ def test_all_invariants_hold_for_many_seeds() -> None:
     assert {} == {name: counts[name] for name, enough in ENOUGH.items() if counts[name] < enough}
 
 
+@pytest.mark.slow
 def test_the_same_seed_gives_the_same_run() -> None:
     """Two runs of a seed have the same transcript, and another seed has another one."""
     one, again, other = (run(Options.draw(seed).with_values(SHORT), transcript=True) for seed in (3, 3, 4))

@@ -87,6 +87,7 @@ def test_traces_of_runs_are_accepted(first_seed: int) -> None:
     pytest.fail("no run has had all events")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [3, 4])
 def test_partial_traces_of_other_runs_are_accepted(seed: int) -> None:
     """The trace ends before the first restart, snapshot, pre-vote or joint change, and is valid up to there."""

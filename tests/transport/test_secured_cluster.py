@@ -123,6 +123,7 @@ async def test_a_joiner_tries_every_join_address() -> None:
             assert {"a", "b", "c", "d"} == newcomer.status().members.keys()
 
 
+@pytest.mark.slow
 async def test_a_member_with_the_wrong_secret_is_named() -> None:
     """A member with the wrong secret is left out. The others go on, and the doctors of both sides name it."""
     members = dict(zip("abc", free_addresses(3), strict=True))
@@ -141,6 +142,7 @@ async def test_a_member_with_the_wrong_secret_is_named() -> None:
             assert "key" not in peers[2].store
 
 
+@pytest.mark.slow
 async def test_the_authority_can_be_replaced_without_downtime(tmp_path: Path) -> None:
     """The steps of docs/security.md: trust both authorities, use new certificates, trust only the new one. Puts always
     work.

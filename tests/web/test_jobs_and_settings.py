@@ -55,6 +55,7 @@ def test_the_shell_shows_and_controls_jobs(runs, directory, capfd):
     assert "rates" == runs.get(timeout=60).name
 
 
+@pytest.mark.slow
 def test_a_private_page_needs_its_token_for_reading(cluster, directory):
     """Without --write, the token changes nothing."""
     with served(directory, "--private") as address:

@@ -110,6 +110,7 @@ async def test_a_process_may_change_its_directory(tmp_path: Path, monkeypatch: p
     assert [] == list((tmp_path / "other").iterdir())
 
 
+@pytest.mark.slow
 async def test_a_leader_with_lost_files_hands_over_before_it_ends(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

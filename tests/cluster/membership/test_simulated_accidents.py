@@ -120,6 +120,7 @@ def test_a_disk_that_returns_while_it_is_being_replaced_heals():
         assert not simulation.counts["peers ended by WrongClusterError"]
 
 
+@pytest.mark.slow
 def test_a_worker_may_get_the_address_of_another_hosts_worker():
     with machines(start="expect", workers=1) as (simulation, hosts):
         start(simulation, hosts)
