@@ -13,7 +13,7 @@ import trio
 from replikv.errors import ReplikvError
 from replikv.logs import get_logger
 from replikv.peer.membership import lifecycle
-from replikv.peer.membership.admission import NAME, PARTNER, Refused, other_name
+from replikv.peer.membership.admission import FORGOTTEN, NAME, PARTNER, Refused, other_name
 from replikv.peer.membership.copies import watch_for_original
 from replikv.peer.membership.discovery import Discovery
 from replikv.peer.membership.founding import Founding
@@ -67,6 +67,8 @@ class Decisions:
         self._removed_before = runtime.storage.abandoned
         # When this peer last had a leader, or began to look for one. None before the first tick.
         self._led_at: float | None = None
+        # The start and the end of the last long gap between ticks with a leader, such as a pause of the process.
+        self._gap = -math.inf, -math.inf
         # Since when the applied membership has bound this incarnation; minus infinity if it did from the start.
         self._bound_at: float | None = None
         self.decision: Decision = None
@@ -95,10 +97,12 @@ class Decisions:
 
     def tick(self) -> None:
         """A heartbeat interval has passed."""
-        raft = self._runtime.driver.node.raft
-        follows = raft.leader != NO_NODE and raft.leader_silence < self._runtime.settings.election_ticks
+        raft, settings, now = self._runtime.driver.node.raft, self._runtime.settings, trio.current_time()
+        follows = raft.leader != NO_NODE and raft.leader_silence < settings.election_ticks
         if follows or raft.role is Role.LEADER or self._led_at is None:
-            self._led_at = trio.current_time()
+            if self._led_at is not None and now > self._led_at + settings.election_timeout_s:
+                self._gap = self._led_at, now
+            self._led_at = now
         self._note_binding()
 
     def _note_binding(self) -> None:
@@ -115,8 +119,17 @@ class Decisions:
         driver = self._runtime.driver
         return trio.current_time() - max(self._led_at, driver.leader_found_at, driver.rest.heard_at)
 
-    def _situation(self) -> Situation:
+    def _out_of_touch_s(self) -> float:
+        """As :attr:`leaderless_s`, but counts a pause, after which a peer briefly believes in its old leader."""
+        began, ended = self._gap
+        now, leaderless_s = trio.current_time(), self.leaderless_s
+        confirmed = now - leaderless_s > ended + LEADERLESS_TIMEOUTS * self._runtime.settings.election_timeout_s
+        return leaderless_s if confirmed else now - began
+
+    def _situation(self, *, cause_forgotten: bool = False) -> Situation:
+        """With ``cause_forgotten``, only this peer's clock can tell whether it was removed for its silence."""
         runtime, settings, leaderless_s = self._runtime, self._runtime.settings, self.leaderless_s
+        silent_s = self._out_of_touch_s() if cause_forgotten else leaderless_s
         volatile = isinstance(runtime.storage, VolatileStorage)
         election_s = LEADERLESS_TIMEOUTS * settings.election_timeout_s
         return Situation(
@@ -133,7 +146,7 @@ class Decisions:
             unbound=runtime.driver.has_followed and self._bound_at is None,
             leaderless=leaderless_s >= election_s,
             silent=runtime.admission.removed_for_silence(self._node_id)
-            or leaderless_s + election_s >= removal_after_s(settings, volatile=volatile or self._start.ephemeral),
+            or silent_s + election_s >= removal_after_s(settings, volatile=volatile or self._start.ephemeral),
         )
 
     # -- what happens --------------------------------------------------------------------------------------------------
@@ -159,7 +172,8 @@ class Decisions:
         hello = runtime.admission.hello_of(node_id)  # a dialer admits the other side before it can be refused
         recognized = hello is not None and runtime.admission.recognizes(hello)
         sentence = f"{node_id} refused {self._node_id}: {reason}"
-        self._decide(lifecycle.judge_refusal(self._situation(), reason, sentence, recognized=recognized))
+        situation = self._situation(cause_forgotten=FORGOTTEN in reason)
+        self._decide(lifecycle.judge_refusal(situation, reason, sentence, recognized=recognized))
 
     def turned_away(self, hello: Hello, reason: str) -> None:
         """A peer that has dialed this one refuses it."""

@@ -359,3 +359,24 @@ def test_no_peer_of_a_quiet_cluster_is_stranded():
         start(simulation, hosts)
 
         assert not simulation.advance_until(lambda: any(map(is_stranded, hosts)), 10.0, 0.1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("place", [0, -1], ids=["leader", "follower"])
+def test_a_paused_member_rejoins_when_the_cause_of_its_removal_is_forgotten(place):
+    """When it continues, it believes for a moment that it still has a leader."""
+    with machines(peers=4, remove_after_s=5.0, trailing_entries=1) as (simulation, hosts):
+        others = start(simulation, hosts)
+        host, cluster = others.pop(place), DrillCluster(simulation.site)
+        resumes_at = host.processes[0].stalled_until = simulation.now + 20.0
+        reconnect = cut_off(simulation, host)
+        cluster.expect(lambda: host.node_id in simulation.oracle.removed, "it is still a member")
+        cluster.compact(others)
+        for other in others:
+            other.kill()
+        cluster.write(others[0], 1)
+        simulation.advance(resumes_at + 0.3 - simulation.now)
+        reconnect()
+
+        assert can_write(simulation, host)
+        assert 1 == host.starts
