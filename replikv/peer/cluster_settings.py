@@ -26,11 +26,12 @@ from replikv.logs import get_logger
 from replikv.machine.cluster_settings import USUAL_VERSION, Limits, Versions, encode_set_limits, encode_upgrade
 from replikv.machine.envelope import CommandKind, Envelope, pack_commands
 from replikv.machine.replica import Replica
-from replikv.peer.membership.admission import COMMANDS, GRANTED, MACHINE, SAYS, Admission, Refused
+from replikv.peer.membership.admission import COMMANDS, GRANTED, MACHINE, SAYS, Admission
 from replikv.raft.errors import ProposalDroppedError
 from replikv.raft.node import RawNode
 from replikv.settings import Settings
 from replikv.transport.base import Hello
+from replikv.transport.refusals import Refused
 
 __all__ = ["NEEDS_COMMANDS", "ClusterSettingsKeeper", "limits_of", "versions_in"]
 

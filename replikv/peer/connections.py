@@ -9,7 +9,7 @@ import trio
 
 from replikv.errors import ClusterClosedError, ConfigurationError, UnavailableError
 from replikv.logs import get_logger
-from replikv.peer.membership.admission import EMPTY, REJOINS, Refused
+from replikv.peer.membership.admission import EMPTY, REJOINS
 from replikv.peer.membership.copies import deny_copy, is_copy
 from replikv.peer.membership.joining import serve_joiner
 from replikv.peer.membership.requests import is_request
@@ -19,6 +19,7 @@ from replikv.peer.snapshots.channel import TransferError
 from replikv.settings import Settings
 from replikv.storage.base import StorageFullError
 from replikv.transport.base import Channel, Hello, Transport
+from replikv.transport.refusals import Refused, not_incarnation
 
 __all__ = ["Connections"]
 
@@ -73,9 +74,10 @@ class Connections:
             if reason.startswith(Refused.INCARNATION) and runtime.address_book.connected(hello.node_id):
                 reason = (
                     f"{Refused.INCARNATION}: another process runs as {hello.node_id!r}, on another data directory"
-                    f" (incarnation {runtime.admission.known_incarnation(hello.node_id)[:8]}, not"
-                    f" {hello.incarnation[:8]}): give this process another node id; or, if it is to replace the other"
-                    f" one, bring the disk back, or remove {hello.node_id!r} and let this process join again"
+                    f" (incarnation {runtime.admission.known_incarnation(hello.node_id)[:8]},"
+                    f" {not_incarnation(hello.incarnation)}): give this process another node id; or, if it is to"
+                    f" replace the other one, bring the disk back, or remove {hello.node_id!r} and let this process"
+                    " join again"
                 )
             # A peer without data whose node id is known with another directory rejoins, or ends, and logs that itself.
             settles = reason.startswith(Refused.INCARNATION) and not hello.attributes.keys().isdisjoint(

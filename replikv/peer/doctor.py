@@ -11,9 +11,9 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from replikv.peer.membership.admission import Refused
 from replikv.raft.reads import CLOCK_DRIFT_MAX
 from replikv.raft.roles import Role
+from replikv.transport.refusals import Cause, Rejection
 
 __all__ = [
     "ELECTION_TIMEOUTS",
@@ -174,10 +174,10 @@ class Observations:
     """For how long a disconnected member is not reported: a planned restart takes as long."""
     followers: Collection[Following] = ()
     """On the leader, each other member."""
-    refused_by: Mapping[str, str] = field(default_factory=dict)
-    """Members that reject this peer: node id -> the sentence that they sent."""
-    refused: Mapping[str, str] = field(default_factory=dict)
-    """Members that this peer rejects: node id -> sentence."""
+    refused_by: Mapping[str, Rejection] = field(default_factory=dict)
+    """Members that reject this peer, by node id."""
+    refused: Mapping[str, Rejection] = field(default_factory=dict)
+    """Members that this peer rejects, by node id."""
 
     backup_failures: Mapping[str, str] = field(default_factory=dict)
     """Members whose continuous backup is failing, this one included: node id -> the reason."""
@@ -294,34 +294,36 @@ def _misconfigured(seen: Observations) -> Iterator[str]:
     """First of all: if this peer is configured wrongly, its other problems follow from that."""
     if _is_misconfigured(seen):
         mismatches = _mismatches(seen)
-        for remedy in dict.fromkeys(map(_remedy, mismatches.values())):
-            others = [node_id for node_id, sentence in mismatches.items() if _remedy(sentence) == remedy]
+        for cause in dict.fromkeys(rejection.cause for rejection in mismatches.values()):
+            others = [node_id for node_id, rejection in mismatches.items() if rejection.cause is cause]
             yield _differs(seen.node_id, others, mismatches[others[0]])
 
 
 def _refused(seen: Observations) -> Iterator[str]:
     us, mismatches = seen.node_id, {} if _is_misconfigured(seen) else _mismatches(seen)
     matching = {contact.node_id for contact in seen.contacts} - _unreachable(seen) - mismatches.keys()
-    for node_id, sentence in mismatches.items():
+    for node_id, rejection in mismatches.items():
         if matching:
-            yield _differs(node_id, {us, *matching}, sentence)
+            yield _differs(node_id, {us, *matching}, rejection)
         else:
-            yield f"{us} and {node_id} do not match, and one of them is wrong: {sentence}"
-    for node_id, sentence in sorted(seen.refused_by.items()):
-        if not _remedy(sentence):
-            yield f"{node_id} refuses {us}: {sentence}"
+            yield f"{us} and {node_id} do not match, and one of them is wrong: {rejection.reason}"
+    for node_id, rejection in sorted(seen.refused_by.items()):
+        if rejection.cause not in _REMEDIES:
+            yield f"{node_id} refuses {us}: {rejection.reason}"
     without_disk = _without_disk(seen)
-    for node_id, sentence in sorted(seen.refused.items()):
-        if _MISDIALED in sentence:
-            yield f"{us} has a wrong address for {node_id}: {sentence}; check members= of {us}, or where {node_id} runs"
+    for node_id, rejection in sorted(seen.refused.items()):
+        reason = rejection.reason
+        if rejection.cause is Cause.WRONG_ADDRESS:
+            yield f"{us} has a wrong address for {node_id}: {reason}; check members= of {us}, or where {node_id} runs"
         elif node_id in matching:
-            yield f"a second process connected to {us} as {node_id}, and was refused: {sentence}"
-        elif not _remedy(sentence) and node_id not in without_disk:
-            yield f"{us} refuses {node_id}: {sentence}"
+            yield f"a second process connected to {us} as {node_id}, and was refused: {reason}"
+        elif rejection.cause not in _REMEDIES and node_id not in without_disk:
+            yield f"{us} refuses {node_id}: {reason}"
 
 
-def _differs(node_id: str, others: Iterable[str], sentence: str) -> str:
-    return f"{node_id} is the one that differs from {_listed(others)}: {_remedy(sentence).format(node_id)}; {sentence}"
+def _differs(node_id: str, others: Iterable[str], rejection: Rejection) -> str:
+    remedy = _REMEDIES[rejection.cause].format(node_id)
+    return f"{node_id} is the one that differs from {_listed(others)}: {remedy}; {rejection.reason}"
 
 
 def _joint(seen: Observations) -> Iterator[str]:
@@ -582,39 +584,30 @@ _RULES: Final[tuple[Callable[[Observations], Iterable[str]], ...]] = (
 # -- members that are configured differently ---------------------------------------------------------------------------
 
 
-_MISDIALED: Final = "was dialed as"
-"""In the sentence about an address that leads to another member."""
-
-_REMEDIES: Final = (
-    (
-        (f"{Refused.CLUSTER}:",),
-        "start {0} with the members= and the cluster_name of the others, and not on a data_dir of another cluster",
+_REMEDIES: Final = {
+    Cause.WRONG_CLUSTER: (
+        "start {0} with the members= and the cluster_name of the others, and not on a data_dir of another cluster"
     ),
-    (("certificate", "TLS"), "give {0} a certificate for its node id, of the authority that the others trust (tls=)"),
-    (("same secret", "authenticates by"), "give {0} the secret of the others (secret=, or REPLIKV_SECRET)"),
-)
-"""(words of a refusal, what to do about the member that is configured wrongly)"""
+    Cause.TLS: "give {0} a certificate for its node id, of the authority that the others trust (tls=)",
+    Cause.SECRET: "give {0} the secret of the others (secret=, or REPLIKV_SECRET)",
+}
+"""How to fix the misconfigured member, for each cause that is a configuration mismatch."""
 
 
-def _remedy(sentence: str) -> str:
-    """What to do if the refusal is about a configuration that differs; empty for any other refusal."""
-    return next((remedy for words, remedy in _REMEDIES if any(word in sentence for word in words)), "")
-
-
-def _mismatches(seen: Observations) -> dict[str, str]:
-    """Members that cannot connect with this peer because one of the two is configured wrongly: node id -> sentence."""
-    told = {**seen.refused, **seen.refused_by}
-    return {node_id: told[node_id] for node_id in sorted(told) if _remedy(told[node_id])}
+def _mismatches(seen: Observations) -> dict[str, Rejection]:
+    """The members that cannot connect to this peer because one of the two is misconfigured."""
+    rejections = {**seen.refused, **seen.refused_by}
+    return {node_id: rejections[node_id] for node_id in sorted(rejections) if rejections[node_id].cause in _REMEDIES}
 
 
 def _misdialed(seen: Observations) -> list[str]:
     """Members whose configured address leads to another member."""
-    return [node_id for node_id, sentence in seen.refused.items() if _MISDIALED in sentence]
+    return [node_id for node_id, rejection in seen.refused.items() if rejection.cause is Cause.WRONG_ADDRESS]
 
 
 def _without_disk(seen: Observations) -> set[str]:
     """Voters that have lost their disks, if that costs the quorum: without one, they cannot join again."""
-    emptied = {node_id for node_id, sentence in seen.refused.items() if sentence.startswith(Refused.INCARNATION)}
+    emptied = {node_id for node_id, rejection in seen.refused.items() if rejection.cause is Cause.WRONG_INCARNATION}
     return {node_id for _, _, missing in _lost_majorities(seen) if missing <= emptied for node_id in missing}
 
 

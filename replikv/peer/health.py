@@ -25,6 +25,7 @@ from replikv.peer.membership.quorum_recovery import QuorumRecovery
 from replikv.peer.runtime import Runtime
 from replikv.raft.progress import Progress
 from replikv.raft.roles import Role
+from replikv.transport.refusals import Rejection
 
 __all__ = ["HealthTracker"]
 
@@ -194,9 +195,11 @@ class HealthTracker:
             keys=len(driver.replica.keyspace),
             keys_max=driver.replica.governance.limits.keys,
             refused_by={
-                node_id: told for node_id, told in runtime.refusals.items() if node_id in runtime.address_book.dialed
+                node_id: Rejection.parse(reason)
+                for node_id, reason in runtime.refusals.items()
+                if node_id in runtime.address_book.dialed
             },
-            refused=runtime.objections(),
+            refused={node_id: Rejection.parse(reason) for node_id, reason in runtime.objections().items()},
             unapplied_entries=max(0, raft.log.committed - driver.applier.index),
             unapplied_s=now - self._applied_at,
             stall_s=self._stall.size,

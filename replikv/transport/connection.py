@@ -19,6 +19,7 @@ from replikv.transport.authentication import SealedFrameDecoder, Sealer
 from replikv.transport.base import Channel, Hello
 from replikv.transport.certificates import Validity
 from replikv.transport.handshake import HANDSHAKE_BYTES_MAX, MAGIC, REFUSAL_WITHOUT_TLS, Handshake
+from replikv.transport.refusals import TLS
 from replikv.transport.sending import QuietStream
 from replikv.transport.tls import TlsSession
 from replikv.transport.wire import (
@@ -158,10 +159,10 @@ class Connection:
                 break
             data = await self._receive_raw(RECEIVE_BYTES_MAX)
             if not data:
-                raise ConnectionLostError("the other side closed the connection during the TLS handshake")
+                raise ConnectionLostError(f"the other side closed the connection during the {TLS} handshake")
             if data.startswith(MAGIC, HEADER_BYTES):
                 await self.send(REFUSAL_WITHOUT_TLS)
-                raise UnauthenticatedError("this peer uses TLS, and the other side does not: configure both alike")
+                raise UnauthenticatedError(f"this peer uses {TLS}, and the other side does not: configure both alike")
             fault = session.shake_hands(data)
         self._tls = session
         self._plain = session.decrypt(b"") or b""  # bytes that came in one packet with the end of the handshake
@@ -187,7 +188,7 @@ class Connection:
             if header.startswith(TLS_RECORDS):
                 if self._tls is None:
                     await self.send(TLS_ALERT)
-                raise UnauthenticatedError("the other side uses TLS, and this peer does not: configure both alike")
+                raise UnauthenticatedError(f"the other side uses {TLS}, and this peer does not: configure both alike")
             outgoing = handshake.receive(await self._receive_exactly(frame_length(header, HANDSHAKE_BYTES_MAX)))
 
     def objection(self, hello: Hello) -> str | None:

@@ -36,6 +36,7 @@ from replikv.transport.authentication import (
     transcript_of,
 )
 from replikv.transport.base import Hello
+from replikv.transport.refusals import AUTHENTICATES_BY, SAME_SECRET, TLS
 from replikv.transport.wire import HEADER_BYTES, ProtocolError, encode_frames
 
 __all__ = [
@@ -186,7 +187,7 @@ def _reason(fields: dict[str, Any]) -> str:
 
 REFUSAL_WITHOUT_TLS: Final = _encode(
     "refusal",
-    {"reason": "this peer uses TLS, and the one that dialed it does not: configure both alike", "auth": "tls"},
+    {"reason": f"this peer uses {TLS}, and the one that dialed it does not: configure both alike", "auth": "tls"},
 )
 """The unencrypted answer of a peer with TLS to a peer without."""
 
@@ -287,7 +288,9 @@ class Handshake(abc.ABC):
             )
         if auth != self._auth:
             self.unauthenticated = True
-            return f"{ours.node_id} authenticates by {self._auth!r}, {theirs.node_id} by {auth!r}: configure both alike"
+            return (
+                f"{ours.node_id} {AUTHENTICATES_BY} {self._auth!r}, {theirs.node_id} by {auth!r}: configure both alike"
+            )
         if self._secrets is not None and (len(nonce) != NONCE_BYTES or nonce == self._nonce):
             raise ProtocolError(f"the nonce has {len(nonce)} bytes, or is a copy of ours")
         if self.purpose not in PURPOSES:
@@ -301,7 +304,7 @@ class Handshake(abc.ABC):
         return self.theirs
 
     def _no_common_secret(self) -> str:
-        return f"{self._ours.node_id} and {self._known().node_id} do not know the same secret: configure both alike"
+        return f"{self._ours.node_id} and {self._known().node_id} do not know the {SAME_SECRET}: configure both alike"
 
     def _proof(self, label: Label) -> bytes:
         return _encode("proof", {"proof": tag(self._secret, label, self._transcript) if self._secret else b""})

@@ -13,6 +13,7 @@ from replikv.errors import InternalError
 from replikv.logs import get_logger
 from replikv.settings import Settings
 from replikv.transport.base import Hello, Receiver, Transport
+from replikv.transport.refusals import DIALED_AS
 from replikv.transport.wire import DeclinedError, PeerConnectionError, RefusedError, UnauthenticatedError
 
 __all__ = ["STRANGERS_MAX", "Backoff", "Link", "LinkedTransport", "admit_expected", "admit_stranger"]
@@ -60,7 +61,7 @@ class Backoff:
 def admit_expected(receiver: Receiver, node_id: str, address: str, hello: Hello) -> str | None:
     """The decision of a dialer: the other side must have the expected node id, and the receiver must admit it."""
     if hello.node_id != node_id:
-        return f"{address} was dialed as {node_id} and is {hello.node_id}"
+        return f"{address} {DIALED_AS} {node_id} and is {hello.node_id}"
     return receiver.admit(hello)
 
 

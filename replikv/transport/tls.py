@@ -14,6 +14,7 @@ from typing import Any, Final
 from replikv.errors import ConfigurationError
 from replikv.transport.base import Hello
 from replikv.transport.certificates import Validity
+from replikv.transport.refusals import CERTIFICATE, TLS
 from replikv.transport.wire import PeerConnectionError, UnauthenticatedError
 
 __all__ = ["TlsContexts", "TlsSession"]
@@ -62,7 +63,7 @@ class TlsContexts:
         try:
             return TlsSession(self._dialing, host, names=self._names)
         except (ValueError, ssl.SSLError) as exc:
-            raise UnauthenticatedError(f"no certificate can be for the name {host!r}: {exc}") from exc
+            raise UnauthenticatedError(f"no {CERTIFICATE} can be for the name {host!r}: {exc}") from exc
 
     def own_validity(self, host: str) -> Validity | None:
         """The validity of our own certificate. If the contexts have different ones, that of the one that expires first.
@@ -161,16 +162,16 @@ class TlsSession:
         if hello.node_id in names:
             return None
         return (
-            f"{hello.node_id!r} has sent a certificate for {', '.join(names) or 'no name'}, not for {hello.node_id!r}"
+            f"{hello.node_id!r} has sent a {CERTIFICATE} for {', '.join(names) or 'no name'}, not for {hello.node_id!r}"
         )
 
 
 def _fault(exc: ssl.SSLError) -> UnauthenticatedError:
     reason = exc.reason or str(exc)
     if isinstance(exc, ssl.SSLCertVerificationError):
-        return UnauthenticatedError(f"the certificate of the other side is rejected: {exc.verify_message}")
+        return UnauthenticatedError(f"the {CERTIFICATE} of the other side is rejected: {exc.verify_message}")
     if "ALERT" in reason:
-        return UnauthenticatedError(f"the other side rejects our certificate, or our TLS: {reason}")
+        return UnauthenticatedError(f"the other side rejects our {CERTIFICATE}, or our {TLS}: {reason}")
     if "PEER_DID_NOT_RETURN_A_CERTIFICATE" in reason:
-        return UnauthenticatedError("the other side has sent no certificate")
-    return UnauthenticatedError(f"the TLS handshake with the other side failed: {reason}")
+        return UnauthenticatedError(f"the other side has sent no {CERTIFICATE}")
+    return UnauthenticatedError(f"the {TLS} handshake with the other side failed: {reason}")

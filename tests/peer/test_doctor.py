@@ -18,6 +18,7 @@ from replikv.peer.doctor import (
     diagnose,
 )
 from replikv.settings import Settings
+from replikv.transport.refusals import Rejection
 
 WELL = Observations(
     node_id="a",
@@ -41,6 +42,10 @@ LEADER = dataclasses.replace(
 LEADERLESS = dataclasses.replace(WELL, role="candidate", leader=None, leader_since_s=4.1)
 
 START_BOTH = "start them, or repair the network between them and a"
+
+
+def rejections(reasons):
+    return {node_id: Rejection.parse(reason) for node_id, reason in reasons.items()}
 
 
 def contacts(*, cut: str = "", silent: str = "", silent_s: float = 9.0, well: str = "") -> tuple[Contact, ...]:
@@ -244,12 +249,14 @@ def test_causes_of_a_missing_leader_are_distinguished(observations: Observations
             id="cut in one direction",
         ),
         pytest.param(
-            having(WELL, contacts=contacts(well="b", cut="c"), refused_by={"c": "wrong-incarnation: remove a"}),
+            having(
+                WELL, contacts=contacts(well="b", cut="c"), refused_by=rejections({"c": "wrong-incarnation: remove a"})
+            ),
             "c refuses a: wrong-incarnation: remove a",
             id="refused by another, which is why it cannot be reached",
         ),
         pytest.param(
-            having(WELL, refused={"d": "wrong-incarnation: remove 'd' and let it join again"}),
+            having(WELL, refused=rejections({"d": "wrong-incarnation: remove 'd' and let it join again"})),
             "a refuses d: wrong-incarnation: remove 'd' and let it join again",
             id="another refused",
         ),
@@ -268,7 +275,7 @@ GIVE_SECRET = "give {} the secret of the others (secret=, or REPLIKV_SECRET); " 
     ("observations", "reasons"),
     [
         pytest.param(
-            having(WELL, contacts=contacts(well="b", cut="c"), refused_by={"c": NO_SECRET.format("c")}),
+            having(WELL, contacts=contacts(well="b", cut="c"), refused_by=rejections({"c": NO_SECRET.format("c")})),
             ["c is the one that differs from a, b: " + GIVE_SECRET.format("c", "c")],
             id="another one",
         ),
@@ -276,7 +283,7 @@ GIVE_SECRET = "give {} the secret of the others (secret=, or REPLIKV_SECRET); " 
             having(
                 LEADERLESS,
                 contacts=contacts(cut="bc"),
-                refused_by={"b": NO_SECRET.format("b"), "c": NO_SECRET.format("c")},
+                refused_by=rejections({"b": NO_SECRET.format("b"), "c": NO_SECRET.format("c")}),
             ),
             [
                 "a is the one that differs from b, c: " + GIVE_SECRET.format("a", "b"),
@@ -285,7 +292,14 @@ GIVE_SECRET = "give {} the secret of the others (secret=, or REPLIKV_SECRET); " 
             id="this one",
         ),
         pytest.param(
-            having(WELL, leader="a", role="leader", voters="ab", contacts=contacts(cut="b"), refused={"b": "TLS"}),
+            having(
+                WELL,
+                leader="a",
+                role="leader",
+                voters="ab",
+                contacts=contacts(cut="b"),
+                refused=rejections({"b": "TLS"}),
+            ),
             [
                 (
                     "no quorum: a leads, but 1 of 2 voters are unreachable for 9.0 s: b; nothing is committed; it"
@@ -299,7 +313,7 @@ GIVE_SECRET = "give {} the secret of the others (secret=, or REPLIKV_SECRET); " 
             having(
                 LEADERLESS,
                 contacts=contacts(cut="bc"),
-                refused={"b": "wrong-cluster: b is of another one", "c": "m:1 was dialed as c and is b"},
+                refused=rejections({"b": "wrong-cluster: b is of another one", "c": "m:1 was dialed as c and is b"}),
             ),
             [
                 (
@@ -315,7 +329,7 @@ GIVE_SECRET = "give {} the secret of the others (secret=, or REPLIKV_SECRET); " 
             having(
                 LEADERLESS,
                 contacts=contacts(cut="bc"),
-                refused=dict.fromkeys("bc", "wrong-incarnation: bring its disk back, or remove it"),
+                refused=rejections(dict.fromkeys("bc", "wrong-incarnation: bring its disk back, or remove it")),
             ),
             [
                 (
@@ -489,7 +503,7 @@ def test_findings_are_sorted_by_severity() -> None:
         LEADERLESS,
         contacts=contacts(cut="bc"),
         membership_change_s=60.0,
-        refused_by={"c": "wrong-incarnation"},
+        refused_by=rejections({"c": "wrong-incarnation"}),
         unapplied_entries=1,
         unapplied_s=60.0,
         stall_s=5.0,

@@ -14,7 +14,6 @@ bars only peers that have no binding of their own.
 
 from __future__ import annotations
 
-import enum
 import hashlib
 import math
 import re
@@ -26,6 +25,7 @@ from replikv.raft.entries import Entry
 from replikv.raft.membership import ChangeKind, MemberChange, Membership, MembershipChange
 from replikv.storage.base import Identity
 from replikv.transport.base import Hello
+from replikv.transport.refusals import FOR_SILENCE, FORGOTTEN, Refused, not_incarnation
 
 __all__ = [
     "BACKUP",
@@ -33,9 +33,7 @@ __all__ = [
     "COMMANDS",
     "EMPTY",
     "EPHEMERAL",
-    "FORGOTTEN",
     "FORMER",
-    "FOR_SILENCE",
     "FOUNDERS",
     "GRANTED",
     "LEARNER",
@@ -57,7 +55,6 @@ __all__ = [
     "VOLATILE",
     "ZONE",
     "Admission",
-    "Refused",
     "cluster_id_of",
     "is_durable",
     "is_permanent_learner",
@@ -119,10 +116,6 @@ FOUNDERS: Final = "founders"
 """The attribute that tells processes with ``expect=`` that they are founders (``founders.py``). Not recorded."""
 SILENT: Final = "silent"
 """The attribute of a removal that the leader has made because the member was silent."""
-FOR_SILENCE: Final = "it was silent for too long"
-"""In the refusal of such a member, which acts on these words."""
-FORGOTTEN: Final = "the cause is not known"
-"""In the refusal of a peer whose removal is not in the log any more."""
 UNRECORDED: Final = frozenset({CATCHING_UP, EMPTY, FORMER, FOUNDERS, PARTNER, REJOINS, REPLACES, RUN, STRANDED})
 """The attributes that are not recorded."""
 GRANTED: Final = frozenset({LEARNER, RECOVERED})
@@ -133,17 +126,6 @@ REMOVED_MAX: Final = 1024
 
 OTHERS_MAX: Final = 64
 """The number of hellos kept of nodes that our log does not contain yet. It is larger than the number of members."""
-
-
-class Refused(enum.StrEnum):
-    """The first word of every rejection. The rejected peer acts on it."""
-
-    CLUSTER = "wrong-cluster"
-    INCARNATION = "wrong-incarnation"
-    NODE_ID = "node-id-taken"
-    REMOVED = "removed"
-    MACHINE = "machine-missing"
-    REJOINING = "rejoining"
 
 
 def cluster_id_of(node_ids: Iterable[str], cluster_name: str) -> str:
@@ -500,8 +482,8 @@ class Admission:
         if hello.incarnation != known:
             return (
                 f"{Refused.INCARNATION}: {node_id!r} is known with another data directory than the one it comes with"
-                f" (incarnation {known[:8]}, not {hello.incarnation[:8]}): what it voted and acknowledged is lost,"
-                f" so it must not vote again; bring its disk back, or remove {node_id!r} and let it join again"
+                f" (incarnation {known[:8]}, {not_incarnation(hello.incarnation)}): what it voted and acknowledged"
+                f" is lost, so it must not vote again; bring its disk back, or remove {node_id!r} and let it join again"
             )
         return None
 
@@ -514,7 +496,8 @@ class Admission:
         silent = self._removed.get(hello.node_id, left_out or (volatile and not hello.bound_index))
         if silent and volatile and ORIGIN not in hello.attributes:
             # A peer in memory of an earlier version joins again only after this refusal.
-            return f"{Refused.INCARNATION}: {fact}: it may join with a new incarnation, not {hello.incarnation[:8]}"
+            refused = not_incarnation(hello.incarnation)
+            return f"{Refused.INCARNATION}: {fact}: it may join with a new incarnation, {refused}"
         if silent:
             return f"{Refused.REMOVED}: {fact}: {FOR_SILENCE}, and may join again"
         if EMPTY not in hello.attributes and hello.node_id not in self._removed:

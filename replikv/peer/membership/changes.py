@@ -34,7 +34,6 @@ from replikv.peer.membership.admission import (
     ORIGIN,
     REPLACES,
     SILENT,
-    Refused,
     is_durable,
     is_permanent_learner,
     other_name,
@@ -63,6 +62,7 @@ from replikv.raft.roles import Role
 from replikv.settings import Settings
 from replikv.storage.base import Identity
 from replikv.transport.base import Channel, Transport
+from replikv.transport.refusals import Refused
 
 __all__ = ["MembershipChanges"]
 

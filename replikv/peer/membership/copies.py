@@ -15,7 +15,7 @@ import trio
 
 from replikv.errors import ConfigurationError, WrongClusterError
 from replikv.logs import get_logger
-from replikv.peer.membership.admission import Admission, Refused
+from replikv.peer.membership.admission import Admission
 from replikv.peer.membership.requests import (
     CompareRequest,
     Denial,
@@ -28,6 +28,7 @@ from replikv.peer.protocol import MalformedFrameError
 from replikv.settings import Settings
 from replikv.storage.base import Identity
 from replikv.transport.base import Channel, Hello, Transport
+from replikv.transport.refusals import Refused
 
 __all__ = ["ask_original", "deny_copy", "is_copy", "watch_for_original"]
 

@@ -13,7 +13,7 @@ import trio
 from replikv.errors import ReplikvError
 from replikv.logs import get_logger
 from replikv.peer.membership import lifecycle
-from replikv.peer.membership.admission import FORGOTTEN, NAME, PARTNER, Refused, other_name
+from replikv.peer.membership.admission import NAME, PARTNER, other_name
 from replikv.peer.membership.copies import watch_for_original
 from replikv.peer.membership.discovery import Discovery
 from replikv.peer.membership.founding import Founding
@@ -24,6 +24,7 @@ from replikv.raft.messages import Message
 from replikv.raft.roles import Role
 from replikv.storage.memory import VolatileStorage
 from replikv.transport.base import Hello, Transport
+from replikv.transport.refusals import FORGOTTEN, Refused, not_incarnation
 
 if TYPE_CHECKING:
     from replikv.peer.runtime import Runtime
@@ -162,7 +163,7 @@ class Decisions:
         log("refused", peer=node_id, reason=reason)
         runtime.refusals[node_id] = reason
         # A late refusal may be about this peer's previous incarnation: the sentence names the refused one.
-        if not runtime.running or (other_data and f"not {runtime.identity.incarnation[:8]}" not in reason):
+        if not runtime.running or (other_data and not_incarnation(runtime.identity.incarnation) not in reason):
             return
         # Or it may be about a hello from before this peer was bound. A valid refusal is repeated at the next dial.
         self._note_binding()

@@ -28,13 +28,14 @@ import trio
 
 from replikv.errors import ConfigurationError
 from replikv.logs import get_logger
-from replikv.peer.membership.admission import EMPTY, FOUNDERS, NAME, Refused, cluster_id_of
+from replikv.peer.membership.admission import EMPTY, FOUNDERS, NAME, cluster_id_of
 from replikv.peer.membership.founders import decode_founders, founded_by, id_of_founders
 from replikv.peer.membership.joining import PATIENCE_S
 from replikv.raft.membership import Membership
 from replikv.settings import Settings
 from replikv.transport.base import Hello, Transport
 from replikv.transport.links import Backoff
+from replikv.transport.refusals import Refused
 
 __all__ = ["Gathering", "name_age_max_s"]
 

@@ -19,17 +19,7 @@ import trio
 
 from replikv.errors import AuthenticationError, ConfigurationError, UpgradeRequiredError, WrongClusterError
 from replikv.logs import Logger, get_logger
-from replikv.peer.membership.admission import (
-    EMPTY,
-    FORMER,
-    LEARNER,
-    NAME,
-    ORIGIN,
-    REJOINS,
-    REPLACES,
-    Refused,
-    other_name,
-)
+from replikv.peer.membership.admission import EMPTY, FORMER, LEARNER, NAME, ORIGIN, REJOINS, REPLACES, other_name
 from replikv.peer.membership.changes import MembershipChanges
 from replikv.peer.membership.requests import (
     Accepted,
@@ -49,6 +39,7 @@ from replikv.peer.snapshots.taking import blocking
 from replikv.settings import Settings
 from replikv.storage.base import Identity, Storage, StorageFullError
 from replikv.transport.base import Channel, Hello, Transport
+from replikv.transport.refusals import Refused
 
 __all__ = ["Joiner", "serve_joiner"]
 

@@ -30,8 +30,9 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from replikv.errors import RemovedError, ReplikvError, UpgradeRequiredError, WrongClusterError
-from replikv.peer.membership.admission import EMPTY, FOR_SILENCE, FORGOTTEN, NAME, Refused
+from replikv.peer.membership.admission import EMPTY, NAME
 from replikv.transport.base import Hello
+from replikv.transport.refusals import FOR_SILENCE, FORGOTTEN, Refused
 
 __all__ = [
     "Decision",

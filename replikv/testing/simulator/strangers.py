@@ -10,12 +10,13 @@ import copy
 import dataclasses
 import sys
 
-from replikv.peer.membership.admission import EMPTY, FOR_SILENCE, ORIGIN, Admission, Refused
+from replikv.peer.membership.admission import EMPTY, ORIGIN, Admission
 from replikv.raft.entries import EntryKind
 from replikv.raft.membership import MembershipChange
 from replikv.raft.stable import MemoryStorage
 from replikv.testing.simulator.world import broken
 from replikv.transport.base import Hello
+from replikv.transport.refusals import FOR_SILENCE, Refused
 
 __all__ = ["changes_after", "check_refusals", "foreigner"]
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from replikv.peer.membership.admission import LEARNER, LEASE, OTHERS_MAX, Admission, Refused, cluster_id_of
+from replikv.peer.membership.admission import LEARNER, LEASE, OTHERS_MAX, Admission, cluster_id_of
 from replikv.peer.peer import Peer
 from replikv.raft.entries import Entry, EntryKind, SnapshotMetadata
 from replikv.raft.membership import ChangeKind, MemberChange, MemberRecord, Membership, MembershipChange
@@ -16,6 +16,7 @@ from replikv.storage.base import Identity
 from replikv.storage.memory import VolatileStorage
 from replikv.transport.base import Hello
 from replikv.transport.memory import MemoryTransport
+from replikv.transport.refusals import Refused
 
 US = Identity("cluster", "a", "a1", "host-a:1", "host-a:1")
 

@@ -7,9 +7,9 @@ import itertools
 
 from replikv import RemovedError, UpgradeRequiredError, WrongClusterError
 from replikv.peer.membership import lifecycle
-from replikv.peer.membership.admission import FOR_SILENCE, FORGOTTEN, Refused
 from replikv.peer.membership.lifecycle import Decision, Rejoin, Situation
 from replikv.peer.membership.voters import Standing, dismiss
+from replikv.transport.refusals import FOR_SILENCE, FORGOTTEN, Refused
 
 FACTS = [field.name for field in dataclasses.fields(Situation)]
 SITUATIONS = [

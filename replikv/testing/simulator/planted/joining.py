@@ -5,7 +5,7 @@ from __future__ import annotations
 from replikv.errors import RemovedError
 from replikv.peer.membership import lifecycle, voters
 from replikv.peer.membership.addresses import AddressBook
-from replikv.peer.membership.admission import Admission, Refused
+from replikv.peer.membership.admission import Admission
 from replikv.peer.membership.changes import MembershipChanges
 from replikv.peer.membership.requests import Answer
 from replikv.peer.membership.setbacks import SetbackCheck
@@ -15,6 +15,7 @@ from replikv.storage.meta import forget_incarnation
 from replikv.testing.simulator.patching import Patch
 from replikv.testing.simulator.planted.catalogue import SMALL, Right, bug, replaces
 from replikv.transport.base import Hello
+from replikv.transport.refusals import Refused
 
 
 @bug()

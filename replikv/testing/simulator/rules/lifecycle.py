@@ -6,9 +6,6 @@ from replikv.errors import RemovedError
 from replikv.peer.driver import Driver
 from replikv.peer.leaving import LeavingTime
 from replikv.peer.lifetime import PeerLifetime
-from replikv.peer.membership.admission import (
-    FORGOTTEN,
-)
 from replikv.peer.membership.decisions import Decisions
 from replikv.peer.membership.lifecycle import Decision, Rejoin
 from replikv.peer.membership.setbacks import SetbackCheck
@@ -22,6 +19,7 @@ from replikv.testing.simulator.process import Process
 from replikv.testing.simulator.rules.hooks import Checks, host_of, node_of
 from replikv.testing.simulator.tenures import BlockTenure
 from replikv.testing.simulator.world import broken
+from replikv.transport.refusals import FORGOTTEN
 
 __all__ = ["LifecycleChecks"]
 

@@ -10,7 +10,7 @@ import dataclasses
 from collections.abc import Collection, Sequence
 
 from replikv.peer.membership import lifecycle, voters
-from replikv.peer.membership.admission import EMPTY, FOR_SILENCE, FORGOTTEN, Refused
+from replikv.peer.membership.admission import EMPTY
 from replikv.peer.membership.founding import Founding
 from replikv.peer.membership.lifecycle import Rejoin, Situation
 from replikv.peer.membership.setbacks import SetbackCheck
@@ -23,6 +23,7 @@ from replikv.testing.simulator.process import Process
 from replikv.testing.simulator.rules.hooks import Checks
 from replikv.testing.simulator.world import broken
 from replikv.transport.base import Hello
+from replikv.transport.refusals import FOR_SILENCE, FORGOTTEN, Refused
 
 __all__ = ["VariationChecks"]
 

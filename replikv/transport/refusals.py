@@ -1,0 +1,89 @@
+"""The wire phrases by which peers classify a refused connection.
+
+A refusal crosses the wire as one string, and released peers search it for these phrases. They are therefore part of the
+protocol (``docs/format.md``): build refusals from the constants here, and never reword them.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+from typing import Final
+
+__all__ = [
+    "AUTHENTICATES_BY",
+    "CERTIFICATE",
+    "DIALED_AS",
+    "FORGOTTEN",
+    "FOR_SILENCE",
+    "SAME_SECRET",
+    "TLS",
+    "Cause",
+    "Refused",
+    "Rejection",
+    "not_incarnation",
+]
+
+
+class Refused(enum.StrEnum):
+    """The code that a membership refusal starts with. The refused peer acts on it."""
+
+    CLUSTER = "wrong-cluster"
+    INCARNATION = "wrong-incarnation"
+    NODE_ID = "node-id-taken"
+    REMOVED = "removed"
+    MACHINE = "machine-missing"
+    REJOINING = "rejoining"
+
+
+FOR_SILENCE: Final = "it was silent for too long"
+"""Follows ``Refused.REMOVED`` if the leader removed the member for being unreachable. The member then rejoins."""
+FORGOTTEN: Final = "the cause is not known"
+"""Follows ``Refused.REMOVED`` if the removal has been compacted out of the log."""
+
+DIALED_AS: Final = "was dialed as"
+CERTIFICATE: Final = "certificate"
+TLS: Final = "TLS"
+SAME_SECRET: Final = "same secret"  # noqa: S105
+AUTHENTICATES_BY: Final = "authenticates by"
+
+
+def not_incarnation(incarnation: str) -> str:
+    """The phrase that names the refused incarnation. A peer ignores ``Refused.INCARNATION`` unless it names its own."""
+    return f"not {incarnation[:8]}"
+
+
+class Cause(enum.Enum):
+    """Why two peers cannot connect."""
+
+    WRONG_CLUSTER = enum.auto()
+    TLS = enum.auto()
+    SECRET = enum.auto()
+    WRONG_ADDRESS = enum.auto()
+    """The address of a member leads to a different node."""
+    WRONG_INCARNATION = enum.auto()
+    OTHER = enum.auto()
+
+
+_PHRASES: Final = {
+    f"{Refused.CLUSTER}:": Cause.WRONG_CLUSTER,
+    CERTIFICATE: Cause.TLS,
+    TLS: Cause.TLS,
+    SAME_SECRET: Cause.SECRET,
+    AUTHENTICATES_BY: Cause.SECRET,
+    DIALED_AS: Cause.WRONG_ADDRESS,
+}
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Rejection:
+    """A refused connection, classified."""
+
+    cause: Cause
+    reason: str
+
+    @classmethod
+    def parse(cls, reason: str) -> Rejection:
+        """Classify a refusal from a peer of any version."""
+        default = Cause.WRONG_INCARNATION if reason.startswith(Refused.INCARNATION) else Cause.OTHER
+        return cls(next((cause for phrase, cause in _PHRASES.items() if phrase in reason), default), reason)
