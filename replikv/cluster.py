@@ -15,6 +15,8 @@ from replikv.errors import (
     EncodingError,
     UnavailableError,
     ValueTooLargeError,
+    cli_message,
+    with_cli_message,
 )
 from replikv.leadership import Leadership, Term, lead
 from replikv.logs import get_logger
@@ -577,13 +579,14 @@ class Cluster(Runner):
             if not local:
                 await peer.barrier()
         except UnavailableError as exc:
-            advice = "With local=True, the backup has what this peer has applied"
+            advice = "the backup has what this peer has applied"
             if self._startup.data_dir is not None:
                 advice += (
                     f". If the majority is lost for good, stop this peer: 'replikv export {self._startup.data_dir}'"
                     " writes its data, and 'replikv recover' makes a new cluster from it"
                 )
-            raise UnavailableError(f"no backup was written: {exc}. {advice}") from exc
+            error = UnavailableError(f"no backup was written: {exc}. With local=True, {advice}")
+            raise with_cli_message(error, f"no backup was written: {cli_message(exc)}. With --local, {advice}") from exc
         backup = await back_up(peer.replica, peer.identity, path)
         get_logger("backup").info("backup taken", path=os.fspath(path), revision=backup.revision, keys=backup.keys)
         return backup

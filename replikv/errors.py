@@ -36,6 +36,8 @@
 
 from __future__ import annotations
 
+from typing import TypeVar
+
 __all__ = [
     "AddressError",
     "AuthenticationError",
@@ -69,6 +71,9 @@ __all__ = [
 
 class ReplikvError(Exception):
     """The base class of all errors that replikv raises on purpose."""
+
+    _cli_message: str | None = None
+    """What the CLI prints instead of the message, if the message gives advice in terms of the Python API."""
 
 
 # -- the caller's ------------------------------------------------------------------------------------------------------
@@ -291,3 +296,17 @@ class InternalError(ReplikvError, AssertionError):
     data directory that runs beside the original, an older copy in its place, damaged memory, or a StateMachine whose
     replicas diverge.
     """
+
+
+_E = TypeVar("_E", bound=ReplikvError)
+
+
+def with_cli_message(error: _E, message: str | None) -> _E:
+    """Attach the message that the CLI prints for this error, such as one that says ``--force`` for ``force=True``."""
+    error._cli_message = message
+    return error
+
+
+def cli_message(error: BaseException) -> str:
+    """The error's message for a user of the CLI."""
+    return (error._cli_message if isinstance(error, ReplikvError) else None) or str(error)

@@ -12,10 +12,10 @@ from replikv.cli.page import add_page
 from replikv.cli.recover import add_recover
 from replikv.cli.restore import add_restore
 from replikv.cli.run import add_run
-from replikv.cli.suggestions import SHELL, in_the_shell, suggestion
+from replikv.cli.suggestions import SHELL, suggestion
 from replikv.cli.verify import add_verify
 from replikv.demo import run_demo
-from replikv.errors import AddressError, ReplikvError
+from replikv.errors import AddressError, ReplikvError, cli_message
 from replikv.version import COMPILED, __version__
 
 __all__ = ["run_command"]
@@ -50,6 +50,6 @@ def run_command(words: Sequence[str]) -> int:
     try:
         return int(options.run(options))
     except ReplikvError as exc:
-        reason = exc.strerror if isinstance(exc, AddressError) else in_the_shell(str(exc))  # without "[Errno 98]"
+        reason = exc.strerror if isinstance(exc, AddressError) else cli_message(exc)  # without "[Errno 98]"
         print(f"replikv {options.command}: {reason}", file=sys.stderr)
         return 1

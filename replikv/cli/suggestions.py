@@ -6,7 +6,7 @@ import difflib
 from collections.abc import Collection, Sequence
 from typing import Final
 
-__all__ = ["SHELL", "in_the_shell", "option_suggestion", "suggestion"]
+__all__ = ["SHELL", "option_suggestion", "suggestion"]
 
 SHELL: Final = {
     "get": "print the value of a key",
@@ -120,25 +120,6 @@ _OPTIONS: Final = {
 
 ALIKE: Final = 0.8
 """How similar a misspelt word must be, from 0 to 1. At 0.7, "auth" would be taken for "watch"."""
-
-
-_IN_PROGRAMS: Final = {
-    "force=True": "--force",
-    "local=True": "--local",
-    "name the successor (to=)": "name the successor",
-    " (wait_leader)": "",
-    "ttl_s must": "--ttl must",
-    "; this process's replica can still be read without await": "",
-    "look at status().members": "look at 'replikv members'",
-}
-"""Parts of error texts that tell a program what to do -> what a person at a shell does."""
-
-
-def in_the_shell(reason: str) -> str:
-    """The text of an error, for people at a shell."""
-    for there, here in _IN_PROGRAMS.items():
-        reason = reason.replace(there, here)
-    return reason
 
 
 def option_suggestion(option: str) -> str | None:

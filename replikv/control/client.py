@@ -12,7 +12,7 @@ from typing import Any, Final, Self
 
 import replikv.errors
 from replikv.control.protocol import VERSION, short_path
-from replikv.errors import ConfigurationError, ReplikvError, UnavailableError
+from replikv.errors import ConfigurationError, ReplikvError, UnavailableError, with_cli_message
 from replikv.sigpipe import NO_SIGNAL
 
 __all__ = ["ControlClient", "HeldError", "NoPeerError", "socket_of"]
@@ -130,7 +130,7 @@ class ControlClient:
                     continue
                 ended = True
                 if "error" in answer:
-                    raise _error(answer["error"], answer["message"])
+                    raise _error(answer["error"], answer["message"], answer.get("cli_message"))
                 return answer["result"]
         finally:
             if not ended:
@@ -153,13 +153,13 @@ class ControlClient:
         return answer
 
 
-def _error(name: str, message: str) -> Exception:
+def _error(name: str, message: str, for_cli: str | None) -> Exception:
     kind = getattr(replikv.errors, name, None)
     if kind is None:
         return {"KeyError": KeyError, "WouldBlock": HeldError}.get(name, ReplikvError)(message)
-    error: Exception = kind.__new__(kind, message)  # some classes take more arguments, which only programs need
+    error: ReplikvError = kind.__new__(kind, message)  # some classes take more arguments, which only programs need
     error.args = (message,)
-    return error
+    return with_cli_message(error, for_cli)
 
 
 def socket_of(data_dir: Path) -> Path:

@@ -17,7 +17,7 @@ import trio
 
 from replikv.control.operations import Operations, call
 from replikv.control.protocol import LINE_BYTES_MAX, VERSION, short_path
-from replikv.errors import ConfigurationError, ReplikvError
+from replikv.errors import ConfigurationError, ReplikvError, cli_message
 from replikv.forks import register_at_fork
 from replikv.logs import get_logger
 from replikv.storage.filesystem import TEMPORARY_SUFFIX
@@ -210,6 +210,8 @@ class Client:
             connection.cancel()
         except (ReplikvError, KeyError, trio.WouldBlock) as exc:
             answer = {"error": type(exc).__name__, "message": str(exc)}
+            if cli_message(exc) != str(exc):
+                answer["cli_message"] = cli_message(exc)
         except Exception as exc:
             get_logger("control").exception("a call has failed", exc_info=exc, call=request.get("call"))
             answer = {"error": type(exc).__name__, "message": str(exc)}

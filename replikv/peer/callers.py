@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 
-from replikv.errors import UnavailableError
+from replikv.errors import UnavailableError, with_cli_message
 from replikv.peer.barriers import Barriers
 from replikv.peer.leases.client import LeaseClient
 from replikv.peer.proposals import Proposals
@@ -29,14 +29,18 @@ class Callers:
         def error(what: str, advice: str) -> Callable[[], Exception]:
             return lambda: UnavailableError(f"{what} within {self._limit_s} s: {why()}; {advice}")
 
+        def read_error() -> Exception:
+            problem = f"no linearizable read within {self._limit_s} s: {why()}"
+            return with_cli_message(
+                UnavailableError(f"{problem}; this process's replica can still be read without await"), problem
+            )
+
         self.proposals.expire(
             now,
             error("not applied", "nothing was changed, so it is safe to try again"),
             lambda: f"no answer within {self._limit_s} s: {why()}",
         )
-        self.barriers.expire(
-            now, error("no linearizable read", "this process's replica can still be read without await")
-        )
+        self.barriers.expire(now, read_error)
         self.lease_client.expire(
             now, error("no answer about a lease", "the lease may have been renewed, and it is safe to try again")
         )

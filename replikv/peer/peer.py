@@ -13,6 +13,7 @@ from replikv.errors import (
     NotLeaderError,
     OutcomeUnknownError,
     UnavailableError,
+    with_cli_message,
 )
 from replikv.machine.cluster_settings import Versions
 from replikv.peer.lifetime import PeerLifetime
@@ -199,8 +200,10 @@ class Peer(PeerLifetime):
             raise ConfigurationError(f"{to!r} is not a voter of this cluster: choose one of {voters}")
         if to is None and node.raft.role is not Role.LEADER:
             leader = node.raft.leader or None
-            where = f"call this on the leader, {leader}" if leader else "wait for a leader (wait_leader)"
-            raise NotLeaderError(f"{self.node_id} is not the leader: name the successor (to=), or {where}", leader)
+            problem = f"{self.node_id} is not the leader: name the successor"
+            where = f"call this on the leader, {leader}" if leader else "wait for a leader"
+            error = NotLeaderError(f"{problem} (to=), or {where}{'' if leader else ' (wait_leader)'}", leader)
+            raise with_cli_message(error, f"{problem}, or {where}")
         if to is None and node.raft.membership.voters == {self.node_id}:
             raise ConfigurationError(f"{self.node_id} is the only voter: no other peer can take leadership over")
         successor = to or driver.successor()

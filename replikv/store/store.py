@@ -20,6 +20,7 @@ from replikv.errors import (
     LeaseExpiredError,
     UnavailableError,
     ValueTooLargeError,
+    with_cli_message,
 )
 from replikv.machine import commands
 from replikv.machine.commands import encode_key, encode_put
@@ -744,10 +745,8 @@ class Store(LocalReads):
     def _ttl_ms(self, ttl_s: Any) -> int:
         least = 2 * self._settings.heartbeat_interval_s
         if isinstance(ttl_s, bool) or not isinstance(ttl_s, int | float) or not least <= ttl_s <= TTL_MS_MAX / 1000:
-            raise ConfigurationError(
-                f"ttl_s must be a number of seconds from {least:g} (two heartbeats) to {TTL_MS_MAX // 1000},"
-                f" not {ttl_s!r}"
-            )
+            rule = f"must be a number of seconds from {least:g} (two heartbeats) to {TTL_MS_MAX // 1000}, not {ttl_s!r}"
+            raise with_cli_message(ConfigurationError(f"ttl_s {rule}"), f"--ttl {rule}")
         return math.ceil(ttl_s * 1000)
 
     # -- from a payload to its result ----------------------------------------------------------------------------------

@@ -14,6 +14,7 @@ __all__ = [
     "AUTHENTICATES_BY",
     "CERTIFICATE",
     "DIALED_AS",
+    "FORCE",
     "FORGOTTEN",
     "FOR_SILENCE",
     "SAME_SECRET",
@@ -40,6 +41,8 @@ FOR_SILENCE: Final = "it was silent for too long"
 """Follows ``Refused.REMOVED`` if the leader removed the member for being unreachable. The member then rejoins."""
 FORGOTTEN: Final = "the cause is not known"
 """Follows ``Refused.REMOVED`` if the removal has been compacted out of the log."""
+FORCE: Final = "force=True"
+"""In the leader's refusal of a membership change that can be forced. The CLI prints ``--force`` instead."""
 
 DIALED_AS: Final = "was dialed as"
 CERTIFICATE: Final = "certificate"

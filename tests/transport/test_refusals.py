@@ -17,6 +17,7 @@ CODES = ["wrong-cluster", "wrong-incarnation", "node-id-taken", "removed", "mach
 PHRASES = {
     "FOR_SILENCE": "it was silent for too long",
     "FORGOTTEN": "the cause is not known",
+    "FORCE": "force=True",
     "DIALED_AS": "was dialed as",
     "CERTIFICATE": "certificate",
     "TLS": "TLS",

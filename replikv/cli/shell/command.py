@@ -13,10 +13,17 @@ from typing import Any, TypeAlias
 import click
 
 from replikv.cli.escapes import discard_output, printable
-from replikv.cli.suggestions import in_the_shell, option_suggestion
+from replikv.cli.suggestions import option_suggestion
 from replikv.control.client import ControlClient, NoPeerError, socket_of
 from replikv.control.protocol import default_data_dir
-from replikv.errors import ClusterClosedError, OutcomeUnknownError, ReplikvError, SchemaError, UnavailableError
+from replikv.errors import (
+    ClusterClosedError,
+    OutcomeUnknownError,
+    ReplikvError,
+    SchemaError,
+    UnavailableError,
+    cli_message,
+)
 
 __all__ = ["Body", "Exit", "command", "run", "seconds"]
 
@@ -128,7 +135,7 @@ def run(commands: dict[str, click.Command], words: Sequence[str]) -> int:
         code = exit_code(exc)
         reads_locally = any(each.name == "local" for each in commands[name].params)
         hint = "; --local reads what this peer has" if code is Exit.UNAVAILABLE and reads_locally else ""
-        reason = printable(in_the_shell(str(exc)))
+        reason = printable(cli_message(exc))
         print(f"replikv {name}: {reason}{hint}", file=sys.stderr)
         return code
 

@@ -23,6 +23,7 @@ from replikv.errors import (
     OutcomeUnknownError,
     UnavailableError,
     WrongClusterError,
+    with_cli_message,
 )
 from replikv.logs import get_logger
 from replikv.peer.driver import Driver
@@ -62,7 +63,7 @@ from replikv.raft.roles import Role
 from replikv.settings import Settings
 from replikv.storage.base import Identity
 from replikv.transport.base import Channel, Transport
-from replikv.transport.refusals import Refused
+from replikv.transport.refusals import FORCE, Refused
 
 __all__ = ["MembershipChanges"]
 
@@ -115,8 +116,9 @@ class MembershipChanges:
         if answer.denial is Denial.IDENTITY:
             raise WrongClusterError(answer.reason)
         if answer.denial is Denial.UNKNOWN:
-            raise OutcomeUnknownError(answer.reason, (0, 0))
-        raise UnavailableError(answer.reason)
+            error = OutcomeUnknownError(f"{answer.reason}: look at status().members", (0, 0))
+            raise with_cli_message(error, f"{answer.reason}: look at 'replikv members'")
+        raise with_cli_message(UnavailableError(answer.reason), answer.reason.replace(FORCE, "--force"))
 
     async def _wait_applied(self, index: int, deadline: float) -> None:
         self._driver.wake()
@@ -156,7 +158,7 @@ class MembershipChanges:
             return Denied(denial, denied.reason)
         why = f"no change of the members was confirmed: {denied.reason}"
         if unknown:
-            return Denied(Denial.UNKNOWN, f"{why}; it may change yet: look at status().members")
+            return Denied(Denial.UNKNOWN, f"{why}; it may change yet")
         return Denied(Denial.LATER, f"{why}; nothing was changed, so it is safe to try again")
 
     async def _ask_once(self, request: Request, deadline: float) -> Answer:

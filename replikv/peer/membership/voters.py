@@ -42,6 +42,7 @@ from replikv.raft.membership import ChangeKind, MemberChange, Membership, Member
 from replikv.raft.node import RawNode
 from replikv.raft.progress import ProgressState
 from replikv.settings import Settings
+from replikv.transport.refusals import FORCE
 
 __all__ = ["Standing", "VoterManager", "appoint", "dismiss", "objection", "removal_after_s"]
 
@@ -180,31 +181,31 @@ def objection(standings: Sequence[Standing], voters_after: Collection[str], *, a
     if not _is_majority(alive, voters_before):
         missing = _majority(voters_before) - len(alive & voters_before)
         return (
-            f"no change can be committed, not even with force=True: {_count(alive, voters_before)}"
+            f"no change can be committed, not even with {FORCE}: {_count(alive, voters_before)}"
             f" and {down(voters_before)}: bring back at least {missing} of them first"
         )
     for node_id in sorted(set(voters_after) - voters_before):
         if node_id not in alive:
             return (
                 f"{node_id} cannot be reached: {_silence('it', silent_s.get(node_id, math.inf))}:"
-                " bring it back first, or use force=True"
+                f" bring it back first, or use {FORCE}"
             )
         if node_id in lagging:
             return (
                 f"{node_id} lags behind the leader's log, and a quorum that needs it would wait until it has caught up:"
-                " wait for that first, or use force=True"
+                f" wait for that first, or use {FORCE}"
             )
     if not _is_majority(alive, voters_after):
         return (
             f"the change would cost the quorum: after it {_count(alive, voters_after)} and {down(voters_after)}:"
-            " first start the members that are down, or use force=True"
+            f" first start the members that are down, or use {FORCE}"
         )
     for voters in (voters_before, voters_after):
         if not _is_majority(alive - lagging, voters):
             return (
                 f"the change would cost the quorum, which needs {', '.join(sorted(alive & lagging & set(voters)))} to"
                 " store new entries: check for a disk that hangs or is full, wait until it has caught up, or use"
-                " force=True"
+                f" {FORCE}"
             )
     return None
 
