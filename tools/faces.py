@@ -91,6 +91,12 @@ OF_MAPPINGS: Final = {"update", "setdefault"}
 ENDING: Final = {"Elected.resign"}
 """Functions that end their block, and wait for that. For threads, they do not wait in the body."""
 
+UNLIMITED: Final = {
+    *("Cluster.wait_leader", "Cluster.wait_ready", "Contenders.wait_turn", "Contenders.wait_gone"),
+    *("Lock.wait_released", "Barrier.wait"),
+}
+"""Methods without a time limit. All others give up on a stalled peer after ``Settings.request_timeout_s``."""
+
 IN_LOOP: Final = {
     *("Cluster.digest", "Store.subscribe", "TypedStore.subscribe"),
     *("Balancer.pick", "Balancer.report_failure", "Balancer.report_success"),
@@ -405,7 +411,8 @@ class Writer:
         if self.world.blocks and f"{name}.{member}" in ENDING:
             return f"self._end(timeout_s, {target})"
         if self.waits(function):
-            return f"{self.world.waits}self._call({timeout}{target}{', ' if passed else ''}{passed})"
+            method = "_wait" if f"{name}.{member}" in UNLIMITED else "_call"
+            return f"{self.world.waits}self.{method}({timeout}{target}{', ' if passed else ''}{passed})"
         if value is not None and (value == "Watch" or value.startswith("TypedWatch")):
             typed = value != "Watch"
             passed = passed.replace(", on_error=on_error", "")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractAsyncContextManager
 from types import TracebackType
@@ -41,8 +42,17 @@ class Face(BaseFace[Caller, Own]):
         return f"<replikv.aio: {self._own!r}>"
 
     async def _call(self, function: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs) -> T:
-        """Call an async function of the other object."""
-        return cast("T", await self._caller.call(function, args, kwargs, self._caller.patience_s(function)))
+        """Call an async method of the trio object, giving up on a stalled peer after the request timeout."""
+        return cast("T", await self._submit(function, args, kwargs, self._caller.settings.request_timeout_s))
+
+    async def _wait(self, function: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs) -> T:
+        """Like ``_call``, for a method that has no time limit: it also outwaits a stalled peer."""
+        return cast("T", await self._submit(function, args, kwargs, math.inf))
+
+    def _submit(
+        self, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any], patience_s: float
+    ) -> Awaitable[Any]:
+        return self._caller.call(function, args, kwargs, patience_s)
 
     @overload
     def _block(self, manager: Callable[[], AbstractAsyncContextManager[V]]) -> AbstractAsyncContextManager[V]: ...
@@ -72,9 +82,10 @@ class Recipe(Face[Own]):
 
     __slots__ = ()
 
-    async def _call(self, function: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs) -> T:
-        call = (Entry("task"), function, args, kwargs)
-        return cast("T", await self._caller.call(run_as, call, patience_s=self._caller.patience_s(function)))
+    def _submit(
+        self, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any], patience_s: float
+    ) -> Awaitable[Any]:
+        return self._caller.call(run_as, (Entry("task"), function, args, kwargs), patience_s=patience_s)
 
 
 class Entering(Recipe[Own], Generic[Own, T]):
@@ -142,7 +153,7 @@ class Gateway(Face["etcd.EtcdGateway"]):
 
     async def run(self) -> None:
         """Serve clients until this is cancelled, or the cluster closes."""
-        await self._call(self._own.run)
+        await self._wait(self._own.run)
 
 
 class LeaseFace(Face[replikv.Lease]):

@@ -148,11 +148,11 @@ class Cluster(Peer):
 
     async def wait_leader(self) -> str:
         """Wait for a leader, and until ``store[key]`` has all writes that were acknowledged before this call."""
-        return await self._call(self._own.wait_leader)
+        return await self._wait(self._own.wait_leader)
 
     async def wait_ready(self) -> None:
         """Wait until this peer has caught up and is a voter, and another one may be stopped: for rolling restarts."""
-        return await self._call(self._own.wait_ready)
+        return await self._wait(self._own.wait_ready)
 
     def leading(self, name: str, *, ttl_s: float = 10.0) -> AbstractAsyncContextManager[Leadership]:
         """Run a block while this process holds the leadership with this name: one process at a time."""

@@ -64,7 +64,7 @@ class Lock(Entering[recipes.Lock, Claim]):
 
     async def wait_released(self) -> None:
         """Wait, without taking the lock, until all present holders and waiting tasks have released it."""
-        return await self._call(self._own.wait_released)
+        return await self._wait(self._own.wait_released)
 
     def _enter(self) -> AbstractAsyncContextManager[Claim]:
         return self._block(lambda: self._own, Claim)
@@ -142,7 +142,7 @@ class Barrier(Entering[recipes.Barrier, Passage]):
 
     async def wait(self) -> Passage:
         """Return when all parties have come, this one included."""
-        return await self._call(self._own.wait)
+        return await self._wait(self._own.wait)
 
     def _enter(self) -> AbstractAsyncContextManager[Passage]:
         return self._block(lambda: self._own)

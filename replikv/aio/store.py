@@ -668,8 +668,8 @@ class Contenders(Face[replikv.Contenders]):
 
     async def wait_turn(self, claim: Claim, rule: Rule = replikv.Contenders.nearest) -> None:
         """Return when the rule returns no contender to wait for: by default, when all earlier ones are gone."""
-        return await self._call(self._own.wait_turn, own(claim, replikv.Claim), rule)
+        return await self._wait(self._own.wait_turn, own(claim, replikv.Claim), rule)
 
     async def wait_gone(self, keys: Collection[str]) -> None:
         """Return when one of these keys of contenders is gone. May return earlier: check again after it."""
-        return await self._call(self._own.wait_gone, keys)
+        return await self._wait(self._own.wait_gone, keys)

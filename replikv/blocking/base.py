@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import threading
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
@@ -42,8 +43,24 @@ class Face(BaseFace[Caller, Own]):
     def _call(
         self, timeout_s: float | None, function: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs
     ) -> T:
-        """Call an async function of the other object."""
-        return cast("T", self._caller.call(timeout_s, function, args, kwargs, self._caller.patience_s(function)))
+        """Call an async method of the trio object, giving up on a stalled peer after the request timeout."""
+        return cast("T", self._submit(timeout_s, function, args, kwargs, self._caller.settings.request_timeout_s))
+
+    def _wait(
+        self, timeout_s: float | None, function: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs
+    ) -> T:
+        """Like ``_call``, for a method that has no time limit: only ``timeout_s`` ends its wait for a stalled peer."""
+        return cast("T", self._submit(timeout_s, function, args, kwargs, math.inf))
+
+    def _submit(
+        self,
+        timeout_s: float | None,
+        function: Callable[..., Any],
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        patience_s: float,
+    ) -> Any:
+        return self._caller.call(timeout_s, function, args, kwargs, patience_s)
 
     @overload
     def _block(
@@ -107,11 +124,15 @@ class Recipe(Face[Own]):
 
     __slots__ = ()
 
-    def _call(
-        self, timeout_s: float | None, function: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs
-    ) -> T:
-        call = (Entry("thread"), function, args, kwargs)
-        return cast("T", self._caller.call(timeout_s, run_as, call, patience_s=self._caller.patience_s(function)))
+    def _submit(
+        self,
+        timeout_s: float | None,
+        function: Callable[..., Any],
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        patience_s: float,
+    ) -> Any:
+        return self._caller.call(timeout_s, run_as, (Entry("thread"), function, args, kwargs), patience_s=patience_s)
 
 
 class SharedBlock(Face[Own], Generic[Own, T]):
@@ -234,4 +255,4 @@ class Gateway(Face["etcd.EtcdGateway"]):
 
     def run(self) -> None:
         """Serve clients in this thread until the cluster closes."""
-        self._call(None, self._caller.until_closed, self._own.run)
+        self._wait(None, self._caller.until_closed, self._own.run)

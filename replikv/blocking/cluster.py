@@ -148,11 +148,11 @@ class Cluster(Peer):
 
     def wait_leader(self, *, timeout_s: float | None = None) -> str:
         """Wait for a leader, and until ``store[key]`` has all writes that were acknowledged before this call."""
-        return self._call(timeout_s, self._own.wait_leader)
+        return self._wait(timeout_s, self._own.wait_leader)
 
     def wait_ready(self, *, timeout_s: float | None = None) -> None:
         """Wait until this peer has caught up and is a voter, and another one may be stopped: for rolling restarts."""
-        return self._call(timeout_s, self._own.wait_ready)
+        return self._wait(timeout_s, self._own.wait_ready)
 
     def leading(
         self, name: str, *, ttl_s: float = 10.0, timeout_s: float | None = None

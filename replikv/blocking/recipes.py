@@ -67,7 +67,7 @@ class Lock(Entering[recipes.Lock, Claim]):
 
     def wait_released(self, *, timeout_s: float | None = None) -> None:
         """Wait, without taking the lock, until all present holders and waiting tasks have released it."""
-        return self._call(timeout_s, self._own.wait_released)
+        return self._wait(timeout_s, self._own.wait_released)
 
     def _enter(self) -> ThreadBlock[Claim]:
         return self._block(self._timeout_s, lambda: self._own, Claim)
@@ -156,7 +156,7 @@ class Barrier(Entering[recipes.Barrier, Passage]):
 
     def wait(self, *, timeout_s: float | None = None) -> Passage:
         """Return when all parties have come, this one included."""
-        return self._call(timeout_s, self._own.wait)
+        return self._wait(timeout_s, self._own.wait)
 
     def _enter(self) -> ThreadBlock[Passage]:
         return self._block(self._timeout_s, lambda: self._own)

@@ -730,8 +730,8 @@ class Contenders(Face[replikv.Contenders]):
         self, claim: Claim, rule: Rule = replikv.Contenders.nearest, *, timeout_s: float | None = None
     ) -> None:
         """Return when the rule returns no contender to wait for: by default, when all earlier ones are gone."""
-        return self._call(timeout_s, self._own.wait_turn, own(claim, replikv.Claim), rule)
+        return self._wait(timeout_s, self._own.wait_turn, own(claim, replikv.Claim), rule)
 
     def wait_gone(self, keys: Collection[str], *, timeout_s: float | None = None) -> None:
         """Return when one of these keys of contenders is gone. May return earlier: check again after it."""
-        return self._call(timeout_s, self._own.wait_gone, keys)
+        return self._wait(timeout_s, self._own.wait_gone, keys)

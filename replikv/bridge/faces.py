@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 from time import monotonic
-from typing import Any, Generic, ParamSpec, TypeVar
+from typing import Generic, ParamSpec, TypeVar
 
 from replikv.bridge.loop import PeerLoop
 from replikv.bridge.switching import LATE_S
@@ -40,11 +39,6 @@ class BaseCaller:
     def check(self) -> object:
         """Raise an error unless the caller may wait for the peers' loop."""
         raise NotImplementedError
-
-    def patience_s(self, function: Callable[..., Any]) -> float:
-        """How long a call of this function waits for a stalled loop: as long as it would wait for the cluster."""
-        unlimited = getattr(function, "__name__", "").startswith(("wait", "run", "until"))
-        return math.inf if unlimited else self.settings.request_timeout_s
 
 
 class BaseFace(ProcessLocal, Generic[C, Own]):

@@ -6,6 +6,7 @@ import ctypes
 import os
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from asyncio_runs import run, until
@@ -159,6 +160,48 @@ def test_time_limits_and_probes_hold_on_threads():
             wait_until(cluster.ready)
             assert 1 == next(changes).value
         assert (None, [], True) == (store.get("refused"), store.leases(), cluster.healthy())
+
+
+def calls_without_a_time_limit(cluster, recipes):
+    contenders = (aio if recipes is aio_recipes else blocking).Contenders(cluster.store, "line/", TTL_S)
+    return [
+        cluster.wait_leader,
+        cluster.wait_ready,
+        recipes.Lock(cluster.store, "job").wait_released,
+        recipes.Barrier(cluster.store, "start", 1).wait,
+        lambda: contenders.wait_gone(["line/1"]),
+    ]
+
+
+@pytest.mark.slow
+def test_calls_without_a_time_limit_outlast_a_stall_on_threads():
+    with blocking.Cluster("a", settings=SETTINGS) as cluster, ThreadPoolExecutor(5) as pool:
+        calls = calls_without_a_time_limit(cluster, recipes)
+        with stallable(cluster) as stall:
+            stall()
+            waiting = [pool.submit(call) for call in calls]
+            for _ in range(2):
+                with pytest.raises(UnavailableError, match=STALL):
+                    cluster.store.barrier()
+            assert not any(future.done() for future in waiting)
+        assert [None] * 5 == [future.exception() for future in waiting]
+
+
+@pytest.mark.slow
+def test_calls_without_a_time_limit_outlast_a_stall_on_asyncio():
+    async def main():
+        async with aio.Cluster("a", settings=SETTINGS) as cluster:
+            calls = calls_without_a_time_limit(cluster, aio_recipes)
+            with stallable(cluster) as stall:
+                stall()
+                waiting = [asyncio.create_task(call()) for call in calls]
+                for _ in range(2):
+                    with pytest.raises(UnavailableError, match=STALL):
+                        await cluster.store.barrier()
+                assert not any(task.done() for task in waiting)
+            await asyncio.gather(*waiting)
+
+    run(main)
 
 
 def test_time_limits_and_probes_hold_on_asyncio():
