@@ -19,16 +19,16 @@ from replikv.errors import (
     with_cli_message,
 )
 from replikv.leadership import Leadership, Term, lead
-from replikv.logs import get_logger
 from replikv.machine.base import StateMachine
 from replikv.machine.envelope import CommandKind
 from replikv.machine.envelope import Status as ResultStatus
-from replikv.peer.forked import forked_error
 from replikv.peer.membership.admission import LEARNER
 from replikv.peer.metrics import Metrics
 from replikv.peer.outcomes import Outcome
 from replikv.peer.snapshots.backup import back_up
 from replikv.peer.status import Status
+from replikv.process.forked import forked_error
+from replikv.process.logs import get_logger
 from replikv.raft.membership import ChangeKind, MemberChange
 from replikv.runner import Runner
 from replikv.settings import Settings

@@ -8,8 +8,8 @@ from collections.abc import Awaitable, Callable
 import trio
 
 from replikv.errors import ClusterClosedError, ConfigurationError
-from replikv.logs import get_logger
-from replikv.peer.loop_thread import LoopThread
+from replikv.process.logs import get_logger
+from replikv.process.loop_thread import LoopThread
 
 __all__ = ["Companions"]
 

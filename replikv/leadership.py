@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any, Final, Generic, Self, TypeVar
 
 from replikv.errors import ConfigurationError, LeaseExpiredError, OutcomeUnknownError, UnavailableError
-from replikv.logs import get_logger
+from replikv.process.logs import get_logger
 from replikv.store.contenders import Contenders
 from replikv.store.leases import Lease
 from replikv.store.store import Store

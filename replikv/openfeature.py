@@ -11,7 +11,7 @@ import trio
 
 import replikv
 from replikv import ClusterClosedError, CompactedError, ConfigurationError, LaggedError
-from replikv.logs import get_logger
+from replikv.process.logs import get_logger
 
 try:
     from openfeature.evaluation_context import EvaluationContext

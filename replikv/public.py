@@ -35,8 +35,8 @@ from replikv.machine.base import StateMachine
 from replikv.peer.metrics import Histogram, Metrics
 from replikv.peer.outcomes import Outcome
 from replikv.peer.status import Member, Progress, Status
+from replikv.process.signals import stop_on_signal
 from replikv.settings import Settings
-from replikv.signals import stop_on_signal
 from replikv.storage.backups import Backup
 from replikv.store.change import Change
 from replikv.store.contenders import Claim, Contenders

@@ -21,14 +21,15 @@ from replikv.errors import (
     ClusterClosedError,
     OutcomeUnknownError,
 )
-from replikv.forks import ProcessLocal
-from replikv.logs import get_logger
 from replikv.machine.base import StateMachine
-from replikv.peer.failures import is_cancellation, sole_error
-from replikv.peer.forked import forked_error, leave, unstarted_error
-from replikv.peer.loop_thread import LoopThread, check_trio
 from replikv.peer.peer import Peer
-from replikv.peer.pulse import current_pulse
+from replikv.process.exception_groups import is_cancellation, sole_error
+from replikv.process.forked import forked_error, leave, unstarted_error
+from replikv.process.forks import ProcessLocal
+from replikv.process.logs import get_logger
+from replikv.process.loop_thread import LoopThread, check_trio
+from replikv.process.stalls import current_pulse
+from replikv.process.threads import run_in_thread
 from replikv.settings import Settings
 from replikv.startup import Startup
 from replikv.store.bound.bindings import Bindings
@@ -36,7 +37,6 @@ from replikv.store.former_leases import revoke_former_leases
 from replikv.store.settled import check_interpreter_lock
 from replikv.store.store import Store
 from replikv.store.watches.hub import WatchHub
-from replikv.threads import run_in_thread
 from replikv.workers.local import take_local_place
 from replikv.workers.places import Workplace, another_machine, another_transport, is_taken_over, take_place
 from replikv.workers.waiting import start_worker

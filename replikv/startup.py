@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Final
 
 from replikv.errors import ConfigurationError
-from replikv.logs import get_logger
 from replikv.machine.base import StateMachine
 from replikv.peer.lifetime import Joining, own_identity
 from replikv.peer.membership.admission import cluster_id_of
@@ -19,6 +18,8 @@ from replikv.peer.membership.readiness import HostPeer
 from replikv.peer.membership.requests import NODE_ID_BYTES_MAX
 from replikv.peer.peer import Peer
 from replikv.peer.system import SYSTEM
+from replikv.process.logs import get_logger
+from replikv.process.threads import run_in_thread
 from replikv.raft.entries import SnapshotMetadata
 from replikv.raft.membership import Membership
 from replikv.settings import Settings
@@ -27,7 +28,6 @@ from replikv.storage.disk import DiskStorage
 from replikv.storage.lease_notes import LeaseNotes
 from replikv.storage.locations import BackupLocation
 from replikv.storage.memory import VolatileStorage
-from replikv.threads import run_in_thread
 from replikv.transport.base import Transport
 from replikv.transport.memory import MemoryTransport
 from replikv.transport.tcp import TcpTransport

@@ -14,8 +14,8 @@ import structlog
 import trio
 from hypothesis import HealthCheck, is_hypothesis_test, settings
 
-from replikv import threads
 from replikv.peer.system import SYSTEM, System
+from replikv.process import threads
 from replikv.version import COMPILED
 
 LONG_TIMEOUT_S = 3600

@@ -20,7 +20,7 @@ from replikv.bridge.changes import Inbox, next_item
 from replikv.bridge.entries import Entry, OpenBlocks
 from replikv.bridge.faces import BaseFace
 from replikv.errors import ConfigurationError, OutcomeUnknownError, UnavailableError
-from replikv.peer.loop_thread import asyncio_task
+from replikv.process.loop_thread import asyncio_task
 
 if TYPE_CHECKING:
     from replikv import etcd  # its dependency is optional

@@ -23,10 +23,10 @@ from replikv.bridge.entries import Entry
 from replikv.bridge.faces import BaseCaller
 from replikv.bridge.loop import LOOK_S, NO_ARGUMENTS, Call, PeerLoop
 from replikv.errors import ConfigurationError, ReplikvError, WrongThreadError
-from replikv.logs import get_logger
-from replikv.peer.forked import forked_error, unstarted_error
+from replikv.process.forked import forked_error, unstarted_error
+from replikv.process.logs import get_logger
+from replikv.process.sigpipe import without_sigpipe
 from replikv.settings import Settings
-from replikv.sigpipe import without_sigpipe
 from replikv.store.watches.subscriptions import Relay, as_failure, log_exit
 
 __all__ = ["AsyncioBlock", "Caller", "Cancellation", "Mailbox"]

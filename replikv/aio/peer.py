@@ -16,8 +16,8 @@ from replikv.bridge.entries import OpenBlocks
 from replikv.bridge.runs import SharedRun, shut_down_all
 from replikv.errors import ClusterClosedError
 from replikv.leadership import Term
-from replikv.logs import get_logger
-from replikv.peer.loop_thread import asyncio_task
+from replikv.process.logs import get_logger
+from replikv.process.loop_thread import asyncio_task
 
 if TYPE_CHECKING:
     from replikv.aio.cluster import Cluster, Leadership

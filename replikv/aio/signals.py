@@ -7,7 +7,7 @@ import contextlib
 from collections.abc import Iterator
 
 from replikv.aio.calls import Cancellation
-from replikv.signals import Handlers
+from replikv.process.signals import Handlers
 
 __all__ = ["stop_on_signal"]
 

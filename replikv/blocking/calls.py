@@ -27,12 +27,12 @@ from replikv.errors import (
     ReplikvError,
     WrongThreadError,
 )
-from replikv.expiring import STEP_S
-from replikv.peer.forked import forked_error, unstarted_error
-from replikv.peer.loop_thread import in_trio
+from replikv.process.expiring import STEP_S
+from replikv.process.forked import forked_error, unstarted_error
+from replikv.process.loop_thread import in_trio
+from replikv.process.threads import try_in_thread
 from replikv.settings import Settings
 from replikv.store.watches.subscriptions import Relay, as_failure
-from replikv.threads import try_in_thread
 
 __all__ = ["Caller", "ThreadBlock"]
 

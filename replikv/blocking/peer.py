@@ -21,7 +21,7 @@ from replikv.blocking.waiting import ClusterLost
 from replikv.bridge.runs import SharedRun, shut_down_all
 from replikv.errors import ClusterClosedError, ConfigurationError, ReplikvError
 from replikv.leadership import Term
-from replikv.logs import get_logger
+from replikv.process.logs import get_logger
 
 if TYPE_CHECKING:
     from replikv.blocking.cluster import Cluster, Leadership
@@ -280,5 +280,7 @@ def _after_fork_in_child() -> None:
         peer._continue_in_child()
 
 
-if hasattr(os, "register_at_fork"):  # after the function of forks.py, so that a new thread has no blocked signals
+if hasattr(
+    os, "register_at_fork"
+):  # after the function of process/forks.py, so that a new thread has no blocked signals
     os.register_at_fork(after_in_child=_after_fork_in_child)

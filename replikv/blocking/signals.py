@@ -6,7 +6,7 @@ import contextlib
 import weakref
 from collections.abc import Callable, Iterator
 
-from replikv.signals import Handlers
+from replikv.process.signals import Handlers
 
 __all__ = ["stop_on_signal"]
 

@@ -8,8 +8,8 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from replikv.expiring import STEP_S, ExpiringEvent
-from replikv.logs import get_logger
+from replikv.process.expiring import STEP_S, ExpiringEvent
+from replikv.process.logs import get_logger
 
 __all__ = ["ClusterLost", "Lost", "end_with_program", "listening"]
 

@@ -14,7 +14,7 @@ from replikv.blocking.calls import Caller
 from replikv.bridge.blocks import Block
 from replikv.bridge.changes import Changes, Inbox, next_changes
 from replikv.errors import ReplikvError, SchemaError
-from replikv.forks import ProcessLocal
+from replikv.process.forks import ProcessLocal
 
 __all__ = ["Watch"]
 

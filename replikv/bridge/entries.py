@@ -16,7 +16,7 @@ from contextvars import ContextVar
 from types import FrameType
 from typing import Final, Generic, TypeVar
 
-from replikv.peer.loop_thread import asyncio_task
+from replikv.process.loop_thread import asyncio_task
 
 __all__ = ["Entry", "OpenBlocks"]
 

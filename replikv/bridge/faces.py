@@ -8,8 +8,8 @@ from typing import Generic, ParamSpec, TypeVar
 
 from replikv.bridge.loop import PeerLoop
 from replikv.bridge.switching import LATE_S
-from replikv.forks import ProcessLocal
-from replikv.peer.pulse import Pulse
+from replikv.process.forks import ProcessLocal
+from replikv.process.stalls import Pulse
 from replikv.settings import Settings
 
 __all__ = ["BaseCaller", "BaseFace"]

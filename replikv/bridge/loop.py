@@ -29,11 +29,11 @@ import trio
 from replikv.bridge.puts import begin_put
 from replikv.bridge.switching import LATE_S, Switching
 from replikv.errors import ClusterClosedError, ConfigurationError, OutcomeUnknownError, ReplikvError, UnavailableError
-from replikv.forks import register_at_fork
-from replikv.peer.forked import forked_error
-from replikv.peer.pulse import STALL_S, Pulse, current_pulse
 from replikv.peer.snapshots.continuous import ContinuousBackup
-from replikv.results import Result, Returned, capture, resume
+from replikv.process.forked import forked_error
+from replikv.process.forks import register_at_fork
+from replikv.process.results import Result, Returned, capture, resume
+from replikv.process.stalls import STALL_S, Pulse, current_pulse
 from replikv.store.store import Store
 
 __all__ = ["LOOK_S", "NO_ARGUMENTS", "Call", "CallCancelledError", "PeerLoop"]

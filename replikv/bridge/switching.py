@@ -22,7 +22,7 @@ from typing import Final
 
 import trio
 
-from replikv.forks import register_at_fork
+from replikv.process.forks import register_at_fork
 from replikv.store.leases import held_leases
 
 __all__ = ["LATE_S", "Switching"]

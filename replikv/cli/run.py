@@ -17,8 +17,8 @@ import trio
 from replikv.cli.recover import parse_members
 from replikv.cluster import Cluster
 from replikv.errors import ConfigurationError
+from replikv.process.signals import stop_on_signal
 from replikv.settings import Settings
-from replikv.signals import stop_on_signal
 from replikv.storage.meta import META_NAME
 
 if TYPE_CHECKING:

@@ -13,7 +13,7 @@ from typing import Any, Final, Self
 import replikv.errors
 from replikv.control.protocol import VERSION, short_path
 from replikv.errors import ConfigurationError, ReplikvError, UnavailableError, with_cli_message
-from replikv.sigpipe import NO_SIGNAL
+from replikv.process.sigpipe import NO_SIGNAL
 
 __all__ = ["ControlClient", "HeldError", "NoPeerError", "socket_of"]
 

@@ -31,13 +31,13 @@ from replikv.errors import (
 )
 from replikv.leadership import candidates
 from replikv.machine.json_values import from_json, to_json
+from replikv.process.threads import run_in_thread
 from replikv.storage.filesystem import TEMPORARY_SUFFIX
 from replikv.store.bound.binding import HIDDEN
 from replikv.store.change import Change, Kind
 from replikv.store.contenders import Contenders
 from replikv.store.entry import Entry
 from replikv.store.inspection import newest_changes, versions
-from replikv.threads import run_in_thread
 
 if TYPE_CHECKING:
     from replikv.cluster import Cluster

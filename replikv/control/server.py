@@ -18,10 +18,10 @@ import trio
 from replikv.control.operations import Operations, call
 from replikv.control.protocol import LINE_BYTES_MAX, VERSION, short_path
 from replikv.errors import ConfigurationError, ReplikvError, cli_message
-from replikv.forks import register_at_fork
-from replikv.logs import get_logger
+from replikv.process.forks import register_at_fork
+from replikv.process.logs import get_logger
+from replikv.process.threads import run_in_thread
 from replikv.storage.filesystem import TEMPORARY_SUFFIX
-from replikv.threads import run_in_thread
 from replikv.transport.connection import close_inherited
 
 if TYPE_CHECKING:

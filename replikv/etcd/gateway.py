@@ -32,7 +32,7 @@ from replikv.etcd.turns import Turn
 from replikv.etcd.urls import publish_url
 from replikv.etcd.users import Users, parse_users
 from replikv.etcd.watches import Watches
-from replikv.logs import get_logger
+from replikv.process.logs import get_logger
 
 __all__ = ["EtcdGateway", "services_of"]
 

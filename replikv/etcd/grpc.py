@@ -27,7 +27,7 @@ from replikv.etcd.http1 import Exchange
 from replikv.etcd.http2 import Http2Server, Http2Stream
 from replikv.etcd.messages import DecodeError, Message
 from replikv.etcd.turns import Turn
-from replikv.logs import get_logger
+from replikv.process.logs import get_logger
 
 __all__ = [
     "MESSAGE_BYTES_MAX",

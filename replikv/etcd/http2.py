@@ -20,7 +20,7 @@ import trio
 
 from replikv.etcd.http1 import Exchange, serve_http1
 from replikv.etcd.turns import Turn
-from replikv.logs import get_logger
+from replikv.process.logs import get_logger
 from replikv.transport.sending import QuietStream
 
 try:

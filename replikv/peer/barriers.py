@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 import trio
 
-from replikv.results import Raised, resume
+from replikv.process.results import Raised, resume
 
 __all__ = ["Barriers"]
 

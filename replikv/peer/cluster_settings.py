@@ -22,11 +22,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from replikv.logs import get_logger
 from replikv.machine.cluster_settings import USUAL_VERSION, Limits, Versions, encode_set_limits, encode_upgrade
 from replikv.machine.envelope import CommandKind, Envelope, pack_commands
 from replikv.machine.replica import Replica
 from replikv.peer.membership.admission import COMMANDS, GRANTED, MACHINE, SAYS, Admission
+from replikv.process.logs import get_logger
 from replikv.raft.errors import ProposalDroppedError
 from replikv.raft.node import RawNode
 from replikv.settings import Settings

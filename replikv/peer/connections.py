@@ -8,7 +8,6 @@ from collections.abc import Callable, Mapping
 import trio
 
 from replikv.errors import ClusterClosedError, ConfigurationError, UnavailableError
-from replikv.logs import get_logger
 from replikv.peer.membership.admission import EMPTY, REJOINS
 from replikv.peer.membership.copies import deny_copy, is_copy
 from replikv.peer.membership.joining import serve_joiner
@@ -16,6 +15,7 @@ from replikv.peer.membership.requests import is_request
 from replikv.peer.protocol import MalformedFrameError, SnapshotHeader, decode
 from replikv.peer.runtime import Runtime
 from replikv.peer.snapshots.channel import TransferError
+from replikv.process.logs import get_logger
 from replikv.settings import Settings
 from replikv.storage.base import StorageFullError
 from replikv.transport.base import Channel, Hello, Transport

@@ -19,13 +19,13 @@ from collections.abc import Collection
 from typing import Final
 
 from replikv.errors import InternalError
-from replikv.logs import get_logger
 from replikv.machine.digests import FORMAT, StateDigest
 from replikv.machine.replica import Replica
 from replikv.peer.cluster_settings import versions_in
 from replikv.peer.doctor import Divergence
 from replikv.peer.membership.admission import Admission
 from replikv.peer.protocol import Digest, encode_digest
+from replikv.process.logs import get_logger
 from replikv.transport.base import Transport
 
 __all__ = ["DivergenceCheck"]

@@ -19,7 +19,6 @@ from collections.abc import Callable, Collection, Sequence
 import trio
 
 from replikv.errors import ClusterClosedError, InternalError, UnavailableError
-from replikv.logs import get_logger
 from replikv.machine.replica import Replica
 from replikv.peer.applier import Applier
 from replikv.peer.callers import Callers
@@ -50,11 +49,12 @@ from replikv.peer.protocol import (
     decode,
     encode_message,
 )
-from replikv.peer.pulse import recent_stall
 from replikv.peer.rest import Rest
 from replikv.peer.sizes import Sizes
 from replikv.peer.snapshots.receiving import ReceivedSnapshot
 from replikv.peer.snapshots.taking import SnapshotTaker, compactable_index, keepable_index
+from replikv.process.logs import get_logger
+from replikv.process.stalls import recent_stall
 from replikv.raft.elections import lacks_log
 from replikv.raft.entries import NO_NODE, Entry, EntryKind, SnapshotMetadata
 from replikv.raft.membership import Membership

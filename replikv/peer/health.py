@@ -9,7 +9,6 @@ from dataclasses import dataclass
 
 import trio
 
-from replikv.logs import get_logger
 from replikv.peer.doctor import (
     ELECTION_TIMEOUTS,
     RECENT_S,
@@ -23,6 +22,7 @@ from replikv.peer.membership.admission import EPHEMERAL, STORAGE, VOLATILE, is_d
 from replikv.peer.membership.announcements import backup_failures
 from replikv.peer.membership.quorum_recovery import QuorumRecovery
 from replikv.peer.runtime import Runtime
+from replikv.process.logs import get_logger
 from replikv.raft.progress import Progress
 from replikv.raft.roles import Role
 from replikv.transport.refusals import Rejection

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from replikv.logs import get_logger
+from replikv.process.logs import get_logger
 from replikv.raft.entries import NO_NODE
 
 if TYPE_CHECKING:

@@ -20,21 +20,16 @@ from replikv.errors import (
     StorageError,
     UnavailableError,
 )
-from replikv.forks import register_at_fork
-from replikv.logs import get_logger
 from replikv.machine.base import StateMachine
 from replikv.machine.replica import NUMBERS_LEFT_OUT
 from replikv.peer.callers import Callers
 from replikv.peer.connections import Connections
 from replikv.peer.doctor import diagnose
 from replikv.peer.driver import Driver
-from replikv.peer.failures import is_cancellation, sole_error
-from replikv.peer.forked import forked_error
 from replikv.peer.health import HealthTracker
 from replikv.peer.leases.blocks import LeaseBlocks
 from replikv.peer.leases.notes import NoteKeeper
 from replikv.peer.leaving import Departure, LeavingTime
-from replikv.peer.loop_thread import LoopThread
 from replikv.peer.membership.admission import (
     BACKUP,
     CATCHING_UP,
@@ -71,6 +66,11 @@ from replikv.peer.sizes import announced
 from replikv.peer.snapshots.continuous import ContinuousBackup
 from replikv.peer.snapshots.taking import blocking
 from replikv.peer.system import SYSTEM, System
+from replikv.process.exception_groups import is_cancellation, sole_error
+from replikv.process.forked import forked_error
+from replikv.process.forks import register_at_fork
+from replikv.process.logs import get_logger
+from replikv.process.loop_thread import LoopThread
 from replikv.raft.entries import NO_NODE, SnapshotMetadata
 from replikv.settings import Settings
 from replikv.storage.base import Identity, Storage

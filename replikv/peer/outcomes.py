@@ -16,7 +16,7 @@ import trio
 
 from replikv.errors import OutcomeUnknownError, UnavailableError
 from replikv.machine.envelope import HEADER, CommandKind, Envelope, Status
-from replikv.results import Raised, Returned, resume
+from replikv.process.results import Raised, Returned, resume
 
 __all__ = ["Outcome", "Seals", "outcome_of"]
 

@@ -16,11 +16,11 @@ from collections.abc import Callable, Sequence
 import trio
 
 from replikv.errors import StorageError
-from replikv.logs import get_logger
 from replikv.peer.histograms import Distribution
+from replikv.process.logs import get_logger
+from replikv.process.threads import NoThreadError, run_in_thread, try_in_thread
 from replikv.raft.stable import Write
 from replikv.storage.base import NoDescriptorError, Storage, StorageFullError
-from replikv.threads import NoThreadError, run_in_thread, try_in_thread
 
 __all__ = ["Persister"]
 

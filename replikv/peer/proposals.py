@@ -30,7 +30,7 @@ from replikv.machine.envelope import CommandKind, Envelope, Status, pack_command
 from replikv.machine.sessions import WINDOW, Sessions
 from replikv.peer.histograms import Distribution
 from replikv.peer.outcomes import Seals
-from replikv.results import Raised, resume
+from replikv.process.results import Raised, resume
 
 __all__ = ["Proposal", "Proposals"]
 

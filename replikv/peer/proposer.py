@@ -16,7 +16,6 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from replikv.errors import InternalError
-from replikv.logs import get_logger
 from replikv.machine.commands import encode_compact, encode_revoke
 from replikv.machine.envelope import HEADER_BYTES, CommandKind, Envelope, pack_commands, unpack_commands
 from replikv.machine.keyspace import Keyspace
@@ -26,6 +25,7 @@ from replikv.peer.parts import PartSender
 from replikv.peer.proposals import Proposals
 from replikv.peer.protocol import Forwarded, Refusal, encode_forwarded, encode_refusal
 from replikv.peer.sizes import Sizes
+from replikv.process.logs import get_logger
 from replikv.raft.entries import NO_NODE
 from replikv.raft.errors import ProposalDroppedError
 from replikv.raft.node import RawNode

@@ -6,7 +6,7 @@ from typing import Final
 
 import trio
 
-from replikv.logs import get_logger
+from replikv.process.logs import get_logger
 
 __all__ = ["Restoring"]
 

@@ -16,7 +16,6 @@ from functools import partial
 import trio
 
 from replikv.errors import AuthenticationError
-from replikv.logs import get_logger
 from replikv.machine.replica import Replica
 from replikv.peer.callers import Callers
 from replikv.peer.doctor import RECENT_S
@@ -32,6 +31,7 @@ from replikv.peer.snapshots.receiving import SnapshotReceiver
 from replikv.peer.snapshots.sending import SnapshotSender
 from replikv.peer.snapshots.taking import blocking
 from replikv.peer.system import System
+from replikv.process.logs import get_logger
 from replikv.raft.core import Config
 from replikv.raft.elections import lacks_log
 from replikv.raft.entries import NO_NODE, EntryKind

@@ -57,7 +57,7 @@ from replikv import (
     UnavailableError,
     ValueTooLargeError,
 )
-from replikv.logs import get_logger
+from replikv.process.logs import get_logger
 from replikv.recipes.arguments import check_count, check_seconds
 from replikv.recipes.changes import wait_changed
 from replikv.recipes.names import home

@@ -31,7 +31,7 @@ from replikv import (
     Txn,
     UnavailableError,
 )
-from replikv.logs import get_logger
+from replikv.process.logs import get_logger
 from replikv.recipes.arguments import check_seconds
 from replikv.recipes.changes import wait_changed
 from replikv.recipes.names import check_store, home

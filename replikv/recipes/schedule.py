@@ -29,8 +29,8 @@ from replikv import (
     ReplikvError,
     Transaction,
 )
-from replikv.expiring import ExpiringEvent
-from replikv.logs import get_logger
+from replikv.process.expiring import ExpiringEvent
+from replikv.process.logs import get_logger
 from replikv.recipes.arguments import check_seconds
 from replikv.recipes.changes import wait_changed
 from replikv.recipes.job_state import JobKeys, JobState, time_of_day

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from replikv.errors import DataDirInUseError, InternalError, StorageError
-from replikv.logs import get_logger
+from replikv.process.logs import get_logger
 from replikv.raft.entries import NO_NODE, HardState, SnapshotMetadata
 from replikv.raft.stable import MemoryStorage, Write
 from replikv.settings import Settings

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from replikv.errors import InternalError, StorageError
-from replikv.forks import register_at_fork
+from replikv.process.forks import register_at_fork
 from replikv.storage import system_calls
 from replikv.storage.base import NoDescriptorError, StorageFullError
 from replikv.storage.uring import IoUring

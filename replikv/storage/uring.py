@@ -21,7 +21,7 @@ import struct
 import sys
 from typing import Final
 
-from replikv.forks import register_at_fork
+from replikv.process.forks import register_at_fork
 
 __all__ = ["IoUring"]
 

@@ -10,7 +10,7 @@ from typing import Final
 import trio
 
 from replikv.errors import ClusterClosedError, OutcomeUnknownError, UnavailableError
-from replikv.logs import get_logger
+from replikv.process.logs import get_logger
 from replikv.store.replicator import Replicator
 from replikv.store.store import Store
 

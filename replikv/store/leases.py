@@ -24,10 +24,10 @@ from replikv.errors import (
     ReplikvError,
     UnavailableError,
 )
-from replikv.forks import ProcessLocal, register_at_fork
 from replikv.machine.keyvalue import no_lease
-from replikv.peer.forked import forked_error
-from replikv.peer.pulse import current_pulse
+from replikv.process.forked import forked_error
+from replikv.process.forks import ProcessLocal, register_at_fork
+from replikv.process.stalls import current_pulse
 from replikv.store.replicator import Replicator
 
 __all__ = ["KEEP", "HeldLease", "Keep", "Lease", "LeaseStatus", "held_leases", "lease_id"]

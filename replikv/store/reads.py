@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import ItemsView, Iterator, KeysView, Mapping, ValuesView
 from typing import Any
 
-from replikv.forks import ProcessLocal
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.recent import fill_cell, keep_cell
 from replikv.machine.record import Record, value_of
 from replikv.machine.values import decode_value
+from replikv.process.forks import ProcessLocal
 from replikv.store.arguments import RAISE, check_count, check_key, range_of
 from replikv.store.entry import Entry, entry_of
 from replikv.store.hints import Hints

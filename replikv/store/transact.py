@@ -25,7 +25,7 @@ from replikv.machine.ranges import KeyRange
 from replikv.machine.record import Record, lease_of, mod_revision_of, value_of
 from replikv.machine.txn import Choice, Comparison, Relation, Target, decode_transact_result, encode_transact
 from replikv.machine.values import decode_value
-from replikv.results import Raised, Result, Returned
+from replikv.process.results import Raised, Result, Returned
 from replikv.settings import Settings
 from replikv.store.arguments import check_count, check_key, range_of, refusal
 from replikv.store.entry import Entry, entry_of

@@ -27,11 +27,11 @@ import trio
 from replikv.cluster import Cluster
 from replikv.errors import ClusterClosedError
 from replikv.machine.base import StateMachine
-from replikv.peer.failures import is_cancellation, sole_error
 from replikv.peer.lifetime import own_identity
 from replikv.peer.peer import Peer
 from replikv.peer.persister import Persister
 from replikv.peer.system import System
+from replikv.process.exception_groups import is_cancellation, sole_error
 from replikv.raft.stable import Write
 from replikv.settings import Settings
 from replikv.startup import Startup

@@ -14,7 +14,7 @@ from typing import Final, Self
 import trio
 
 from replikv.errors import InternalError
-from replikv.forks import register_at_fork
+from replikv.process.forks import register_at_fork
 from replikv.transport.authentication import SealedFrameDecoder, Sealer
 from replikv.transport.base import Channel, Hello
 from replikv.transport.certificates import Validity

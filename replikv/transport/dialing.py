@@ -8,7 +8,7 @@ from typing import Any, Final, TypeAlias
 
 import trio
 
-from replikv.threads import try_in_thread
+from replikv.process.threads import try_in_thread
 from replikv.transport.addresses import is_ip_address
 
 __all__ = ["Dialer"]

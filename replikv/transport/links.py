@@ -10,7 +10,7 @@ from typing import Final
 import trio
 
 from replikv.errors import InternalError
-from replikv.logs import get_logger
+from replikv.process.logs import get_logger
 from replikv.settings import Settings
 from replikv.transport.base import Hello, Receiver, Transport
 from replikv.transport.refusals import DIALED_AS

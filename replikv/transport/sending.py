@@ -1,4 +1,4 @@
-"""Writes to trio's sockets without SIGPIPE (``replikv/sigpipe.py`` has the reason)."""
+"""Writes to trio's sockets without SIGPIPE (``replikv/process/sigpipe.py`` has the reason)."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import socket
 
 import trio
 
-from replikv.sigpipe import NO_SIGNAL
+from replikv.process.sigpipe import NO_SIGNAL
 
 __all__ = ["QuietStream"]
 

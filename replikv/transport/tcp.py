@@ -15,8 +15,8 @@ from typing import Final, NamedTuple, TypeAlias
 import trio
 
 from replikv.errors import AddressError, AuthenticationError, ConfigurationError
-from replikv.forks import register_at_fork
-from replikv.logs import get_logger
+from replikv.process.forks import register_at_fork
+from replikv.process.logs import get_logger
 from replikv.settings import Settings
 from replikv.transport.addresses import Address, is_ip_address, parse_address
 from replikv.transport.authentication import SharedSecret

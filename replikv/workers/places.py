@@ -30,14 +30,14 @@ import trio
 
 from replikv.errors import ClusterClosedError, ConfigurationError, ReplikvError
 from replikv.machine.base import StateMachine
-from replikv.peer.failures import sole_error
 from replikv.peer.membership.readiness import HostPeer
 from replikv.peer.status import Status
 from replikv.peer.system import SYSTEM
+from replikv.process.exception_groups import sole_error
+from replikv.process.threads import run_in_thread
 from replikv.startup import Startup
 from replikv.storage.filesystem import File
 from replikv.storage.lease_notes import LeaseNotes
-from replikv.threads import run_in_thread
 from replikv.transport.addresses import Address, parse_address
 from replikv.transport.base import Transport
 

@@ -25,7 +25,7 @@ from replikv.control.protocol import short_path
 from replikv.errors import ClusterClosedError, UnavailableError
 from replikv.peer.peer import Peer
 from replikv.peer.status import Member, Status
-from replikv.sigpipe import NO_SIGNAL
+from replikv.process.sigpipe import NO_SIGNAL
 
 __all__ = ["start_worker"]
 

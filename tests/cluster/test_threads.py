@@ -13,8 +13,9 @@ import pytest
 import trio
 import trio.testing
 
-from replikv import Cluster, Settings, threads
+from replikv import Cluster, Settings
 from replikv.demo.ports import free_ports
+from replikv.process import threads
 from replikv.transport.dialing import Dialer
 
 THREADS = 40

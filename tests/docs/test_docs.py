@@ -101,7 +101,7 @@ GIVEN: dict[str, object] = {
 STORED = {"accounts/alice": 100, "lock": "somebody", "users/ann": {"schema-version": 1, "name": "Ann", "email": None}}
 
 ONLY_COMPILED = {
-    "docs/environment.md": "its programs need their servers: tests/processes/test_shop.py",
+    "docs/environment.md": "its programs need their servers: tests/multiprocess/test_shop.py",
     "docs/etcd.md": "it listens at a port that another program may have, and takes certificates",
     "docs/backup.md": "it writes files in threads, which no mock clock waits for",
     "docs/recovery.md": "it takes the directory of a peer that has lost its majority",

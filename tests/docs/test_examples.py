@@ -37,5 +37,5 @@ def test_an_example_prints_its_expected_lines(name: str, outputs: Mapping[str, F
 
 
 def test_every_example_is_run() -> None:
-    """Each example is listed above, or is run by tests/processes/test_service.py."""
+    """Each example is listed above, or is run by tests/multiprocess/test_service.py."""
     assert sorted([*EXPECTED, "service.py"]) == sorted(path.name for path in EXAMPLES.glob("*.py"))

@@ -17,7 +17,7 @@ def blocks(language: str, text: str = README) -> list[str]:
 
 
 def test_the_readme_is_short() -> None:
-    """tests/processes/test_shop.py runs its programs."""
+    """tests/multiprocess/test_shop.py runs its programs."""
     assert len(README.splitlines()) <= 120
 
 

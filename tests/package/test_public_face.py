@@ -157,7 +157,12 @@ def test_recipes_import_only_public_names(module: str) -> None:
     """Recipes import only public names of ``replikv`` and other recipes, except for the logger and an event that know
     nothing of peers. So applications can write their own."""
     own = {name for name in MODULES[module] if name.split(".")[0] == "replikv"}
-    own -= {"replikv.logs", "replikv.logs.get_logger", "replikv.expiring", "replikv.expiring.ExpiringEvent"}
+    own -= {
+        "replikv.process.logs",
+        "replikv.process.logs.get_logger",
+        "replikv.process.expiring",
+        "replikv.process.expiring.ExpiringEvent",
+    }
     assert set() == {name for name in own if not name.startswith("replikv.recipes.") and name != "replikv"} - {
         f"replikv.{name}" for name in replikv.__all__
     }

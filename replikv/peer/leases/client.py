@@ -15,7 +15,7 @@ from typing import Final
 import trio
 
 from replikv.peer.protocol import LeaseAnswers, LeaseQuestions
-from replikv.results import Raised, Result, Returned, resume
+from replikv.process.results import Raised, Result, Returned, resume
 
 __all__ = ["LeaseClient"]
 

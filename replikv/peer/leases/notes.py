@@ -8,8 +8,8 @@ from functools import partial
 import trio
 
 from replikv.peer.membership.admission import Admission, is_durable
+from replikv.process.threads import run_in_thread
 from replikv.storage.lease_notes import LeaseNotes
-from replikv.threads import run_in_thread
 
 __all__ = ["NoteKeeper"]
 

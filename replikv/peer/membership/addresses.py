@@ -20,9 +20,9 @@ from collections.abc import Mapping
 from typing import Final
 
 from replikv.errors import ConfigurationError
-from replikv.logs import get_logger
 from replikv.peer.membership.admission import Admission
 from replikv.peer.protocol import Moved, encode_moved
+from replikv.process.logs import get_logger
 from replikv.raft.membership import Membership
 from replikv.settings import Settings
 from replikv.storage.base import Identity

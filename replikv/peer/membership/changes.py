@@ -25,7 +25,6 @@ from replikv.errors import (
     WrongClusterError,
     with_cli_message,
 )
-from replikv.logs import get_logger
 from replikv.peer.driver import Driver
 from replikv.peer.membership.admission import (
     EPHEMERAL,
@@ -55,6 +54,7 @@ from replikv.peer.membership.requests import (
     encode_request,
 )
 from replikv.peer.protocol import MalformedFrameError
+from replikv.process.logs import get_logger
 from replikv.raft import changer
 from replikv.raft.entries import NO_NODE
 from replikv.raft.errors import InvalidChangeError, ProposalDroppedError

@@ -14,7 +14,6 @@ from collections.abc import Callable
 import trio
 
 from replikv.errors import ConfigurationError, WrongClusterError
-from replikv.logs import get_logger
 from replikv.peer.membership.admission import Admission
 from replikv.peer.membership.requests import (
     CompareRequest,
@@ -25,6 +24,7 @@ from replikv.peer.membership.requests import (
     encode_request,
 )
 from replikv.peer.protocol import MalformedFrameError
+from replikv.process.logs import get_logger
 from replikv.settings import Settings
 from replikv.storage.base import Identity
 from replikv.transport.base import Channel, Hello, Transport

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from replikv.errors import ReplikvError
-from replikv.logs import get_logger
 from replikv.peer.membership import lifecycle
 from replikv.peer.membership.admission import NAME, PARTNER, other_name
 from replikv.peer.membership.copies import watch_for_original
@@ -19,6 +18,7 @@ from replikv.peer.membership.discovery import Discovery
 from replikv.peer.membership.founding import Founding
 from replikv.peer.membership.lifecycle import Decision, Rejoin, Situation
 from replikv.peer.membership.voters import removal_after_s
+from replikv.process.logs import get_logger
 from replikv.raft.entries import NO_NODE
 from replikv.raft.messages import Message
 from replikv.raft.roles import Role

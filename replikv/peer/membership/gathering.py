@@ -27,10 +27,10 @@ from typing import Final
 import trio
 
 from replikv.errors import ConfigurationError
-from replikv.logs import get_logger
 from replikv.peer.membership.admission import EMPTY, FOUNDERS, NAME, cluster_id_of
 from replikv.peer.membership.founders import decode_founders, founded_by, id_of_founders
 from replikv.peer.membership.joining import PATIENCE_S
+from replikv.process.logs import get_logger
 from replikv.raft.membership import Membership
 from replikv.settings import Settings
 from replikv.transport.base import Hello, Transport

@@ -18,7 +18,6 @@ from typing import Final
 import trio
 
 from replikv.errors import AuthenticationError, ConfigurationError, UpgradeRequiredError, WrongClusterError
-from replikv.logs import Logger, get_logger
 from replikv.peer.membership.admission import EMPTY, FORMER, LEARNER, NAME, ORIGIN, REJOINS, REPLACES, other_name
 from replikv.peer.membership.changes import MembershipChanges
 from replikv.peer.membership.requests import (
@@ -36,6 +35,7 @@ from replikv.peer.protocol import MalformedFrameError
 from replikv.peer.snapshots.channel import TransferError
 from replikv.peer.snapshots.receiving import receive_first
 from replikv.peer.snapshots.taking import blocking
+from replikv.process.logs import Logger, get_logger
 from replikv.settings import Settings
 from replikv.storage.base import Identity, Storage, StorageFullError
 from replikv.transport.base import Channel, Hello, Transport

@@ -30,16 +30,16 @@ from typing import Final, NamedTuple
 import trio
 
 from replikv.errors import ConfigurationError, StorageError
-from replikv.logs import get_logger
 from replikv.peer.membership.admission import REJOINS, STRANDED, is_durable, is_permanent_learner
 from replikv.peer.membership.gathering import name_age_max_s
 from replikv.peer.runtime import Runtime
+from replikv.process.logs import get_logger
+from replikv.process.threads import run_in_thread
 from replikv.raft.changer import apply_change
 from replikv.raft.entries import EntryKind
 from replikv.raft.membership import Membership, MembershipChange
 from replikv.settings import Settings
 from replikv.storage.filesystem import FileSystem
-from replikv.threads import run_in_thread
 from replikv.transport.base import Hello, Transport
 
 __all__ = ["QuorumRecovery", "Survivor", "membership_at"]

@@ -26,7 +26,6 @@ from typing import Final
 import trio
 
 from replikv.errors import CorruptionError, StorageError
-from replikv.logs import get_logger
 from replikv.machine.envelope import unpack_commands
 from replikv.machine.opaque import OpaqueMachine
 from replikv.machine.replica import NUMBERS_LEFT_OUT, Replica
@@ -41,6 +40,7 @@ from replikv.peer.membership.quorum_recovery import QuorumRecovery, Survivor, me
 from replikv.peer.runtime import Runtime
 from replikv.peer.snapshots.continuous import ContinuousBackup
 from replikv.peer.snapshots.taking import blocking, chunks_in_slices, write_all
+from replikv.process.logs import get_logger
 from replikv.raft.entries import NO_NODE, EntryKind, HardState, SnapshotMetadata
 from replikv.raft.membership import MemberRecord, Membership
 from replikv.raft.stable import Write

@@ -35,8 +35,8 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from replikv.logs import get_logger
 from replikv.peer.membership.admission import EPHEMERAL, SILENT, ZONE, Admission, is_durable
+from replikv.process.logs import get_logger
 from replikv.raft.errors import ProposalDroppedError
 from replikv.raft.membership import ChangeKind, MemberChange, Membership, MembershipChange
 from replikv.raft.node import RawNode

@@ -12,10 +12,10 @@ import trio
 
 from replikv.machine.replica import Replica
 from replikv.peer.snapshots.taking import chunks_in_slices
+from replikv.process.threads import run_in_thread
 from replikv.storage.backups import Backup, BackupWriter
 from replikv.storage.base import Identity
 from replikv.storage.filesystem import FileSystem, OsFileSystem
-from replikv.threads import run_in_thread
 
 __all__ = ["back_up"]
 

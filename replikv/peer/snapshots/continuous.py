@@ -22,19 +22,19 @@ from typing import ClassVar, Final, TypeVar
 import trio
 
 from replikv.errors import InternalError, StorageError
-from replikv.logs import get_logger
 from replikv.machine.opaque import OpaqueMachine
 from replikv.machine.replica import NUMBERS_LEFT_OUT, Replica
 from replikv.peer.membership.announcements import BACKUP_FAILED, Announcements
 from replikv.peer.runtime import Runtime
 from replikv.peer.snapshots.backup import back_up
 from replikv.peer.snapshots.taking import SLICE_S
+from replikv.process.logs import get_logger
+from replikv.process.threads import run_in_thread
 from replikv.raft.entries import NO_NODE
 from replikv.raft.roles import Role
 from replikv.settings import Settings
 from replikv.storage.generations import Generation, first_epoch, generations_in, newest_backup, obsolete
 from replikv.storage.locations import BackupLocation
-from replikv.threads import run_in_thread
 
 __all__ = ["ContinuousBackup"]
 

@@ -15,7 +15,6 @@ from typing import Final
 import trio
 
 from replikv.errors import InternalError
-from replikv.logs import get_logger
 from replikv.machine.replica import Replica, Restorer
 from replikv.peer.protocol import MalformedFrameError, SnapshotHeader, decode
 from replikv.peer.snapshots.channel import (
@@ -35,6 +34,7 @@ from replikv.peer.snapshots.channel import (
     send_frame,
 )
 from replikv.peer.snapshots.taking import WRITE_BYTES, blocking
+from replikv.process.logs import get_logger
 from replikv.raft.entries import SnapshotMetadata
 from replikv.settings import Settings
 from replikv.storage.base import SnapshotWriter, Storage, StorageFullError

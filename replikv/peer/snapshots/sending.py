@@ -15,7 +15,6 @@ from typing import Final, NamedTuple
 import trio
 
 from replikv.errors import ReplikvError
-from replikv.logs import get_logger
 from replikv.peer.protocol import SnapshotHeader, encode_snapshot_header
 from replikv.peer.snapshots.channel import (
     ANSWER_MAX_S,
@@ -33,6 +32,7 @@ from replikv.peer.snapshots.channel import (
     send_frame,
 )
 from replikv.peer.snapshots.taking import blocking
+from replikv.process.logs import get_logger
 from replikv.raft.entries import SnapshotMetadata
 from replikv.settings import Settings
 from replikv.storage.base import Storage, StorageFullError

@@ -9,12 +9,12 @@ from typing import TypeVar
 import trio
 
 from replikv.errors import ClusterClosedError, StorageError
-from replikv.logs import get_logger
+from replikv.process.logs import get_logger
+from replikv.process.threads import run_in_thread
 from replikv.raft.entries import SnapshotMetadata
 from replikv.raft.stable import MemoryStorage
 from replikv.settings import Settings
 from replikv.storage.base import SnapshotWriter, Storage, StorageFullError
-from replikv.threads import run_in_thread
 
 T = TypeVar("T")
 

@@ -13,9 +13,9 @@ from collections.abc import Awaitable, Iterator
 from typing import Final
 
 from replikv.errors import ClusterClosedError, ConfigurationError, SchemaError
-from replikv.logs import get_logger
 from replikv.machine.keyspace import Keyspace
-from replikv.peer.loop_thread import LoopThread
+from replikv.process.logs import get_logger
+from replikv.process.loop_thread import LoopThread
 from replikv.store.bound.binding import COPIES, Binding, Reading, Values
 from replikv.store.bound.copies import Copies
 from replikv.store.bound.writes import writes_of

@@ -12,9 +12,9 @@ from typing import Any, Final
 import trio
 
 from replikv.errors import ClusterClosedError, CompactedError, FutureRevisionError, LaggedError
-from replikv.forks import ProcessLocal
-from replikv.logs import describe, get_logger
-from replikv.peer.failures import is_cancellation
+from replikv.process.exception_groups import is_cancellation
+from replikv.process.forks import ProcessLocal
+from replikv.process.logs import describe, get_logger
 from replikv.store.change import Change
 from replikv.store.replicator import Replicator
 from replikv.store.watches.watch import Watch

@@ -22,11 +22,11 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from replikv.errors import ClusterClosedError, CompactedError, InternalError, LaggedError
-from replikv.forks import ProcessLocal
 from replikv.machine import keyspace as mvcc
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.record import Record, is_live, mod_revision_of
-from replikv.results import Returned, resume
+from replikv.process.forks import ProcessLocal
+from replikv.process.results import Returned, resume
 from replikv.store.change import Change
 from replikv.store.entry import entry_of
 from replikv.store.watches.selection import Selection, kind_of

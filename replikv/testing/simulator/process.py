@@ -20,6 +20,7 @@ from replikv.machine.replica import Replica
 from replikv.peer.driver import Driver
 from replikv.peer.membership.admission import is_permanent_learner
 from replikv.peer.system import SYSTEM, System
+from replikv.process.threads import SIMULATED_WAIT
 from replikv.raft.node import RawNode
 from replikv.storage.base import Storage
 from replikv.testing.simulator.disks import CheckedStorage, Mount, Notes, Volume, Writer
@@ -27,7 +28,6 @@ from replikv.testing.simulator.observers import ObservedApplier, ObservedTaker, 
 from replikv.testing.simulator.oracle import Node, Oracle, describe
 from replikv.testing.simulator.runs import Run
 from replikv.testing.simulator.world import Computer, broken
-from replikv.threads import SIMULATED_WAIT
 
 __all__ = ["Process"]
 

@@ -16,11 +16,12 @@ from collections.abc import Iterator
 from typing import Final
 
 from replikv.leadership import candidates
-from replikv.logs import Logger
 from replikv.machine.values import decode_value
-from replikv.peer import health, lease_clock, pulse
+from replikv.peer import health, lease_clock
 from replikv.peer.membership import seeding
 from replikv.peer.snapshots import backup, continuous, receiving
+from replikv.process import stalls as pulse
+from replikv.process.logs import Logger
 from replikv.recipes import runs, schedule
 from replikv.storage import backups, generations
 from replikv.testing.linearizability import Operation, check, check_revisions

@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterator, Sequence
 import trio
 
 from replikv.errors import ConfigurationError
-from replikv.forks import register_at_fork
-from replikv.peer.loop_thread import check_trio
+from replikv.process.forks import register_at_fork
+from replikv.process.loop_thread import check_trio
 
 __all__ = ["Handlers", "stop_on_signal"]
 

@@ -15,10 +15,10 @@ from typing import NoReturn, TypeVar
 import trio
 
 from replikv.errors import ClusterClosedError, UnavailableError, WrongThreadError
-from replikv.forks import register_at_fork
-from replikv.peer.forked import forbid_loop, forked_error
-from replikv.peer.pulse import current_pulse
-from replikv.results import Result, capture
+from replikv.process.forked import forbid_loop, forked_error
+from replikv.process.forks import register_at_fork
+from replikv.process.results import Result, capture
+from replikv.process.stalls import current_pulse
 
 __all__ = ["LoopThread", "asyncio_task", "check_trio", "in_trio"]
 

@@ -17,7 +17,7 @@ import structlog
 import trio
 
 from replikv import Cluster, aio, blocking
-from replikv.logs import CAUSES_MAX, REPEAT_S, Logger, get_logger
+from replikv.process.logs import CAUSES_MAX, REPEAT_S, Logger, get_logger
 
 
 class Records(logging.Handler):
@@ -56,7 +56,7 @@ class Clock:
 PROGRAM = """
 import logging, sys, structlog, trio
 from replikv import Cluster
-from replikv.logs import get_logger
+from replikv.process.logs import get_logger
 
 async def main():
     {before}
