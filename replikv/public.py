@@ -1,6 +1,6 @@
 """The public names of replikv, which ``replikv/__init__.py`` hands on."""
 
-from replikv.cluster import Cluster
+from replikv.cluster.cluster import Cluster
 from replikv.errors import (
     AddressError,
     AuthenticationError,
@@ -30,7 +30,6 @@ from replikv.errors import (
     WrongClusterError,
     WrongThreadError,
 )
-from replikv.leadership import Leadership
 from replikv.machine.base import StateMachine
 from replikv.peer.metrics import Histogram, Metrics
 from replikv.peer.outcomes import Outcome
@@ -41,6 +40,7 @@ from replikv.storage.backups import Backup
 from replikv.store.change import Change
 from replikv.store.contenders import Claim, Contenders
 from replikv.store.entry import ABSENT, Entry
+from replikv.store.leadership import Leadership
 from replikv.store.leases import KEEP, Lease, LeaseStatus
 from replikv.store.store import Store
 from replikv.store.transact import Transaction

@@ -15,9 +15,9 @@ from replikv.aio.store import Store
 from replikv.bridge.entries import OpenBlocks
 from replikv.bridge.runs import SharedRun, shut_down_all
 from replikv.errors import ClusterClosedError
-from replikv.leadership import Term
 from replikv.process.logs import get_logger
 from replikv.process.loop_thread import asyncio_task
+from replikv.store.leadership import Term
 
 if TYPE_CHECKING:
     from replikv.aio.cluster import Cluster, Leadership

@@ -20,8 +20,8 @@ from replikv.blocking.store import Store
 from replikv.blocking.waiting import ClusterLost
 from replikv.bridge.runs import SharedRun, shut_down_all
 from replikv.errors import ClusterClosedError, ConfigurationError, ReplikvError
-from replikv.leadership import Term
 from replikv.process.logs import get_logger
+from replikv.store.leadership import Term
 
 if TYPE_CHECKING:
     from replikv.blocking.cluster import Cluster, Leadership

@@ -10,9 +10,9 @@ from typing import Final
 import trio
 
 from replikv.bridge.loop import PeerLoop
-from replikv.cluster import Cluster
+from replikv.cluster.cluster import Cluster
+from replikv.cluster.runner import block_error
 from replikv.errors import AddressError, ClusterClosedError, DataDirInUseError
-from replikv.runner import block_error
 
 __all__ = ["SharedRun", "shut_down_all"]
 

@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from replikv.cli.recover import listed, parse_members
+from replikv.cluster.startup import check_node_id
 from replikv.errors import ConfigurationError
 from replikv.offline.restore import Restored, check_backup, restore
-from replikv.startup import check_node_id
 from replikv.storage.backups import Backup
 from replikv.storage.system_calls import user_id
 from replikv.transport.addresses import parse_address

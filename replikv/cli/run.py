@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 import trio
 
 from replikv.cli.recover import parse_members
-from replikv.cluster import Cluster
+from replikv.cluster.cluster import Cluster
 from replikv.errors import ConfigurationError
 from replikv.process.signals import stop_on_signal
 from replikv.settings import Settings

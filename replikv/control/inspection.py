@@ -11,12 +11,12 @@ from typing import Any, Final, TypeVar
 
 import trio
 
-from replikv.leadership import PREFIX as LEADING
 from replikv.machine.json_values import to_json
 from replikv.machine.record import Record, unpack_record
 from replikv.machine.values import decode_value
 from replikv.store.arguments import check_count, check_text
 from replikv.store.inspection import records
+from replikv.store.leadership import PREFIX as LEADING
 from replikv.store.store import Store
 
 __all__ = ["holders", "search", "shown"]

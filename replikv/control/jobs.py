@@ -8,7 +8,7 @@ from typing import Any, Final
 import trio
 
 from replikv.errors import ConfigurationError
-from replikv.leadership import candidates
+from replikv.store.leadership import candidates
 from replikv.store.store import Store
 from replikv.store.transact import Transaction
 

@@ -29,7 +29,6 @@ from replikv.errors import (
     ReplikvError,
     UnavailableError,
 )
-from replikv.leadership import candidates
 from replikv.machine.json_values import from_json, to_json
 from replikv.process.threads import run_in_thread
 from replikv.storage.filesystem import TEMPORARY_SUFFIX
@@ -38,9 +37,10 @@ from replikv.store.change import Change, Kind
 from replikv.store.contenders import Contenders
 from replikv.store.entry import Entry
 from replikv.store.inspection import newest_changes, versions
+from replikv.store.leadership import candidates
 
 if TYPE_CHECKING:
-    from replikv.cluster import Cluster
+    from replikv.cluster.cluster import Cluster
 
 __all__ = ["Operations", "call"]
 

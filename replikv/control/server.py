@@ -25,7 +25,7 @@ from replikv.storage.filesystem import TEMPORARY_SUFFIX
 from replikv.transport.connection import close_inherited
 
 if TYPE_CHECKING:
-    from replikv.cluster import Cluster
+    from replikv.cluster.cluster import Cluster
 from replikv.transport.sending import QuietStream
 
 __all__ = ["serve_control"]

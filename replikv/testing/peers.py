@@ -24,7 +24,8 @@ from typing import Any, Final, Self
 
 import trio
 
-from replikv.cluster import Cluster
+from replikv.cluster.cluster import Cluster
+from replikv.cluster.startup import Startup
 from replikv.errors import ClusterClosedError
 from replikv.machine.base import StateMachine
 from replikv.peer.lifetime import own_identity
@@ -34,7 +35,6 @@ from replikv.peer.system import System
 from replikv.process.exception_groups import is_cancellation, sole_error
 from replikv.raft.stable import Write
 from replikv.settings import Settings
-from replikv.startup import Startup
 from replikv.storage.base import Storage
 from replikv.storage.disk import DiskStorage
 from replikv.testing.simulated_disk import SimulatedDisk

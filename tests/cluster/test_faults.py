@@ -12,7 +12,7 @@ from support.clusters import Peers, id_of, running
 from support.tiers import slow
 
 from replikv import ClusterClosedError, OutcomeUnknownError, UnavailableError
-from replikv.cluster import Cluster
+from replikv.cluster.cluster import Cluster
 
 
 async def increment_for(

@@ -13,7 +13,7 @@ from support.faults import disturb
 from support.tiers import slow
 
 from replikv import Cluster, ClusterClosedError, ConfigurationError, Leadership, LeaseExpiredError
-from replikv.leadership import PREFIX
+from replikv.store.leadership import PREFIX
 
 
 def candidates(cluster: Cluster) -> list[str]:

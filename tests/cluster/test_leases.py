@@ -358,7 +358,7 @@ async def test_slow_disks_expire_no_lease(
     """No disk can write for three times the time to live. Leases stay, because renewals write nothing."""
     mock_clock.rate = 1.0  # the clock must not jump while threads work
     disk = HangingDisk()
-    monkeypatch.setattr("replikv.startup.DiskStorage", functools.partial(DiskStorage, filesystem=disk))
+    monkeypatch.setattr("replikv.cluster.startup.DiskStorage", functools.partial(DiskStorage, filesystem=disk))
     network = MemoryNetwork()
     members = {"a": "memory-a", "b": "memory-b", "c": "memory-c"}
     settings = Settings(heartbeat_interval_s=0.05, election_timeout_s=0.5)

@@ -313,7 +313,7 @@ async def test_a_cancelled_body_can_use_the_cluster_to_clean_up(tmp_path: Path, 
 def disk(monkeypatch: pytest.MonkeyPatch) -> FailingDisk:
     """The disk for every data directory that is opened from now on."""
     disk = FailingDisk()
-    monkeypatch.setattr("replikv.startup.DiskStorage", functools.partial(DiskStorage, filesystem=disk))
+    monkeypatch.setattr("replikv.cluster.startup.DiskStorage", functools.partial(DiskStorage, filesystem=disk))
     return disk
 
 
@@ -338,8 +338,8 @@ async def test_a_start_on_a_hanging_disk_logs_a_warning(tmp_path: Path, monkeypa
         assert alarm.raised.wait(60)
         return DiskStorage(*args, **options)
 
-    monkeypatch.setattr("replikv.startup.OPENING_PATIENCE_S", 0.0)
-    monkeypatch.setattr("replikv.startup.DiskStorage", hang)
+    monkeypatch.setattr("replikv.cluster.startup.OPENING_PATIENCE_S", 0.0)
+    monkeypatch.setattr("replikv.cluster.startup.DiskStorage", hang)
     logger = logging.getLogger("replikv.startup")
     logger.addHandler(alarm)
     try:

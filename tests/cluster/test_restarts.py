@@ -173,7 +173,7 @@ class FileOnFullDisk(OsFile):
 async def test_a_cluster_of_one_starts_without_room(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """It can be read, but cannot lead. Puts succeed as soon as there is room."""
     disk = FullDisk()
-    monkeypatch.setattr("replikv.startup.DiskStorage", functools.partial(DiskStorage, filesystem=disk))
+    monkeypatch.setattr("replikv.cluster.startup.DiskStorage", functools.partial(DiskStorage, filesystem=disk))
     async with Cluster("a", data_dir=tmp_path) as cluster:
         await cluster.store.put("key", 1)
         peer_of(cluster)._alive.running = False  # as if it was killed: the commit index is not written

@@ -20,7 +20,7 @@ from replikv import (
     StateMachine,
     TcpTransport,
 )
-from replikv.workers.places import VACANT_S
+from replikv.cluster.workers.slots import VACANT_S
 
 MEMBERS = {"a": "a:7000", "b": "b:7000", "c": "c:7000"}
 
@@ -30,7 +30,7 @@ Start = Callable[..., Awaitable[Cluster]]
 @pytest.fixture
 def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, nursery: trio.Nursery) -> Start:
     """Starts a worker on a machine. A machine whose name is not in MEMBERS has a cluster of its own."""
-    monkeypatch.setattr("replikv.startup.DiskStorage", QuickDisk)
+    monkeypatch.setattr("replikv.cluster.startup.DiskStorage", QuickDisk)
     monkeypatch.setattr(trio.to_thread, "run_sync", call_at_once)
     network = MemoryNetwork()
 

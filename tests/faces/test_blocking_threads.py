@@ -48,7 +48,7 @@ def cluster() -> Iterator[Cluster]:
 def disk(monkeypatch: pytest.MonkeyPatch) -> FailingDisk:
     """The disk for every data directory that is opened from now on."""
     disk = FailingDisk()
-    monkeypatch.setattr("replikv.startup.DiskStorage", functools.partial(DiskStorage, filesystem=disk))
+    monkeypatch.setattr("replikv.cluster.startup.DiskStorage", functools.partial(DiskStorage, filesystem=disk))
     return disk
 
 

@@ -212,7 +212,7 @@ async def running(
     async with trio.open_nursery() as nursery, contextlib.AsyncExitStack() as stack:
         if disks is not None:
             patch = stack.enter_context(pytest.MonkeyPatch.context())
-            patch.setattr("replikv.startup.DiskStorage", QuickDisk)
+            patch.setattr("replikv.cluster.startup.DiskStorage", QuickDisk)
             patch.setattr(trio.to_thread, "run_sync", call_at_once)
         changed = dataclasses.replace(settings or Settings(), **changes)  # type: ignore[arg-type]  # by name
         peers = Peers(node_ids, changed, network, nursery, disks)

@@ -153,7 +153,7 @@ async def until(condition, within_s=RECOVERY_S):
 async def deployment(directory, seed=0, **arguments):
     """Pods with these arguments of ``Cluster``. Needs ``autojump_clock``."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("replikv.startup.DiskStorage", QuickDisk)
+        patch.setattr("replikv.cluster.startup.DiskStorage", QuickDisk)
         async with trio.open_nursery() as nursery:
             yield Pods(nursery, directory, seed, arguments)
             nursery.cancel_scope.cancel()

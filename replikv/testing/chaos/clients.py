@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import trio
 
-from replikv.cluster import Cluster
+from replikv.cluster.cluster import Cluster
 from replikv.errors import ClusterClosedError, OutcomeUnknownError, UnavailableError
 from replikv.machine.commands import decode_increment_result
 from replikv.machine.values import decode_value

@@ -15,9 +15,9 @@ from typing import Final
 
 import trio
 
-from replikv.cluster import Cluster
+from replikv.cluster.cluster import Cluster
 from replikv.errors import ClusterClosedError, LeaseExpiredError, OutcomeUnknownError, UnavailableError
-from replikv.leadership import PREFIX as LEADING
+from replikv.store.leadership import PREFIX as LEADING
 from replikv.store.leases import Lease
 from replikv.store.txn import Put
 from replikv.testing.chaos.records import Lines

@@ -26,7 +26,7 @@ from typing import Any
 import structlog
 import trio
 
-from replikv.cluster import Cluster
+from replikv.cluster.cluster import Cluster
 from replikv.errors import ReplikvError
 from replikv.peer.system import SYSTEM, System
 from replikv.settings import Settings

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import trio
 
-from replikv.cluster import Cluster
+from replikv.cluster.cluster import Cluster
 from replikv.errors import OutcomeUnknownError, UnavailableError, WrongClusterError
 from replikv.testing.simulated_disk import SimulatedDisk
 from replikv.testing.simulator.disks import DIRECTORY, Volume

@@ -9,7 +9,7 @@ from functools import partial
 from random import Random
 from typing import Any, Final, Literal
 
-from replikv.cluster import Cluster
+from replikv.cluster.cluster import Cluster
 from replikv.errors import (
     ClusterClosedError,
     CorruptionError,

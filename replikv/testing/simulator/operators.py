@@ -6,7 +6,7 @@ import collections
 import contextlib
 from collections.abc import Awaitable, Callable
 
-from replikv.cluster import Cluster
+from replikv.cluster.cluster import Cluster
 from replikv.errors import ConfigurationError, NotLeaderError, OutcomeUnknownError, StorageError, UnavailableError
 from replikv.raft import changer
 from replikv.raft.errors import ProposalDroppedError

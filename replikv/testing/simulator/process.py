@@ -12,7 +12,7 @@ from typing import Any
 
 import trio
 
-from replikv.cluster import Cluster
+from replikv.cluster.cluster import Cluster
 from replikv.errors import ClusterClosedError
 from replikv.machine.base import StateMachine
 from replikv.machine.cluster_settings import Versions

@@ -15,7 +15,6 @@ import uuid
 from collections.abc import Iterator
 from typing import Final
 
-from replikv.leadership import candidates
 from replikv.machine.values import decode_value
 from replikv.peer import health, lease_clock
 from replikv.peer.membership import seeding
@@ -24,6 +23,7 @@ from replikv.process import stalls as pulse
 from replikv.process.logs import Logger
 from replikv.recipes import runs, schedule
 from replikv.storage import backups, generations
+from replikv.store.leadership import candidates
 from replikv.testing.linearizability import Operation, check, check_revisions
 from replikv.testing.simulator.chaos import Chaos
 from replikv.testing.simulator.clients import Client

@@ -8,7 +8,7 @@ from typing import Final
 
 import trio
 
-from replikv.cluster import Cluster
+from replikv.cluster.cluster import Cluster
 from replikv.errors import OutcomeUnknownError, RemovedError, ReplikvError, UnavailableError
 from replikv.peer.membership.admission import is_durable
 from replikv.peer.runtime import Runtime

@@ -15,10 +15,10 @@ import zlib
 from pathlib import Path
 from typing import Any, Final
 
+from replikv.cluster.workers.slots import is_deserted, open_lock, take_place
 from replikv.errors import ConfigurationError, StorageError
 from replikv.storage.filesystem import OsFileSystem
 from replikv.storage.meta import read_meta
-from replikv.workers.places import is_deserted, open_lock, take_place
 
 __all__ = ["take_local_place"]
 

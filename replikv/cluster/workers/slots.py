@@ -28,6 +28,7 @@ from typing import Any, Final, Protocol
 
 import trio
 
+from replikv.cluster.startup import Startup
 from replikv.errors import ClusterClosedError, ConfigurationError, ReplikvError
 from replikv.machine.base import StateMachine
 from replikv.peer.membership.readiness import HostPeer
@@ -35,7 +36,6 @@ from replikv.peer.status import Status
 from replikv.peer.system import SYSTEM
 from replikv.process.exception_groups import sole_error
 from replikv.process.threads import run_in_thread
-from replikv.startup import Startup
 from replikv.storage.filesystem import File
 from replikv.storage.lease_notes import LeaseNotes
 from replikv.transport.addresses import Address, parse_address

@@ -9,7 +9,9 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequen
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
-from replikv.environment import arguments_from_env, can_create, has_data_dir
+from replikv.cluster.environment import arguments_from_env, can_create, has_data_dir
+from replikv.cluster.runner import Runner
+from replikv.cluster.startup import check_address, check_node_id
 from replikv.errors import (
     ConfigurationError,
     EncodingError,
@@ -18,7 +20,6 @@ from replikv.errors import (
     cli_message,
     with_cli_message,
 )
-from replikv.leadership import Leadership, Term, lead
 from replikv.machine.base import StateMachine
 from replikv.machine.envelope import CommandKind
 from replikv.machine.envelope import Status as ResultStatus
@@ -30,11 +31,10 @@ from replikv.peer.status import Status
 from replikv.process.forked import forked_error
 from replikv.process.logs import get_logger
 from replikv.raft.membership import ChangeKind, MemberChange
-from replikv.runner import Runner
 from replikv.settings import Settings
-from replikv.startup import check_address, check_node_id
 from replikv.storage.backups import Backup
 from replikv.storage.locations import BackupLocation
+from replikv.store.leadership import Leadership, Term, lead
 from replikv.store.store import Store
 from replikv.transport.base import Transport
 

@@ -14,7 +14,11 @@ from typing import TYPE_CHECKING, Any, Never, Self
 
 import trio
 
-from replikv.companions import Companions
+from replikv.cluster.background import Companions
+from replikv.cluster.startup import Startup
+from replikv.cluster.workers.local import take_local_place
+from replikv.cluster.workers.slots import Workplace, another_machine, another_transport, is_taken_over, take_place
+from replikv.cluster.workers.waiting import start_worker
 from replikv.control.protocol import LOCAL, STATE, control_path
 from replikv.control.server import serve_control
 from replikv.errors import (
@@ -31,18 +35,14 @@ from replikv.process.loop_thread import LoopThread, check_trio
 from replikv.process.stalls import current_pulse
 from replikv.process.threads import run_in_thread
 from replikv.settings import Settings
-from replikv.startup import Startup
 from replikv.store.bound.bindings import Bindings
 from replikv.store.former_leases import revoke_former_leases
 from replikv.store.settled import check_interpreter_lock
 from replikv.store.store import Store
 from replikv.store.watches.hub import WatchHub
-from replikv.workers.local import take_local_place
-from replikv.workers.places import Workplace, another_machine, another_transport, is_taken_over, take_place
-from replikv.workers.waiting import start_worker
 
 if TYPE_CHECKING:
-    from replikv.cluster import Cluster
+    from replikv.cluster.cluster import Cluster
 
 __all__ = ["Runner", "block_error"]
 

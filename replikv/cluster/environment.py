@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote
 
+from replikv.cluster.startup import check_node_id
 from replikv.control.protocol import LOCAL, STATE
 from replikv.errors import ConfigurationError
-from replikv.startup import check_node_id
 from replikv.storage.locations import BackupLocation
 from replikv.transport.addresses import parse_address
 
