@@ -31,9 +31,9 @@ from replikv.errors import (
     WrongThreadError,
 )
 from replikv.machine.base import StateMachine
-from replikv.peer.metrics import Histogram, Metrics
-from replikv.peer.outcomes import Outcome
-from replikv.peer.status import Member, Progress, Status
+from replikv.peer.monitoring.metrics import Histogram, Metrics
+from replikv.peer.monitoring.status import Member, Progress, Status
+from replikv.peer.requests.outcomes import Outcome
 from replikv.process.signals import stop_on_signal
 from replikv.settings import Settings
 from replikv.storage.backups import Backup

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from replikv.machine.commands import encode_put
 from replikv.peer.peer import Peer
-from replikv.peer.proposals import Proposal
+from replikv.peer.requests.proposals import Proposal
 from replikv.store.arguments import refusal
 from replikv.store.store import MAP, Store
 

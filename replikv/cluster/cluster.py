@@ -24,10 +24,10 @@ from replikv.machine.base import StateMachine
 from replikv.machine.envelope import CommandKind
 from replikv.machine.envelope import Status as ResultStatus
 from replikv.peer.membership.admission import LEARNER
-from replikv.peer.metrics import Metrics
-from replikv.peer.outcomes import Outcome
+from replikv.peer.monitoring.metrics import Metrics
+from replikv.peer.monitoring.status import Status
+from replikv.peer.requests.outcomes import Outcome
 from replikv.peer.snapshots.backup import back_up
-from replikv.peer.status import Status
 from replikv.process.forked import forked_error
 from replikv.process.logs import get_logger
 from replikv.raft.membership import ChangeKind, MemberChange

@@ -14,8 +14,8 @@ from replikv.errors import ConfigurationError
 from replikv.machine.base import StateMachine
 from replikv.peer.lifetime import Joining, own_identity
 from replikv.peer.membership.admission import cluster_id_of
+from replikv.peer.membership.messages import NODE_ID_BYTES_MAX
 from replikv.peer.membership.readiness import HostPeer
-from replikv.peer.membership.requests import NODE_ID_BYTES_MAX
 from replikv.peer.peer import Peer
 from replikv.peer.system import SYSTEM
 from replikv.process.logs import get_logger

@@ -21,21 +21,15 @@ import trio
 from replikv.errors import ClusterClosedError, InternalError, UnavailableError
 from replikv.machine.replica import Replica
 from replikv.peer.applier import Applier
-from replikv.peer.callers import Callers
+from replikv.peer.bootstrap.disk_rollback import SetbackCheck
 from replikv.peer.cluster_settings import ClusterSettingsKeeper
 from replikv.peer.divergence import DivergenceCheck
-from replikv.peer.lease_clock import LeaseClock
 from replikv.peer.leases.messages import LeaseMessages
 from replikv.peer.leases.server import LeaseServer
 from replikv.peer.membership.admission import Admission
-from replikv.peer.membership.setbacks import SetbackCheck
 from replikv.peer.membership.voters import VoterManager
-from replikv.peer.observer import Observer
-from replikv.peer.parts import PartReceiver, PartSender
-from replikv.peer.persister import Persister
-from replikv.peer.placement import Placement
-from replikv.peer.proposer import Proposer
-from replikv.peer.protocol import (
+from replikv.peer.network.fragments import PartReceiver, PartSender
+from replikv.peer.network.protocol import (
     Digest,
     Forwarded,
     LeaseAnswers,
@@ -49,8 +43,14 @@ from replikv.peer.protocol import (
     decode,
     encode_message,
 )
-from replikv.peer.rest import Rest
-from replikv.peer.sizes import Sizes
+from replikv.peer.network.sizes import Sizes
+from replikv.peer.observer import Observer
+from replikv.peer.persister import Persister
+from replikv.peer.placement import Placement
+from replikv.peer.quiescence import Rest
+from replikv.peer.requests.lease_clock import LeaseClock
+from replikv.peer.requests.pending import Callers
+from replikv.peer.requests.proposer import Proposer
 from replikv.peer.snapshots.receiving import ReceivedSnapshot
 from replikv.peer.snapshots.taking import SnapshotTaker, compactable_index, keepable_index
 from replikv.process.logs import get_logger
@@ -152,7 +152,7 @@ class Driver:
         self.accepts: Callable[[Message], bool] = lambda _: True
         """While ``founding``, whether a message may be handled."""
         self.outdated = False
-        """Whether the disk went back in time: then this peer takes no part in consensus (setbacks.py)."""
+        """Whether the disk went back in time: then this peer takes no part in consensus (disk_rollback.py)."""
         self.leader_changes = 0
         """The number of terms in which this peer has known a leader."""
         self.ticks = 0

@@ -22,14 +22,16 @@ from replikv.errors import (
 )
 from replikv.machine.base import StateMachine
 from replikv.machine.replica import NUMBERS_LEFT_OUT
-from replikv.peer.callers import Callers
-from replikv.peer.connections import Connections
-from replikv.peer.doctor import diagnose
+from replikv.peer.bootstrap.cloned_directory import ask_original
+from replikv.peer.bootstrap.decisions import Start
+from replikv.peer.bootstrap.expect import Gathering, name_age_max_s
+from replikv.peer.bootstrap.joining import Joiner
+from replikv.peer.bootstrap.quorum_recovery import QuorumRecovery
+from replikv.peer.bootstrap.rejoining import Rejoin
+from replikv.peer.bootstrap.seeding import Seeder
 from replikv.peer.driver import Driver
-from replikv.peer.health import HealthTracker
 from replikv.peer.leases.blocks import LeaseBlocks
 from replikv.peer.leases.notes import NoteKeeper
-from replikv.peer.leaving import Departure, LeavingTime
 from replikv.peer.membership.admission import (
     BACKUP,
     CATCHING_UP,
@@ -51,18 +53,16 @@ from replikv.peer.membership.admission import (
     is_permanent_learner,
 )
 from replikv.peer.membership.announcements import Announcements
-from replikv.peer.membership.copies import ask_original
-from replikv.peer.membership.decisions import Start
 from replikv.peer.membership.demotion import demote_self, is_last_copy, reclaim_vote
-from replikv.peer.membership.founders import id_of_founders
-from replikv.peer.membership.gathering import Gathering, name_age_max_s
-from replikv.peer.membership.joining import Joiner
-from replikv.peer.membership.lifecycle import Rejoin
-from replikv.peer.membership.quorum_recovery import QuorumRecovery
+from replikv.peer.membership.initial_members import id_of_founders
 from replikv.peer.membership.readiness import HostPeer
-from replikv.peer.membership.seeding import Seeder
+from replikv.peer.monitoring.doctor import diagnose
+from replikv.peer.monitoring.health import HealthTracker
+from replikv.peer.network.connections import Connections
+from replikv.peer.network.sizes import announced
+from replikv.peer.requests.pending import Callers
 from replikv.peer.runtime import Runtime
-from replikv.peer.sizes import announced
+from replikv.peer.shutdown import Departure, LeavingTime
 from replikv.peer.snapshots.continuous import ContinuousBackup
 from replikv.peer.snapshots.taking import blocking
 from replikv.peer.system import SYSTEM, System

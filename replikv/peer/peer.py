@@ -19,11 +19,11 @@ from replikv.machine.cluster_settings import Versions
 from replikv.peer.lifetime import PeerLifetime
 from replikv.peer.membership.announcements import backup_failures
 from replikv.peer.membership.readiness import why_unready
-from replikv.peer.metrics import Metrics, metrics_of
-from replikv.peer.outcomes import Outcome, outcome_of
-from replikv.peer.proposals import Proposal
-from replikv.peer.sizes import ALWAYS_TAKEN_BYTES
-from replikv.peer.status import Status, status_of
+from replikv.peer.monitoring.metrics import Metrics, metrics_of
+from replikv.peer.monitoring.status import Status, status_of
+from replikv.peer.network.sizes import ALWAYS_TAKEN_BYTES
+from replikv.peer.requests.outcomes import Outcome, outcome_of
+from replikv.peer.requests.proposals import Proposal
 from replikv.raft.membership import MemberChange
 from replikv.raft.roles import Role
 

@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 import trio
 
 from replikv.errors import StorageError
-from replikv.peer.histograms import Distribution
+from replikv.peer.monitoring.histograms import Distribution
 from replikv.process.logs import get_logger
 from replikv.process.threads import NoThreadError, run_in_thread, try_in_thread
 from replikv.raft.stable import Write

@@ -21,7 +21,7 @@ import trio
 
 from replikv.peer.cluster_settings import versions_in
 from replikv.peer.membership.admission import Admission
-from replikv.peer.protocol import Load, encode_load
+from replikv.peer.network.protocol import Load, encode_load
 from replikv.process.logs import get_logger
 from replikv.raft.node import RawNode
 from replikv.settings import Settings

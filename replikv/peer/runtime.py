@@ -1,6 +1,6 @@
 """The runtime of a peer: its parts, from the restore of its state until its end.
 
-A peer has one runtime, and another each time that it joins its cluster again (``membership/lifecycle.py``).
+A peer has one runtime, and another each time that it joins its cluster again (``bootstrap/rejoining.py``).
 """
 
 from __future__ import annotations
@@ -17,16 +17,16 @@ import trio
 
 from replikv.errors import AuthenticationError
 from replikv.machine.replica import Replica
-from replikv.peer.callers import Callers
-from replikv.peer.doctor import RECENT_S
+from replikv.peer.bootstrap.decisions import Decisions, Start
+from replikv.peer.bootstrap.static import Founding
 from replikv.peer.driver import Driver
 from replikv.peer.membership.addresses import AddressBook
 from replikv.peer.membership.admission import REJOINS, Admission
 from replikv.peer.membership.changes import MembershipChanges
-from replikv.peer.membership.decisions import Decisions, Start
-from replikv.peer.membership.founding import Founding
-from replikv.peer.restoring import Restoring
-from replikv.peer.sizes import entry_bytes_max
+from replikv.peer.monitoring.doctor import RECENT_S
+from replikv.peer.monitoring.restore_progress import Restoring
+from replikv.peer.network.sizes import entry_bytes_max
+from replikv.peer.requests.pending import Callers
 from replikv.peer.snapshots.receiving import SnapshotReceiver
 from replikv.peer.snapshots.sending import SnapshotSender
 from replikv.peer.snapshots.taking import blocking

@@ -13,10 +13,10 @@ from replikv.machine.base import StateMachine
 from replikv.machine.replica import Replica
 from replikv.peer.applier import Applier
 from replikv.peer.driver import Driver
-from replikv.peer.lease_clock import LeaseClock
 from replikv.peer.observer import Observer
 from replikv.peer.persister import Persister
 from replikv.peer.placement import processor_time_s
+from replikv.peer.requests.lease_clock import LeaseClock
 from replikv.peer.snapshots.taking import SnapshotTaker
 from replikv.raft.core import Config
 from replikv.raft.node import RawNode

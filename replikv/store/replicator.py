@@ -7,7 +7,7 @@ from typing import Protocol
 
 from replikv.machine.replica import Replica
 from replikv.peer.leases.blocks import LeaseBlocks
-from replikv.peer.leaving import LeavingTime
+from replikv.peer.shutdown import LeavingTime
 from replikv.settings import Settings
 
 __all__ = ["Propose", "Replicator"]

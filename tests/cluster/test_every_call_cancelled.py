@@ -15,7 +15,7 @@ from support.clusters import Peers, peer_of, running
 from support.steps import CancelAtStep
 
 from replikv import Cluster, Lease, OutcomeUnknownError, ReplikvError, Store, Watch
-from replikv.peer.proposals import Proposal, Proposals
+from replikv.peer.requests.proposals import Proposal, Proposals
 from replikv.recipes import Queue
 from replikv.recipes.acquiring import Holders
 from replikv.storage.backups import BackupWriter

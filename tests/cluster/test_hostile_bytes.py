@@ -40,7 +40,7 @@ from replikv.machine.commands import (
 from replikv.machine.envelope import CommandKind, Envelope
 from replikv.machine.replica import Replica
 from replikv.machine.values import decode_value, encode_value
-from replikv.peer.membership.requests import (
+from replikv.peer.membership.messages import (
     Accepted,
     ChangeRequest,
     CompareRequest,
@@ -52,7 +52,7 @@ from replikv.peer.membership.requests import (
     encode_answer,
     encode_request,
 )
-from replikv.peer.protocol import (
+from replikv.peer.network.protocol import (
     FrameKind,
     MalformedFrameError,
     Moved,

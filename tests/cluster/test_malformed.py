@@ -8,7 +8,7 @@ from support.clusters import id_of, peer_of, running
 
 from replikv.machine.cluster_settings import Versions, encode_upgrade
 from replikv.machine.envelope import HEADER, CommandKind, Envelope, pack_commands
-from replikv.peer.protocol import (
+from replikv.peer.network.protocol import (
     SnapshotHeader,
     encode_forwarded,
     encode_message,

@@ -18,7 +18,7 @@ from replikv.machine.envelope import CommandKind, Envelope
 from replikv.machine.replica import Replica
 from replikv.peer.divergence import POSITIONS_MAX, DivergenceCheck
 from replikv.peer.membership.admission import COMMANDS, VERSION, Admission
-from replikv.peer.protocol import Digest, FrameKind, MalformedFrameError, decode, encode_digest
+from replikv.peer.network.protocol import Digest, FrameKind, MalformedFrameError, decode, encode_digest
 from replikv.raft.membership import MemberRecord, Membership
 from replikv.storage.base import Identity
 from replikv.transport.memory import MemoryTransport

@@ -17,7 +17,7 @@ from replikv.machine.envelope import CommandKind, Envelope
 from replikv.machine.replica import Replica
 from replikv.peer.cluster_settings import limits_of
 from replikv.peer.leases.blocks import LeaseBlocks
-from replikv.peer.leaving import LeavingTime
+from replikv.peer.shutdown import LeavingTime
 from replikv.settings import Settings
 
 NONCE = 7

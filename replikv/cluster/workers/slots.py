@@ -32,7 +32,7 @@ from replikv.cluster.startup import Startup
 from replikv.errors import ClusterClosedError, ConfigurationError, ReplikvError
 from replikv.machine.base import StateMachine
 from replikv.peer.membership.readiness import HostPeer
-from replikv.peer.status import Status
+from replikv.peer.monitoring.status import Status
 from replikv.peer.system import SYSTEM
 from replikv.process.exception_groups import sole_error
 from replikv.process.threads import run_in_thread

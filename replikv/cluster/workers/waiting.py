@@ -23,8 +23,8 @@ import trio
 
 from replikv.control.protocol import short_path
 from replikv.errors import ClusterClosedError, UnavailableError
+from replikv.peer.monitoring.status import Member, Status
 from replikv.peer.peer import Peer
-from replikv.peer.status import Member, Status
 from replikv.process.sigpipe import NO_SIGNAL
 
 __all__ = ["start_worker"]

@@ -14,7 +14,7 @@ from typing import Final
 
 import trio
 
-from replikv.peer.protocol import LeaseAnswers, LeaseQuestions
+from replikv.peer.network.protocol import LeaseAnswers, LeaseQuestions
 from replikv.process.results import Raised, Result, Returned, resume
 
 __all__ = ["LeaseClient"]

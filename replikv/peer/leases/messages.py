@@ -6,7 +6,7 @@ import trio
 
 from replikv.peer.leases.client import LeaseClient
 from replikv.peer.leases.server import LeaseServer
-from replikv.peer.protocol import LeaseAnswers, LeaseQuestions, encode_lease_answers, encode_lease_questions
+from replikv.peer.network.protocol import LeaseAnswers, LeaseQuestions, encode_lease_answers, encode_lease_questions
 from replikv.raft.node import RawNode
 from replikv.raft.roles import Role
 from replikv.transport.base import Transport

@@ -47,7 +47,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from replikv.machine.replica import Replica
-from replikv.peer.protocol import LeaseAnswers, LeaseQuestions
+from replikv.peer.network.protocol import LeaseAnswers, LeaseQuestions
 
 __all__ = ["LeaseServer"]
 

@@ -21,7 +21,7 @@ from typing import Final
 
 from replikv.errors import ConfigurationError
 from replikv.peer.membership.admission import Admission
-from replikv.peer.protocol import Moved, encode_moved
+from replikv.peer.network.protocol import Moved, encode_moved
 from replikv.process.logs import get_logger
 from replikv.raft.membership import Membership
 from replikv.settings import Settings

@@ -20,7 +20,7 @@ import re
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final, NamedTuple
 
-from replikv.peer.membership.founders import encode_founders
+from replikv.peer.membership.initial_members import encode_founders
 from replikv.raft.entries import Entry
 from replikv.raft.membership import ChangeKind, MemberChange, Membership, MembershipChange
 from replikv.storage.base import Identity
@@ -111,9 +111,9 @@ NAME: Final = "cluster"
 ORIGIN: Final = "origin"
 """The attribute with the origin of the cluster: empty until the peer knows it, and missing in earlier versions."""
 PARTNER: Final = "partner"
-"""The attribute of one of exactly two voters: the incarnation of the other (``setbacks.py``). Not recorded."""
+"""The attribute of one of exactly two voters: the incarnation of the other (``disk_rollback.py``). Not recorded."""
 FOUNDERS: Final = "founders"
-"""The attribute that tells processes with ``expect=`` that they are founders (``founders.py``). Not recorded."""
+"""The attribute that tells processes with ``expect=`` that they are founders (``initial_members.py``). Not recorded."""
 SILENT: Final = "silent"
 """The attribute of a removal that the leader has made because the member was silent."""
 UNRECORDED: Final = frozenset({CATCHING_UP, EMPTY, FORMER, FOUNDERS, PARTNER, REJOINS, REPLACES, RUN, STRANDED})

@@ -39,7 +39,7 @@ from replikv.peer.membership.admission import (
     other_name,
     recorded_attributes,
 )
-from replikv.peer.membership.requests import (
+from replikv.peer.membership.messages import (
     Accepted,
     Answer,
     ChangeRequest,
@@ -53,7 +53,7 @@ from replikv.peer.membership.requests import (
     encode_answer,
     encode_request,
 )
-from replikv.peer.protocol import MalformedFrameError
+from replikv.peer.network.protocol import MalformedFrameError
 from replikv.process.logs import get_logger
 from replikv.raft import changer
 from replikv.raft.entries import NO_NODE

@@ -31,7 +31,7 @@ from replikv.peer.membership.admission import (
     is_permanent_learner,
     recorded_attributes,
 )
-from replikv.peer.membership.requests import Accepted, ChangeRequest
+from replikv.peer.membership.messages import Accepted, ChangeRequest
 from replikv.peer.runtime import Runtime
 from replikv.raft.entries import NO_NODE
 from replikv.raft.membership import ChangeKind, MemberChange

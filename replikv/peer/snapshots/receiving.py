@@ -16,7 +16,7 @@ import trio
 
 from replikv.errors import InternalError
 from replikv.machine.replica import Replica, Restorer
-from replikv.peer.protocol import MalformedFrameError, SnapshotHeader, decode
+from replikv.peer.network.protocol import MalformedFrameError, SnapshotHeader, decode
 from replikv.peer.snapshots.channel import (
     ANSWER_MAX_S,
     BROKEN,

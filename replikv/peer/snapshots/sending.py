@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 import trio
 
 from replikv.errors import ReplikvError
-from replikv.peer.protocol import SnapshotHeader, encode_snapshot_header
+from replikv.peer.network.protocol import SnapshotHeader, encode_snapshot_header
 from replikv.peer.snapshots.channel import (
     ANSWER_MAX_S,
     BROKEN,

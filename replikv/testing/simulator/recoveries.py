@@ -14,7 +14,7 @@ import trio
 
 from replikv.errors import ConfigurationError, LeaseExpiredError, OutcomeUnknownError, UnavailableError
 from replikv.machine.record import mod_revision_of
-from replikv.peer.membership.gathering import name_age_max_s
+from replikv.peer.bootstrap.expect import name_age_max_s
 from replikv.raft.errors import InvalidChangeError, ProposalDroppedError
 from replikv.raft.membership import ChangeKind, MemberChange, MembershipChange, Transition
 from replikv.storage.generations import Generation

@@ -16,8 +16,9 @@ from collections.abc import Iterator
 from typing import Final
 
 from replikv.machine.values import decode_value
-from replikv.peer import health, lease_clock
-from replikv.peer.membership import seeding
+from replikv.peer.bootstrap import seeding
+from replikv.peer.monitoring import health
+from replikv.peer.requests import lease_clock
 from replikv.peer.snapshots import backup, continuous, receiving
 from replikv.process import stalls as pulse
 from replikv.process.logs import Logger

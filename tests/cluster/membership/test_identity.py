@@ -18,7 +18,7 @@ from replikv import (
     UnavailableError,
     WrongClusterError,
 )
-from replikv.peer.protocol import Forwarded, decode, encode_refusal
+from replikv.peer.network.protocol import Forwarded, decode, encode_refusal
 from replikv.raft.membership import ChangeKind, MemberChange, MembershipChange
 from replikv.raft.messages import ReadIndexResponse
 from replikv.transport.base import Hello

@@ -20,7 +20,7 @@ from replikv import (
     RemovedError,
     UnavailableError,
 )
-from replikv.peer.membership.requests import Denial, Denied, encode_answer
+from replikv.peer.membership.messages import Denial, Denied, encode_answer
 from replikv.transport.base import Channel
 
 

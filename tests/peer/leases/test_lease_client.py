@@ -8,7 +8,7 @@ import trio.testing
 
 from replikv.errors import UnavailableError
 from replikv.peer.leases.client import QUESTIONS_PER_FRAME, LeaseClient
-from replikv.peer.protocol import LeaseAnswers, LeaseQuestions
+from replikv.peer.network.protocol import LeaseAnswers, LeaseQuestions
 
 NEVER = float("inf")
 

@@ -18,7 +18,7 @@ from replikv.machine.envelope import CommandKind, Envelope, Status
 from replikv.machine.replica import Replica
 from replikv.machine.values import encode_value
 from replikv.peer.leases.server import LOOKED_AT_PER_TICK, QUESTIONS_MAX, REVOKES_PER_LEASE, LeaseServer
-from replikv.peer.protocol import LeaseQuestions
+from replikv.peer.network.protocol import LeaseQuestions
 
 TICK_S = 0.1
 STALL_S = 1.0

@@ -9,7 +9,7 @@ import trio
 from replikv.machine.commands import encode_put
 from replikv.machine.envelope import CommandKind, Envelope
 from replikv.machine.replica import Replica
-from replikv.peer.protocol import SnapshotHeader, decode, encode_snapshot_header
+from replikv.peer.network.protocol import SnapshotHeader, decode, encode_snapshot_header
 from replikv.peer.snapshots.channel import CHUNK, STILL, ChunkDigest
 from replikv.peer.snapshots.receiving import ReceivedSnapshot, SnapshotReceiver
 from replikv.peer.snapshots.sending import SnapshotSender

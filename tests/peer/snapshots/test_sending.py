@@ -27,7 +27,7 @@ from replikv.machine.base import StateMachine
 from replikv.machine.cluster_settings import encode_upgrade
 from replikv.machine.envelope import CommandKind, Envelope
 from replikv.machine.replica import Replica
-from replikv.peer.protocol import SnapshotHeader, decode
+from replikv.peer.network.protocol import SnapshotHeader, decode
 from replikv.peer.snapshots.channel import (
     ANSWER_MAX_S,
     CHUNK,

@@ -24,7 +24,7 @@ from snapshot_channels import (
 
 from replikv.errors import InternalError
 from replikv.machine.replica import Replica
-from replikv.peer.protocol import SnapshotHeader, encode_forwarded, encode_snapshot_header
+from replikv.peer.network.protocol import SnapshotHeader, encode_forwarded, encode_snapshot_header
 from replikv.peer.snapshots.channel import ANSWER_MAX_S, CHUNK, SILENCE_MAX_S, STILL, TransferError
 from replikv.peer.snapshots.receiving import receive_first
 from replikv.raft.entries import SnapshotMetadata

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from replikv.peer import connections
+from replikv.peer.bootstrap.expect import Gathering
+from replikv.peer.bootstrap.static import Founding
 from replikv.peer.membership.admission import Admission
-from replikv.peer.membership.founders import founded_by
-from replikv.peer.membership.founding import Founding
-from replikv.peer.membership.gathering import Gathering
+from replikv.peer.membership.initial_members import founded_by
+from replikv.peer.network import connections
 from replikv.raft.membership import Membership
 from replikv.testing.simulator.patching import Patch
 from replikv.testing.simulator.planted.catalogue import SMALL, Right, bug, replaces

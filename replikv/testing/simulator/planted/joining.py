@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from replikv.errors import RemovedError
-from replikv.peer.membership import lifecycle, voters
+from replikv.peer.bootstrap import rejoining
+from replikv.peer.bootstrap.disk_rollback import SetbackCheck
+from replikv.peer.membership import voters
 from replikv.peer.membership.addresses import AddressBook
 from replikv.peer.membership.admission import Admission
 from replikv.peer.membership.changes import MembershipChanges
-from replikv.peer.membership.requests import Answer
-from replikv.peer.membership.setbacks import SetbackCheck
+from replikv.peer.membership.messages import Answer
 from replikv.peer.runtime import Runtime
 from replikv.storage import disk
 from replikv.storage.meta import forget_incarnation
@@ -61,13 +62,13 @@ def overlook_an_old_disk(patch: Patch) -> None:
 @bug()
 def end_after_a_removal_for_silence(patch: Patch) -> None:
     """A member that was only cut off ends, instead of joining again."""
-    patch.set(lifecycle, "judge_removal", lambda situation, sentence: RemovedError(sentence))
+    patch.set(rejoining, "judge_removal", lambda situation, sentence: RemovedError(sentence))
 
 
 @bug()
 def run_on_after_a_removal(patch: Patch) -> None:
     """A removed peer neither ends nor joins again."""
-    patch.set(lifecycle, "judge_removal", lambda situation, sentence: None)
+    patch.set(rejoining, "judge_removal", lambda situation, sentence: None)
 
 
 @bug()

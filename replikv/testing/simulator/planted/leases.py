@@ -7,7 +7,7 @@ import math
 from replikv.machine import history
 from replikv.machine.record import Record
 from replikv.peer.leases.server import LeaseServer
-from replikv.peer.protocol import LeaseQuestions
+from replikv.peer.network.protocol import LeaseQuestions
 from replikv.testing.simulator.patching import Patch
 from replikv.testing.simulator.planted.catalogue import Right, bug, replaces
 

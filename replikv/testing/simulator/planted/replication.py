@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from replikv.peer.proposals import Proposals
+from replikv.peer.requests.proposals import Proposals
 from replikv.raft import leader, progress, reads, replication
 from replikv.raft.core import Raft
 from replikv.raft.entries import NO_NODE, EntryKind, SnapshotMetadata

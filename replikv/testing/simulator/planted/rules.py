@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import math
 
+from replikv.peer.bootstrap.static import Founding
 from replikv.peer.membership.admission import Admission
 from replikv.peer.membership.changes import MembershipChanges
-from replikv.peer.membership.founding import Founding
 from replikv.peer.placement import Placement
 from replikv.testing.simulator.patching import Patch
 from replikv.testing.simulator.planted.catalogue import Right, bug, replaces

@@ -6,7 +6,8 @@ import copy
 import itertools
 from collections.abc import Sequence
 
-from replikv.peer.connections import Connections
+from replikv.peer.bootstrap.expect import VIEW, Gathering, name_age_max_s
+from replikv.peer.bootstrap.joining import Joiner
 from replikv.peer.driver import Driver
 from replikv.peer.membership.admission import (
     EMPTY,
@@ -15,8 +16,7 @@ from replikv.peer.membership.admission import (
     REJOINS,
     STRANDED,
 )
-from replikv.peer.membership.gathering import VIEW, Gathering, name_age_max_s
-from replikv.peer.membership.joining import Joiner
+from replikv.peer.network.connections import Connections
 from replikv.peer.runtime import Runtime
 from replikv.raft.membership import ChangeKind, Membership
 from replikv.raft.messages import RequestVote

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 
+from replikv.peer.bootstrap.expect import name_age_max_s
 from replikv.peer.membership import demotion, readiness
 from replikv.peer.membership.admission import (
     BACKUP,
@@ -19,7 +20,6 @@ from replikv.peer.membership.admission import (
     RUN,
     is_permanent_learner,
 )
-from replikv.peer.membership.gathering import name_age_max_s
 from replikv.peer.runtime import Runtime
 from replikv.raft import elections
 from replikv.raft.membership import Membership

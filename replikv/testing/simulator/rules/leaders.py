@@ -5,7 +5,7 @@ from __future__ import annotations
 from replikv.peer.driver import Driver
 from replikv.peer.leases.messages import LeaseMessages
 from replikv.peer.leases.server import LeaseServer
-from replikv.peer.protocol import LeaseAnswers, LeaseQuestions
+from replikv.peer.network.protocol import LeaseAnswers, LeaseQuestions
 from replikv.raft import elections, leader
 from replikv.raft.core import Raft
 from replikv.raft.messages import AppendEntries, Heartbeat, Message, RequestVoteResponse

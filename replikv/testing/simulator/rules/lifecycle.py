@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from replikv.errors import RemovedError
+from replikv.peer.bootstrap.decisions import Decisions
+from replikv.peer.bootstrap.disk_rollback import SetbackCheck
+from replikv.peer.bootstrap.rejoining import Decision, Rejoin
 from replikv.peer.driver import Driver
-from replikv.peer.leaving import LeavingTime
 from replikv.peer.lifetime import PeerLifetime
-from replikv.peer.membership.decisions import Decisions
-from replikv.peer.membership.lifecycle import Decision, Rejoin
-from replikv.peer.membership.setbacks import SetbackCheck
-from replikv.peer.rest import Rest
+from replikv.peer.quiescence import Rest
+from replikv.peer.shutdown import LeavingTime
 from replikv.raft.core import Raft
 from replikv.raft.messages import Heartbeat, Message
 from replikv.raft.roles import Role

@@ -6,9 +6,9 @@ from collections.abc import Mapping, Sequence
 
 from replikv.machine.envelope import unpack_commands
 from replikv.machine.replica import Replica
-from replikv.peer.membership import seeding
+from replikv.peer.bootstrap import seeding
+from replikv.peer.bootstrap.quorum_recovery import QuorumRecovery, Survivor
 from replikv.peer.membership.admission import LEARNER, ORIGIN, RECOVERED, is_permanent_learner
-from replikv.peer.membership.quorum_recovery import QuorumRecovery, Survivor
 from replikv.peer.runtime import Runtime
 from replikv.peer.snapshots.continuous import ContinuousBackup
 from replikv.raft.entries import EntryKind

@@ -9,11 +9,12 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Collection, Sequence
 
-from replikv.peer.membership import lifecycle, voters
+from replikv.peer.bootstrap import rejoining
+from replikv.peer.bootstrap.disk_rollback import SetbackCheck
+from replikv.peer.bootstrap.rejoining import Rejoin, Situation
+from replikv.peer.bootstrap.static import Founding
+from replikv.peer.membership import voters
 from replikv.peer.membership.admission import EMPTY
-from replikv.peer.membership.founding import Founding
-from replikv.peer.membership.lifecycle import Rejoin, Situation
-from replikv.peer.membership.setbacks import SetbackCheck
 from replikv.peer.membership.voters import Standing
 from replikv.peer.runtime import Runtime
 from replikv.raft.membership import ChangeKind
@@ -66,7 +67,7 @@ class VariationChecks(Checks):
         elif it.unbound and may_join:
             removed = replaced = "rejoins"
         for word, fate in {Refused.REMOVED: removed, Refused.INCARNATION: replaced, Refused.CLUSTER: "stays"}.items():
-            decision = lifecycle.judge_refusal(it, word, cause, recognized=recognized)
+            decision = rejoining.judge_refusal(it, word, cause, recognized=recognized)
             rejoins = isinstance(decision, Rejoin) and ("outdated" if decision.outdated else "rejoins")
             if (rejoins or ("stays" if decision is None else "stops")) != fate:
                 broken("members stay", f"{it}, refused as {word} ({cause}; {recognized=}), decides {decision!r}")
@@ -74,9 +75,9 @@ class VariationChecks(Checks):
             it.leaderless and not it.replaces if it.unused else recognized or (it.leaderless and not it.has_origin)
         )
         if (
-            lifecycle.believes_caller(it, recognized=recognized) != follows
-            or bool(lifecycle.judge_meeting(it, "")) != (it.founding and may_join)
-            or bool(lifecycle.judge_other_cluster(it, "")) != (it.alone or it.leaderless)
+            rejoining.believes_caller(it, recognized=recognized) != follows
+            or bool(rejoining.judge_meeting(it, "")) != (it.founding and may_join)
+            or bool(rejoining.judge_other_cluster(it, "")) != (it.alone or it.leaderless)
         ):
             broken("one cluster", f"{it} is wrong about a peer of another cluster ({recognized=})")
 

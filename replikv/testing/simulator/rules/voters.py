@@ -11,7 +11,7 @@ from replikv.peer.membership.admission import (
     SILENT,
 )
 from replikv.peer.membership.changes import MembershipChanges
-from replikv.peer.membership.requests import ChangeRequest
+from replikv.peer.membership.messages import ChangeRequest
 from replikv.peer.membership.voters import VoterManager
 from replikv.peer.placement import Placement
 from replikv.raft.changer import apply_change

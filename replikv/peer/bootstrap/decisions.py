@@ -1,0 +1,295 @@
+"""Applies the rules of ``lifecycle.py`` to what happens to one runtime of a peer, and keeps the decision."""
+
+from __future__ import annotations
+
+import math
+import random
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from replikv.errors import ReplikvError
+from replikv.peer.bootstrap import rejoining
+from replikv.peer.bootstrap.cloned_directory import watch_for_original
+from replikv.peer.bootstrap.discovery import Discovery
+from replikv.peer.bootstrap.rejoining import Decision, Rejoin, Situation
+from replikv.peer.bootstrap.static import Founding
+from replikv.peer.membership.admission import NAME, PARTNER, other_name
+from replikv.peer.membership.voters import removal_after_s
+from replikv.process.logs import get_logger
+from replikv.raft.entries import NO_NODE
+from replikv.raft.messages import Message
+from replikv.raft.roles import Role
+from replikv.storage.memory import VolatileStorage
+from replikv.transport.base import Hello, Transport
+from replikv.transport.refusals import FORGOTTEN, Refused, not_incarnation
+
+if TYPE_CHECKING:
+    from replikv.peer.runtime import Runtime
+
+__all__ = ["Decisions", "Start"]
+
+LEADERLESS_TIMEOUTS: Final = 2.5
+"""Election timeouts after which a peer counts as leaderless: an election begins within two."""
+
+
+@dataclass(frozen=True, slots=True)
+class Start:
+    """What the arguments of a peer say about its cluster."""
+
+    addresses: Sequence[str] = ()
+    """The given addresses of other members."""
+    replaces: bool = False
+    """As :attr:`Situation.replaces`."""
+    joins: bool = False
+    """Whether it was started to join, and would never found a cluster."""
+    expect: int = 0
+    """The number of processes that found a cluster (``expect.py``); 0 without ``expect=``."""
+    listed: Sequence[str] = ()
+    """The node ids in ``members=``."""
+    ephemeral: bool = False
+    """Whether it will not come back once its host is gone."""
+    restores: bool = False
+    """Whether it has a backup location, which a new cluster is restored from."""
+
+
+class Decisions:
+    """Decides when a runtime ends, and what follows it."""
+
+    def __init__(self, runtime: Runtime, start: Start, transport: Transport, randomness: random.Random) -> None:
+        self._runtime = runtime
+        self._start = start
+        self._listed = set(start.listed)
+        self._transport = transport
+        self._random = randomness
+        self._node_id = runtime.identity.node_id
+        self._removed_before = runtime.storage.abandoned
+        # When this peer last had a leader, or began to look for one. None before the first tick.
+        self._led_at: float | None = None
+        # The start and the end of the last long gap between ticks with a leader, such as a pause of the process.
+        self._gap = -math.inf, -math.inf
+        # Since when the applied membership has bound this incarnation; minus infinity if it did from the start.
+        self._bound_at: float | None = None
+        self.decision: Decision = None
+        self._decided = trio.Event()
+        self._log = get_logger("peer", node=self._node_id)
+        if runtime.storage.outdated:
+            self._decide(rejoining.judge_setback("an earlier run has noticed that", one_of_two=False))
+
+    async def wait(self) -> Rejoin:
+        """Wait until the peer has to join again. Raises the error with which it ends."""
+        self.tick()  # a peer with an outdated disk has no other, and has to count its time without a leader
+        await self._decided.wait()
+        if isinstance(self.decision, Rejoin):
+            return self.decision
+        assert self.decision is not None
+        raise self.decision
+
+    def _decide(self, decision: Decision) -> None:
+        """The first decision holds."""
+        if decision is not None and self.decision is None:
+            self.decision = decision
+            self._runtime.driver.outdated = isinstance(decision, Rejoin) and decision.outdated
+            self._decided.set()
+
+    # -- the facts -----------------------------------------------------------------------------------------------------
+
+    def tick(self) -> None:
+        """A heartbeat interval has passed."""
+        raft, settings, now = self._runtime.driver.node.raft, self._runtime.settings, trio.current_time()
+        follows = raft.leader != NO_NODE and raft.leader_silence < settings.election_ticks
+        if follows or raft.role is Role.LEADER or self._led_at is None:
+            if self._led_at is not None and now > self._led_at + settings.election_timeout_s:
+                self._gap = self._led_at, now
+            self._led_at = now
+        self._note_binding()
+
+    def _note_binding(self) -> None:
+        runtime = self._runtime
+        record = None if self._bound_at is not None else runtime.admission.membership.members.get(self._node_id)
+        if record is not None and record.incarnation == runtime.identity.incarnation:
+            self._bound_at = trio.current_time() if runtime.founding else -math.inf
+
+    @property
+    def leaderless_s(self) -> float:
+        """The time since this runtime last had a leader, or since it started."""
+        if self._led_at is None:
+            return 0.0
+        driver = self._runtime.driver
+        return trio.current_time() - max(self._led_at, driver.leader_found_at, driver.rest.heard_at)
+
+    def _out_of_touch_s(self) -> float:
+        """As :attr:`leaderless_s`, but counts a pause, after which a peer briefly believes in its old leader."""
+        began, ended = self._gap
+        now, leaderless_s = trio.current_time(), self.leaderless_s
+        confirmed = now - leaderless_s > ended + LEADERLESS_TIMEOUTS * self._runtime.settings.election_timeout_s
+        return leaderless_s if confirmed else now - began
+
+    def _situation(self, *, cause_forgotten: bool = False) -> Situation:
+        """With ``cause_forgotten``, only this peer's clock can tell whether it was removed for its silence."""
+        runtime, settings, leaderless_s = self._runtime, self._runtime.settings, self.leaderless_s
+        silent_s = self._out_of_touch_s() if cause_forgotten else leaderless_s
+        volatile = isinstance(runtime.storage, VolatileStorage)
+        election_s = LEADERLESS_TIMEOUTS * settings.election_timeout_s
+        return Situation(
+            volatile=volatile,
+            addressed=bool(self._start.addresses),
+            replaces=self._start.replaces,
+            expires=settings.member_remove_after_s is not None,
+            removed_before=self._removed_before,
+            unused=runtime.unused,
+            has_origin=bool(runtime.admission.origin),
+            alone=runtime.admission.membership.ids == {self._node_id},
+            founding=runtime.driver.founding,
+            has_followed=runtime.driver.has_followed,
+            unbound=runtime.driver.has_followed and self._bound_at is None,
+            leaderless=leaderless_s >= election_s,
+            silent=runtime.admission.removed_for_silence(self._node_id)
+            or silent_s + election_s >= removal_after_s(settings, volatile=volatile or self._start.ephemeral),
+        )
+
+    # -- what happens --------------------------------------------------------------------------------------------------
+
+    def refused(self, node_id: str, reason: str) -> None:
+        """A peer that this one has dialed refuses it."""
+        runtime = self._runtime
+        if reason.startswith(Refused.REJOINING):
+            self._log.info("refused", peer=node_id, reason=reason)
+            return
+        other_data = reason.startswith(Refused.INCARNATION)
+        log = self._log.info if other_data and self._start.replaces and runtime.unused else self._log.warning
+        log("refused", peer=node_id, reason=reason)
+        runtime.refusals[node_id] = reason
+        # A late refusal may be about this peer's previous incarnation: the sentence names the refused one.
+        if not runtime.running or (other_data and not_incarnation(runtime.identity.incarnation) not in reason):
+            return
+        # Or it may be about a hello from before this peer was bound. A valid refusal is repeated at the next dial.
+        self._note_binding()
+        late = self._bound_at is not None and trio.current_time() < self._bound_at + runtime.settings.connect_timeout_s
+        if late and reason.startswith((Refused.INCARNATION, Refused.REMOVED)):
+            return
+        hello = runtime.admission.hello_of(node_id)  # a dialer admits the other side before it can be refused
+        recognized = hello is not None and runtime.admission.recognizes(hello)
+        sentence = f"{node_id} refused {self._node_id}: {reason}"
+        situation = self._situation(cause_forgotten=FORGOTTEN in reason)
+        self._decide(rejoining.judge_refusal(situation, reason, sentence, recognized=recognized))
+
+    def turned_away(self, hello: Hello, reason: str) -> None:
+        """A peer that has dialed this one refuses it."""
+        runtime, admission = self._runtime, self._runtime.admission
+        if (
+            reason.startswith((Refused.INCARNATION, Refused.REMOVED))
+            and runtime.running
+            and admission.other_cluster(hello) is None
+            and rejoining.believes_caller(self._situation(), recognized=admission.recognizes(hello))
+        ):
+            runtime.address_book.found(hello)
+
+    @property
+    def ends_by_removal(self) -> bool:
+        """Whether this peer ends if it is removed now."""
+        return isinstance(rejoining.judge_removal(self._situation(), ""), ReplikvError)
+
+    def removed(self) -> None:
+        """This peer has applied its own removal."""
+        sentence = f"{self._node_id} was removed from the cluster: to add it again, start it with join= or members="
+        self._decide(rejoining.judge_removal(self._situation(), sentence))
+
+    def set_back(self, message: Message, evidence: str) -> None:
+        """The message shows that this peer has lost entries. Called within a turn of the driver."""
+        runtime = self._runtime
+        one_of_two = runtime.admission.attributes_of(message.sender).get(PARTNER) == runtime.identity.incarnation
+        self._log.warning("disk went back in time", reason=evidence)
+        self._decide(rejoining.judge_setback(evidence, one_of_two=one_of_two))
+        # In a later term, no leader relies on what this peer has acknowledged before.
+        runtime.driver.node.raft.become_follower(message.term + 1, NO_NODE)
+
+    def caught_up(self) -> None:
+        """This peer has the current membership. The first time, it reports names in ``members=`` that are not in it."""
+        unknown, self._listed = sorted(self._listed - self._runtime.admission.membership.ids), set()
+        if unknown:
+            reason = (
+                f"members= names {', '.join(unknown)}, but the cluster has no such member: the list counts only at the"
+                " founding; start a new member with join=, or correct the list"
+            )
+            self._log.warning("listed peer is no member", reason=reason)
+
+    # -- what this peer finds out itself -------------------------------------------------------------------------------
+
+    @trio.lowlevel.enable_ki_protection
+    async def look_around(self) -> None:
+        """Call the given addresses when that is needed, until cancelled. Raises WrongClusterError on a copy."""
+        runtime = self._runtime
+        discovery = Discovery(
+            self._transport,
+            runtime.settings,
+            self._start.addresses,
+            hello=runtime.admission.hello,
+            wait_wanted=runtime.wait_lost,
+            met=self._met,
+            randomness=self._random,
+        )
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(discovery.run)
+            if runtime.founding is not None and not runtime.founding.asked:
+                nursery.start_soon(self._ask_before_founding, discovery, runtime.founding)
+            if self._start.joins:
+                nursery.start_soon(self._compare, discovery)
+            await watch_for_original(
+                self._transport,
+                runtime.settings,
+                runtime.identity,
+                runtime.admission,
+                lambda: runtime.driver.membership_changed,
+            )
+
+    def _met(self, address: str, hello: Hello) -> None:
+        runtime, name = self._runtime, self._runtime.settings.cluster_name
+        if hello.node_id == self._node_id:
+            return
+        if runtime.admission.other_cluster(hello) is None:
+            runtime.note_hello(hello)
+            runtime.address_book.found(hello)
+        elif self._has_begun(hello):
+            self._decide(rejoining.judge_meeting(self._situation(), f"{hello.node_id} at {address}"))
+        elif runtime.driver.founding and (theirs := hello.attributes.get(NAME, "")) != name:
+            self._log.warning("another cluster answers", reason=f"{address}: {other_name(self._node_id, name, theirs)}")
+
+    def _has_begun(self, hello: Hello) -> bool:
+        return rejoining.has_begun(hello, self._node_id, self._runtime.settings.cluster_name)
+
+    @trio.lowlevel.enable_ki_protection
+    async def _ask_before_founding(self, discovery: Discovery, founding: Founding) -> None:
+        """Look for a cluster that exists already, perhaps without any of its founding members."""
+        runtime = self._runtime
+        await founding.complete.wait()
+        while True:
+            hellos = await discovery.ask(runtime.identity.address)
+            founding.can_ask = hellos is not None
+            if hellos is not None and not any(map(self._has_begun, hellos)):
+                break
+            await trio.sleep(runtime.settings.election_timeout_s)  # then this peer rejoins
+        founding.asked = True
+        runtime.found()
+
+    @trio.lowlevel.enable_ki_protection
+    async def _compare(self, discovery: Discovery) -> None:
+        """Check once whether ``join=`` leads to the cluster that the data belongs to."""
+        runtime = self._runtime
+        answers = await discovery.ask(runtime.identity.address) or ()
+        hellos = [hello for hello in answers if hello.cluster_id and hello.incarnation != runtime.identity.incarnation]
+        reasons = [runtime.admission.other_cluster(hello) for hello in hellos]
+        if not reasons or not all(reasons):
+            return
+        sentence = (
+            f"{hellos[0].address} refused {self._node_id}: it belongs to cluster {runtime.identity.cluster_id}, and"
+            f" join= leads to another; check join= and data_dir ({reasons[0]})"
+        )
+        self._log.warning("another cluster answers", reason=sentence)
+        while True:
+            self._decide(rejoining.judge_other_cluster(self._situation(), sentence))
+            if self.decision is not None or runtime.driver.has_followed:
+                return
+            await trio.sleep(runtime.settings.heartbeat_interval_s)

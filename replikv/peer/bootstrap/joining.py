@@ -1,0 +1,351 @@
+"""Joins a running cluster (thesis 4.2.1).
+
+The joining peer sends a request to any member. The member asks the leader to add the peer as a learner, and then sends
+a snapshot over the same channel. The snapshot contains the membership with the new peer in it. From there the peer
+starts as after a restart, and receives the later entries through the log.
+
+Before it asks, the peer calls all addresses side by side. So addresses that hang delay nothing, and the hellos show
+which addresses lead to another cluster.
+
+The peer keeps its incarnation while it joins. So the cluster recognizes it after a crash.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Final
+
+import trio
+
+from replikv.errors import AuthenticationError, ConfigurationError, UpgradeRequiredError, WrongClusterError
+from replikv.peer.membership.admission import EMPTY, FORMER, LEARNER, NAME, ORIGIN, REJOINS, REPLACES, other_name
+from replikv.peer.membership.changes import MembershipChanges
+from replikv.peer.membership.messages import (
+    Accepted,
+    ChangeRequest,
+    Denial,
+    Denied,
+    JoinRequest,
+    decode_answer,
+    decode_request,
+    encode_answer,
+    encode_request,
+)
+from replikv.peer.network.protocol import MalformedFrameError
+from replikv.peer.snapshots.channel import TransferError
+from replikv.peer.snapshots.receiving import receive_first
+from replikv.peer.snapshots.taking import blocking
+from replikv.process.logs import Logger, get_logger
+from replikv.settings import Settings
+from replikv.storage.base import Identity, Storage, StorageFullError
+from replikv.transport.base import Channel, Hello, Transport
+from replikv.transport.refusals import Refused
+
+__all__ = ["Joiner", "serve_joiner"]
+
+TAKEN_TIMEOUTS: Final = 2
+"""Connect timeouts for which a joining peer asks again although its node id is in use: the members may not know yet
+that its former process has ended. A connection to a machine that vanished lasts one connect timeout."""
+
+PATIENCE_S: Final = 3.0
+"""For how long a joining peer waits without a log line: processes that start together need that long."""
+
+OTHERS_S: Final = 0.25
+"""How long to wait for the other addresses after one has answered (as RFC 8305). It doubles with each round."""
+
+FULL_PAUSE_MAX_S: Final = 16.0
+"""The longest pause after a snapshot that found no room."""
+
+_HINT: Final = "; join= needs a running cluster: to found one, give members= or expect="
+
+
+class Joiner:
+    """A peer that is not a member yet."""
+
+    def __init__(
+        self,
+        transport: Transport,
+        settings: Settings,
+        *,
+        node_id: str,
+        address: str,
+        listen: str,
+        attributes: Mapping[str, str],
+        cluster_id: str = "",
+        recognizes: Callable[[Hello], bool] | None = None,
+        former: str = "",
+        why: str = "",
+    ) -> None:
+        """With ``recognizes``, only the peers that it accepts are asked: this peer returns to its own cluster.
+
+        ``former`` is the incarnation of data that is too old to recognize all members. Then other peers are asked, too,
+        on condition that their cluster binds it. Every peer that has an origin checks this condition.
+        """
+        self._former = former
+        self._recognizes = recognizes
+        self._why = f" ({why})" if why else ""
+        self._transport = transport
+        self._settings = settings
+        self._node_id = node_id
+        self._address = address
+        self._listen = listen
+        self._attributes = attributes
+        self._cluster_id = cluster_id
+        self._since = trio.current_time()
+        self._pause_s = settings.reconnect_delay_s
+        # Address -> its last answer.
+        self._answers: dict[str, Denied] = {}
+        self._met_data = False
+        self._has_warned = False
+        """Whether a log line says that this peer waits."""
+        self._log = get_logger("joining", node=node_id)
+
+    @property
+    def takes_long(self) -> bool:
+        """Whether joining takes longer than a common start of several processes."""
+        return trio.current_time() >= self._since + PATIENCE_S
+
+    def diagnosis(self) -> str:
+        """What this peer waits for, as a sentence."""
+        seconds = trio.current_time() - self._since
+        return f"joining for {seconds:.1f} s{self._why}: {self._waiting_for() or 'no member has answered yet'}"
+
+    def _waiting_for(self) -> str:
+        """The last answer of a member that knows the state of the cluster, if there is one; else the last answer."""
+        answers = [*self._answers.values()]
+        members = [answer for answer in answers if answer.denial is not Denial.ELSEWHERE]
+        return (members or answers)[-1].reason if answers else ""
+
+    async def join(self, storage: Storage, addresses: Callable[[], Sequence[str]], *, patient: bool = True) -> None:
+        """Ask the members at these addresses in turn, until one accepts this peer and has sent a snapshot.
+
+        Then ``storage`` is initialized; the data of a former member in it is deleted. The attempts end by success,
+        rejection or cancellation. A cancellation leaves the storage unchanged or empty. Unless ``patient``, they also
+        end when no peer with data answers.
+
+        Raises:
+            WrongClusterError: the node id is in use, or its disk was lost, or it is another cluster.
+            AuthenticationError: every address answers, but none accepts our secret or our certificate.
+            ConfigurationError: an address or another part of the request is invalid.
+            UpgradeRequiredError: the cluster uses commands that this program does not know.
+            StorageError: the disk of this peer has failed.
+        """
+        incarnation = await blocking(storage, storage.draw_incarnation)
+        hello = Hello(
+            cluster_id=self._cluster_id,
+            node_id=self._node_id,
+            incarnation=incarnation,
+            address=self._address,
+            attributes=self._attributes,
+        )
+        taken_until = trio.current_time() + TAKEN_TIMEOUTS * self._settings.connect_timeout_s
+        others_s, full = OTHERS_S, ""
+        while True:
+            chosen = await self._choose(addresses(), hello, others_s)
+            for address in chosen:
+                longest_s = self._settings.reconnect_delay_max_s
+                try:
+                    denied = await self._ask(address, storage, hello)
+                except StorageFullError as exc:
+                    full = full or str(exc)  # each attempt names another file, and would be logged
+                    denied, longest_s = Denied(Denial.LATER, full), FULL_PAUSE_MAX_S
+                if denied is None:
+                    return
+                self._judge(address, denied, taken_until)
+                await self._pause(longest_s)
+            if not chosen:
+                await self._pause(self._settings.reconnect_delay_max_s)
+            if not (patient or self._met_data):
+                return
+            others_s = min(2 * others_s, self._settings.connect_timeout_s)
+
+    async def _pause(self, longest_s: float) -> None:
+        await trio.sleep(min(self._pause_s, longest_s))
+        self._pause_s = min(2 * self._pause_s, longest_s)
+
+    async def _choose(self, addresses: Sequence[str], hello: Hello, others_s: float) -> list[str]:
+        """The addresses to ask in this round. Raises AuthenticationError, WrongClusterError."""
+        found = await self._call_all(addresses, hello, others_s)
+        self._answers = {address: denied for address, denied in self._answers.items() if address in found}
+        rejections = [answer for answer in found.values() if isinstance(answer, AuthenticationError)]
+        if rejections and len(rejections) == len(found):
+            raise rejections[-1]
+        self._met_data = any(
+            not isinstance(one, Exception) and not (one and EMPTY in one.attributes) for one in found.values()
+        )
+        hint = "" if self._cluster_id or self._attributes.keys() & {LEARNER, REPLACES} else _HINT
+        chosen, strangers = {}, []
+        for address, answer in found.items():
+            if isinstance(answer, Exception):
+                self._note(address, _unreachable(answer, hint))
+            elif (reason := self._other_cluster(answer)) is not None:
+                strangers.append(f"{address} refused {self._node_id}: {reason}")
+                self._note(address, Denied(Denial.ELSEWHERE, reason))
+            else:
+                chosen[address] = "" if answer is None else answer.attributes.get(ORIGIN, "")
+        if strangers and not chosen and self._recognizes is None and (len(strangers) == len(found) or self.takes_long):
+            raise WrongClusterError(strangers[0])
+        if self._recognizes is not None:
+            return list(chosen)
+        return self._of_one_cluster(chosen)
+
+    def _of_one_cluster(self, origins: Mapping[str, str]) -> list[str]:
+        """The addresses, unless they lead to several clusters: a peer without data cannot tell which one is meant."""
+        clusters = {origin: address for address, origin in origins.items() if origin}
+        if len(clusters) <= 1:
+            return sorted(origins, key=lambda address: not origins[address])
+        reason = (
+            f"{' and '.join(clusters.values())} belong to different clusters: correct join= and members=, or stop the"
+            " peers of the other cluster"
+        )
+        self._note(next(iter(origins)), Denied(Denial.LATER, reason))
+        return []
+
+    def _other_cluster(self, theirs: Hello | None) -> str | None:
+        """Why the peer with this hello is not to be asked."""
+        if theirs is None:
+            return None  # the transport does not tell it: the members decide
+        if self._recognizes is not None:
+            checks = theirs.cluster_id == self._cluster_id and theirs.attributes.get(ORIGIN)
+            known = self._recognizes(theirs) or bool(self._former and checks)
+        elif self._cluster_id:
+            known = theirs.cluster_id == self._cluster_id
+        else:
+            name, other = self._settings.cluster_name, theirs.attributes.get(NAME)
+            return other_name(self._node_id, name, other) if name and other and name != other else None
+        if known:
+            return None
+        return (
+            f"{Refused.CLUSTER}: {theirs.node_id!r} at {theirs.address} is not known as a member of the cluster of"
+            f" {self._node_id!r}: check join= and data_dir, and whose addresses these are"
+        )
+
+    async def _call_all(
+        self, addresses: Sequence[str], hello: Hello, others_s: float
+    ) -> dict[str, Hello | Exception | None]:
+        """Address -> the hello of its peer, or the error. A host name may have the addresses of many peers."""
+        resolved: dict[str, Sequence[str]] = dict.fromkeys(addresses, ())
+        answers: dict[str, Hello | Exception | None] = {}
+
+        @trio.lowlevel.enable_ki_protection
+        async def resolve(address: str) -> None:
+            resolved[address] = await self._transport.resolve(address) or [address]
+            for one in resolved[address]:
+                if one not in answers and one != self._address:
+                    answers[one] = TimeoutError(f"{one} has not answered yet")
+                    nursery.start_soon(call, one)
+
+        @trio.lowlevel.enable_ki_protection
+        async def call(address: str) -> None:
+            try:
+                channel = await self._transport.call(address, hello, self._settings)
+            except (OSError, ConfigurationError) as exc:
+                answers[address] = exc
+                return
+            theirs = answers[address] = channel.hello
+            if theirs is not None and theirs.node_id == self._node_id and REJOINS in theirs.attributes:
+                answers[address] = OSError(f"{address} leads to this peer itself")
+            elif theirs is not None and not theirs.cluster_id:
+                answers[address] = OSError(f"{address} waits for more processes to found a cluster")
+            elif self._other_cluster(theirs) is None:
+                nursery.cancel_scope.deadline = min(nursery.cancel_scope.deadline, trio.current_time() + others_s)
+            await channel.aclose()
+
+        async with trio.open_nursery() as nursery:
+            for address in resolved:
+                nursery.start_soon(resolve, address)
+        return {one: answers[one] for several in resolved.values() for one in several if one in answers}
+
+    def _judge(self, address: str, denied: Denied, taken_until: float) -> None:
+        """Raise an error if the answer is final; otherwise note it."""
+        if denied.denial is Denial.MISTAKE:
+            raise ConfigurationError(denied.reason)
+        if denied.denial is Denial.VERSION:
+            raise UpgradeRequiredError(f"{address} refused {self._node_id}: {denied.reason}")
+        taken = denied.reason.startswith(Refused.NODE_ID) and trio.current_time() < taken_until
+        if denied.denial is Denial.IDENTITY and not taken:
+            raise WrongClusterError(f"{address} refused {self._node_id}: {denied.reason}")
+        self._note(address, denied)
+
+    def _note(self, address: str, denied: Denied) -> None:
+        self._answers.pop(address, None)
+        self._answers[address] = denied
+        if self.takes_long and denied.reason == self._waiting_for():
+            self._has_warned = True
+            self._log.warning("waiting to join", asked=address, reason=denied.reason)
+
+    async def _ask(self, address: str, storage: Storage, hello: Hello) -> Denied | None:
+        """Send one request. None if this peer has become a member."""
+        incarnation = hello.incarnation
+        try:
+            channel = await self._transport.call(address, hello, self._settings)
+        except (OSError, ConfigurationError) as exc:
+            return _unreachable(exc)
+        try:
+            if (reason := self._other_cluster(channel.hello)) is not None:
+                return Denied(Denial.ELSEWHERE, reason)
+            attributes = dict(self._attributes)
+            if self._former and not (self._recognizes and channel.hello and self._recognizes(channel.hello)):
+                attributes[FORMER] = self._former
+            request = JoinRequest(self._node_id, incarnation, self._address, self._cluster_id, attributes)
+            await channel.send(encode_request(request))
+            with trio.fail_after(self._settings.request_timeout_s + self._settings.connect_timeout_s):
+                answer = decode_answer(await channel.receive())
+            if isinstance(answer, Denied):
+                return answer
+            self._log.info("joining", asked=address, cluster=answer.cluster_id)
+            if storage.identity is not None:
+                # The old data is not needed: the cluster has committed this peer as a new member.
+                await blocking(storage, storage.clear)
+            snapshot = await receive_first(channel, storage)
+            identity = Identity(answer.cluster_id, self._node_id, incarnation, self._address, self._listen)
+            await blocking(storage, storage.initialize, identity, snapshot)
+        except (
+            trio.BrokenResourceError,
+            trio.EndOfChannel,
+            trio.TooSlowError,
+            MalformedFrameError,
+            TransferError,
+        ) as exc:
+            return Denied(Denial.UNKNOWN, f"{address} broke off: {str(exc) or type(exc).__name__}")
+        finally:
+            await channel.aclose()
+        names = {record.attributes.get(NAME) for record in snapshot.membership.members.values()}
+        names.add(None if channel.hello is None else channel.hello.attributes.get(NAME))
+        if not self._settings.cluster_name and (name := max(filter(None, names), default="")):
+            reason = f"set Settings.cluster_name to {name!r}, so that a wrong address cannot lead into another cluster"
+            self._log.warning("joined without a cluster name", reason=reason)
+        log = self._log.bind(cluster=answer.cluster_id, index=snapshot.index)
+        (log.warning if self._has_warned else log.info)("joined")  # at the level of the line that this peer waits
+        return None
+
+
+def _unreachable(error: Exception, hint: str = "") -> Denied:
+    return Denied(Denial.ELSEWHERE, (getattr(error, "strerror", None) or str(error)) + hint)
+
+
+async def serve_joiner(
+    channel: Channel,
+    membership_changes: MembershipChanges,
+    deadline: float,
+    send_snapshot: Callable[[Channel, str, int], Awaitable[None]],
+    log: Logger,
+) -> None:
+    """Serve a joining peer: have it added, and send it a snapshot that contains it. Raises trio's resource errors.
+
+    The request must arrive before the deadline, as only a few callers are served at the same time.
+    ``send_snapshot(channel, node_id, index)`` sends a snapshot of at least that index.
+    """
+    try:
+        with trio.fail_at(deadline):
+            request = decode_request(await channel.receive())
+    except (MalformedFrameError, trio.TooSlowError):
+        return
+    if isinstance(request, ChangeRequest):
+        return  # only members may send it
+    if isinstance(request, JoinRequest):
+        log.info("join request received", newcomer=request.node_id, address=request.address)
+    answer = await membership_changes.ask(request, deadline)
+    await channel.send(encode_answer(answer))
+    if isinstance(answer, Accepted) and isinstance(request, JoinRequest):
+        await send_snapshot(channel, request.node_id, answer.index)

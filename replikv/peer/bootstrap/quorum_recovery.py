@@ -1,0 +1,259 @@
+"""Decides when an ephemeral cluster has lost its majority for good, and which survivor restarts the log.
+
+Recovery gives up the writes that only the lost voters had, so it must never run while they are alive. It relies on the
+two rules of the name service that ``expect.py`` relies on. A peer is *stranded* once it has had no leader for longer
+than an answer of the name service can be stale. A stranded peer calls every listed address, and recovers only if:
+
+1.  Every address answers. A partition, a paused process or a restarting container leaves a listed address silent.
+2.  The list is complete: ``join=`` is one name, and it lists this peer. Otherwise, not being listed proves nothing, and
+    the addresses of all members must answer, too.
+3.  Every process there that has data is a stranded member of this cluster. These are the *survivors*.
+4.  The survivors are not a quorum of the newest committed membership, and no member is durable.
+5.  Its log is the most up to date among the survivors (paper 5.4.1), with the node id breaking ties.
+
+*The missing voters are gone.* They were running when this peer last had a leader, and the answer of the name service is
+from a later moment. So it would list any that still runs, and any process that has joined them since, and each listed
+one has answered without a leader. A voter that answers with a new incarnation has lost its data.
+
+*Only one survivor recovers.* Each has been running for longer than an answer can be stale, so each sees all the others.
+Without a leader no log changes, so all agree on the newest. Once that one has recovered, it is not stranded any more.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Callable, Collection, Iterable, Sequence
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import trio
+
+from replikv.errors import ConfigurationError, StorageError
+from replikv.peer.bootstrap.expect import name_age_max_s
+from replikv.peer.membership.admission import REJOINS, STRANDED, is_durable, is_permanent_learner
+from replikv.peer.runtime import Runtime
+from replikv.process.logs import get_logger
+from replikv.process.threads import run_in_thread
+from replikv.raft.changer import apply_change
+from replikv.raft.entries import EntryKind
+from replikv.raft.membership import Membership, MembershipChange
+from replikv.settings import Settings
+from replikv.storage.filesystem import FileSystem
+from replikv.transport.base import Hello, Transport
+
+__all__ = ["QuorumRecovery", "Survivor", "membership_at"]
+
+NOTE_NAME: Final = "leaderless"
+"""The file in which the time without a leader outlasts the process: workers may be replaced more often than that."""
+
+
+class Survivor(NamedTuple):
+    """A stranded member. The greatest has the most up-to-date log."""
+
+    last_term: int
+    last_index: int
+    node_id: str
+    commit: int
+    term: int
+    hello: Hello
+
+    @property
+    def rejoins(self) -> bool:
+        """Whether it has left consensus, and waits to be added again."""
+        return REJOINS in self.hello.attributes
+
+
+def membership_at(runtime: Runtime, index: int) -> Membership:
+    """The membership after the entries of this peer's log up to ``index``, committed or not."""
+    raft = runtime.driver.node.raft
+    membership = raft.membership
+    low, high = max(raft.membership_index, raft.log.applied), min(index, raft.log.last_index())
+    for entry in raft.log.slice(low + 1, max(low, high) + 1):
+        if entry.kind == EntryKind.MEMBERSHIP:
+            membership = apply_change(membership, MembershipChange.decode(entry.data), entry.index)
+    return membership
+
+
+class QuorumRecovery:
+    """The part of one peer in these rules."""
+
+    def __init__(
+        self,
+        transport: Transport,
+        settings: Settings,
+        addresses: Sequence[str],
+        *,
+        runtime: Callable[[], Runtime],
+        hello: Callable[[], Hello],
+        directory: tuple[FileSystem, Path] | None,
+    ) -> None:
+        """``addresses`` are those of ``join=``, without this peer's own."""
+        self._transport = transport
+        self._settings = settings
+        self._addresses = addresses
+        self._runtime = runtime
+        self._hello = hello
+        self._directory = directory
+        # What earlier processes have counted, for the runtime that this one started with; and what the note says.
+        self._carried: tuple[Runtime, float] | None = None
+        self._noted_s = 0.0
+        self.obstacle = ""
+        """What the last round has found that prevents recovery; empty if nothing was looked at yet."""
+        self._log = get_logger("recovery")
+
+    def _leaderless_s(self) -> float:
+        runtime = self._runtime()
+        carries = self._carried is not None and self._carried[0] is runtime and not runtime.driver.has_followed
+        return runtime.decisions.leaderless_s + (self._carried[1] if self._carried and carries else 0.0)
+
+    def report(self) -> str:
+        """The value of ``STRANDED``; empty unless this peer is stranded."""
+        if self._leaderless_s() < name_age_max_s(self._settings):
+            return ""
+        raft = self._runtime().driver.node.raft
+        last_index, last_term = raft.log.last_entry_id()
+        return f"{last_term} {last_index} {raft.log.committed} {raft.term}"
+
+    async def wait(self) -> list[Survivor]:
+        """Return the survivors, newest first, when this peer is to recover the cluster."""
+        if self._carried is None:
+            self._noted_s = await self._read_note()
+            self._carried = self._runtime(), self._noted_s
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._keep_note)
+            while not (survivors := await self._survey()):  # noqa: ASYNC110  # each round asks the others
+                await trio.sleep(self._settings.election_timeout_s)
+            nursery.cancel_scope.cancel()
+        return survivors
+
+    async def _survey(self) -> list[Survivor]:
+        """Call the listed addresses once. Returns the survivors if all rules hold, otherwise nothing."""
+        runtime, own = self._runtime(), self._hello()
+        if STRANDED not in own.attributes:
+            self.obstacle = ""
+            return []
+        hellos, silent = await self._call_all(self._addresses)
+        listed = any(hello.incarnation == own.incarnation for hello in hellos)
+        if not silent and not (listed and len(self._addresses) == 1):
+            answered = {own.address, *(hello.address for hello in hellos)}
+            records = membership_at(runtime, runtime.driver.node.raft.log.last_index()).members.values()
+            more, silent = await self._call_all(
+                {record.address for record in records if not is_permanent_learner(record.attributes)} - answered
+            )
+            hellos += more
+        own = self._hello()
+        if self._runtime() is not runtime or STRANDED not in own.attributes:
+            return []
+        members = {hello.incarnation: hello for hello in (*hellos, own) if hello.cluster_id}.values()
+        survivors = sorted(filter(None, map(_survivor, members)), key=lambda each: each[:3], reverse=True)
+        if silent:
+            self.obstacle = f"every address must answer, but {min(silent)}"
+        else:
+            self.obstacle = _objection(runtime, members) or _needless(runtime, survivors)
+        if self.obstacle:
+            self._log.warning("waiting to recover the quorum", node=own.node_id, reason=self.obstacle)
+        return [] if self.obstacle else survivors
+
+    async def _call_all(self, addresses: Iterable[str]) -> tuple[list[Hello], list[str]]:
+        """The hellos at all addresses that these resolve to, and why the others have not answered."""
+        hellos: list[Hello] = []
+        silent: list[str] = []
+
+        @trio.lowlevel.enable_ki_protection
+        async def call(address: str) -> None:
+            try:
+                channel = await self._transport.call(address, self._hello(), self._settings)
+            except (OSError, ConfigurationError):
+                silent.append(f"{address} does not")
+                return
+            await channel.aclose()
+            assert channel.hello is not None  # expect= needs such a transport
+            hellos.append(channel.hello)
+
+        async with trio.open_nursery() as nursery:
+            for address in sorted(addresses):
+                if not (resolved := await self._transport.resolve(address)):
+                    silent.append(f"{address} cannot be resolved")
+                for one in resolved:
+                    nursery.start_soon(call, one)
+        return hellos, silent
+
+    # -- the note ------------------------------------------------------------------------------------------------------
+
+    def _note_key(self) -> str:
+        """What a leader would change. A note with another key is from before the last leader."""
+        runtime = self._runtime()
+        raft = runtime.driver.node.raft
+        return f"{runtime.identity.incarnation} {raft.term} {raft.log.last_index()}"
+
+    async def _read_note(self) -> float:
+        def read(files: FileSystem, directory: Path) -> bytes:
+            with contextlib.suppress(StorageError), contextlib.closing(files.open(directory / NOTE_NAME)) as file:
+                return file.pread(file.size(), 0)
+            return b""
+
+        text = b"" if self._directory is None else await run_in_thread(read, *self._directory)
+        match = re.match(re.escape(self._note_key()).encode() + rb" ([0-9]{1,9})\n", text)
+        return float(match[1]) if match else 0.0
+
+    @trio.lowlevel.enable_ki_protection
+    async def _keep_note(self) -> None:
+        """The note is a lower bound: it is not synced, and the time between two processes does not count."""
+
+        def write(files: FileSystem, directory: Path, text: str) -> None:
+            path = directory / NOTE_NAME
+            with contextlib.suppress(StorageError), contextlib.closing(files.open(path, create=True)) as file:
+                file.pwrite(text.encode(), 0)
+
+        while self._directory is not None:
+            await trio.sleep(self._settings.election_timeout_s / 2)
+            seconds = int(min(self._leaderless_s(), name_age_max_s(self._settings) + 1))
+            if seconds != self._noted_s:
+                await run_in_thread(write, *self._directory, f"{self._note_key()} {seconds}\n")
+                self._noted_s = seconds
+
+
+def _survivor(hello: Hello) -> Survivor | None:
+    match = re.fullmatch(r" ".join(["([0-9]{1,19})"] * 4), hello.attributes.get(STRANDED, ""))
+    if match is None:
+        return None
+    last_term, last_index, commit, term = map(int, match.groups())
+    return Survivor(last_term, last_index, hello.node_id, commit, term, hello)
+
+
+def _objection(runtime: Runtime, members: Collection[Hello]) -> str:
+    """Rule 3."""
+    for hello in sorted(members, key=lambda hello: hello.node_id):
+        if runtime.admission.other_cluster(hello) is not None:
+            return f"{hello.node_id} at {hello.address} belongs to another cluster: stop it, or take it off the list"
+        if _survivor(hello) is None:
+            return (
+                f"{hello.node_id} has not joined in yet; if that lasts, it is durable, has Settings.recover_quorum"
+                " turned off, or runs an earlier version of replikv"
+            )
+    if len({hello.node_id for hello in members}) < len(members):
+        return "two processes have the same node id: stop one"
+    return ""
+
+
+def _needless(runtime: Runtime, survivors: Sequence[Survivor]) -> str:
+    """Rules 4 and 5."""
+    newest = survivors[0]
+    if newest.node_id != runtime.identity.node_id:
+        return f"{newest.node_id} has the newest data, so it decides"
+    membership = membership_at(runtime, max(survivor.commit for survivor in survivors))
+    for node_id, record in membership_at(runtime, newest.last_index).members.items():
+        if record.attributes and is_durable(record.attributes):
+            return f"{node_id} is durable, so its data may come back: start it, or recover by hand"
+    present = set(filter(runtime.address_book.connected, membership.ids))
+    for survivor in survivors:
+        known = membership.members.get(survivor.node_id)
+        if known is not None and known.incarnation == survivor.hello.incarnation and not survivor.rejoins:
+            present.add(survivor.node_id)
+    halves = filter(None, (membership.voters, membership.outgoing))
+    has_quorum = all(2 * len(half & present) > len(half) for half in halves)
+    # Founders with a backup location wait for the first of them.
+    if has_quorum and not (runtime.awaits_restore and min(membership.voters) not in present):
+        return "a majority of the voters is still running"
+    return ""

@@ -1,0 +1,317 @@
+"""Restarts the log from a given state: a backup when a cluster is bootstrapped, or a survivor's in quorum recovery.
+
+One peer writes the state as a snapshot far beyond the end of any log, with a new membership, and then campaigns. The
+others need no special code: it has the most up-to-date log, so they elect it, and install that snapshot like any other.
+So their processes and workers keep running, and their watches get CompactedError. The rename of the snapshot file makes
+the whole step atomic.
+
+This breaks Raft's guarantees unless the old log can never grow again:
+
+-   In quorum recovery, ``quorum_recovery.py`` has established that. The survivors become the voters, so nothing is
+    committed before a majority of them has the skipped numbers.
+-   At a bootstrap, all logs are empty, and founders with a backup location do not campaign (``Raft.awaits_log``). Only
+    the first by name reads the location. If there is a backup, it seeds the log as the only voter, and promotes the
+    others as they catch up. If not, it campaigns.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import hashlib
+import time
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
+from typing import Final
+
+import trio
+
+from replikv.errors import CorruptionError, StorageError
+from replikv.machine.envelope import unpack_commands
+from replikv.machine.opaque import OpaqueMachine
+from replikv.machine.replica import NUMBERS_LEFT_OUT, Replica
+from replikv.peer.bootstrap.quorum_recovery import QuorumRecovery, Survivor, membership_at
+from replikv.peer.membership.admission import (
+    LEARNER,
+    ORIGIN,
+    RECOVERED,
+    is_permanent_learner,
+    recorded_attributes,
+)
+from replikv.peer.runtime import Runtime
+from replikv.peer.snapshots.continuous import ContinuousBackup
+from replikv.peer.snapshots.taking import blocking, chunks_in_slices, write_all
+from replikv.process.logs import get_logger
+from replikv.raft.entries import NO_NODE, EntryKind, HardState, SnapshotMetadata
+from replikv.raft.membership import MemberRecord, Membership
+from replikv.raft.stable import Write
+from replikv.storage.base import Storage
+
+__all__ = ["Seeder"]
+
+CHANGES_PER_STEP: Final = 256
+"""Keys that are deleted, or changes that are freed, between two checkpoints: about a millisecond."""
+
+Seed = Callable[[], Awaitable[None]]
+"""Writes the new beginning of the log to the runtime's storage. The runtime must have stopped."""
+
+
+class Seeder:
+    """Watches for both occasions on behalf of one peer."""
+
+    def __init__(
+        self,
+        runtime: Callable[[], Runtime],
+        recovery: QuorumRecovery | None,
+        backup: ContinuousBackup | None,
+        new_id: Callable[[], str],
+    ) -> None:
+        self._runtime = runtime
+        self._recovery = recovery
+        self._backup = backup
+        self._new_id = new_id
+        self._log = get_logger("peer")
+
+    async def wait(self) -> Seed:
+        """Return when this peer is to restart the log. Raises UpgradeRequiredError for a backup that it cannot use."""
+        seeds: list[Seed] = []
+
+        @trio.lowlevel.enable_ki_protection
+        async def watch(occasion: Callable[[], Awaitable[Seed | None]]) -> None:
+            if (seed := await occasion()) is not None:
+                seeds.append(seed)
+                nursery.cancel_scope.cancel()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(watch, self._wait_restore)
+            nursery.start_soon(watch, self._wait_recovery)
+            await trio.sleep_forever()
+        return seeds[0]
+
+    # -- at a bootstrap ------------------------------------------------------------------------------------------------
+
+    async def _wait_restore(self) -> Seed | None:
+        while self._backup is not None and (runtime := self._runtime()).driver.node.raft.log.last_index() == 0:
+            founding, pause_s = runtime.founding, runtime.settings.heartbeat_interval_s / 4
+            if (
+                founding
+                and founding.possible
+                and founding.initiator == runtime.identity.node_id
+                and self._is_new(runtime)
+            ):
+                origin = self._new_id()
+                try:
+                    if others := ", ".join(sorted(founding.without_backup)):
+                        raise StorageError(f"{others} must have the same backup location")
+                    state = await self._restored(self._backup, origin)
+                except StorageError as exc:
+                    founding.restore_obstacle = _blocked(exc)
+                    self._log.error("cannot restore the backup", reason=founding.restore_obstacle)
+                    pause_s = runtime.settings.election_timeout_s
+                else:
+                    founding.restore_obstacle = ""
+                    if state is None:
+                        runtime.driver.node.raft.awaits_log = False
+                    elif runtime is self._runtime() and self._is_new(runtime):
+                        return partial(self._bootstrap, runtime, state, origin)
+            await trio.sleep(pause_s)
+        return None
+
+    @staticmethod
+    def _is_new(runtime: Runtime) -> bool:
+        return runtime.running and runtime.unused and runtime.awaits_restore
+
+    @staticmethod
+    async def _restored(backup: ContinuousBackup, origin: str) -> Replica | None:
+        """The state in the newest backup, as ``replikv restore`` leaves it; None if there is no backup."""
+        if (found := await backup.restore(origin)) is None:
+            return None
+        state, gap = found
+        state.sessions.table.clear()
+        await _skip(state, gap)
+        return state
+
+    async def _bootstrap(self, runtime: Runtime, state: Replica, origin: str) -> None:
+        first, own = runtime.admission.membership, runtime.identity.node_id
+        attributes = recorded_attributes(runtime.admission.hello().attributes) | {ORIGIN: origin}
+        record = dataclasses.replace(first.members[own], address=runtime.identity.address, attributes=attributes)
+        await _write(runtime, state, 1, 1, {own}, {**first.members, own: record})
+
+    # -- after the loss of the quorum ----------------------------------------------------------------------------------
+
+    async def _wait_recovery(self) -> Seed | None:
+        if self._recovery is None:
+            return None
+        while True:
+            survivors = await self._recovery.wait()
+            runtime = self._runtime()
+            # Peers of different origins refuse each other, and this one may not have applied the entry with the origin.
+            known = (survivor.hello.attributes.get(ORIGIN, "") for survivor in survivors)
+            origin = runtime.admission.origin or max(known) or self._new_id()
+            if self._backup is None or survivors[0].last_index:
+                return partial(self._recover, runtime, survivors, origin, None)
+            try:  # no survivor has any data, so this is a bootstrap after all
+                state = await self._restored(self._backup, origin)
+            except StorageError as exc:
+                self._log.error("cannot restore the backup", reason=_blocked(exc))
+                await trio.sleep(runtime.settings.election_timeout_s)
+            else:
+                return partial(self._recover, runtime, survivors, origin, state)
+
+    async def _recover(
+        self, runtime: Runtime, survivors: Sequence[Survivor], origin: str, state: Replica | None
+    ) -> None:
+        index = survivors[0].last_index + NUMBERS_LEFT_OUT
+        before = membership_at(runtime, index)
+        if state is None:
+            state = await self._newest_state(runtime)
+            await _end_leases(state)
+            await _skip(state, NUMBERS_LEFT_OUT)
+        # Workers stay members, so that they keep running. Those of lost pods are removed for their silence.
+        records = {name: record for name, record in before.members.items() if is_permanent_learner(record.attributes)}
+        voters: list[str] = []
+        for survivor in survivors:
+            hello, is_own = survivor.hello, survivor is survivors[0]
+            record = before.members.get(hello.node_id, MemberRecord(""))
+            if is_own or (record.incarnation == hello.incarnation and not survivor.rejoins):
+                attributes = recorded_attributes(hello.attributes)
+                attributes |= {ORIGIN: origin, RECOVERED: f"{index} {int(time.time())}"}
+                records[hello.node_id] = dataclasses.replace(record, address=hello.address, attributes=attributes)
+                if is_own or (survivor.last_index and LEARNER not in attributes):
+                    voters.append(hello.node_id)
+        self._log.warning(
+            "recovering the quorum",
+            node=runtime.identity.node_id,
+            lost=sorted((before.voters | before.outgoing) - {survivor.node_id for survivor in survivors}),
+            survivors=[survivor.node_id for survivor in survivors],
+        )
+        term = max(survivor.term for survivor in survivors) + 1
+        await _write(runtime, state, index, term, set(voters[: runtime.settings.voters_max]), records)
+
+    async def _newest_state(self, runtime: Runtime) -> Replica:
+        """The state after this peer's whole log, or the backup's if the log lacks any of its writes.
+
+        Entries that are not known to be committed count too, because they may have been acknowledged. They may also
+        have been replaced by a later leader, so a log that is longer than the backup does not always contain it.
+        """
+        replica = runtime.replica
+        await _apply_committed(runtime)
+        commands, backup = await _uncommitted_commands(runtime), await self._newer_backup()
+        if backup is not None and (behind := backup.position - replica.position) <= len(commands):
+            await _apply(runtime, commands[:behind])
+            if await _digest(replica) == await _digest(backup):
+                commands, backup = commands[behind:], None
+        if backup is None:
+            await _apply(runtime, commands)
+        for listener in runtime.driver.listeners:
+            listener()
+        return backup or await _copy(replica)
+
+    async def _newer_backup(self) -> Replica | None:
+        """The lost voters may have backed up writes that no survivor has received."""
+        try:
+            return None if self._backup is None else await self._backup.newer_state()
+        except StorageError as exc:
+            self._log.error("cannot restore the backup", reason=f"{exc}; recovering from this replica alone")
+            return None
+
+
+def _blocked(error: StorageError) -> str:
+    advice = "; to restore the backup before it, move that file away" if isinstance(error, CorruptionError) else ""
+    return f"the cluster does not start until its backup location works, so that it cannot start empty: {error}{advice}"
+
+
+async def _apply_committed(runtime: Runtime) -> None:
+    applier = runtime.driver.applier
+    while applier.behind:
+        applier.apply(trio.current_time() + runtime.settings.apply_slice_s, trio.current_time)
+        await trio.lowlevel.checkpoint()
+
+
+async def _uncommitted_commands(runtime: Runtime) -> list[bytes]:
+    log, commands = runtime.driver.node.raft.log, list[bytes]()
+    for entry in log.slice(runtime.driver.applier.index + 1, log.last_index() + 1):
+        if entry.kind != EntryKind.MEMBERSHIP and entry.data:
+            commands += unpack_commands(entry.data)
+            await trio.lowlevel.checkpoint()
+    return commands
+
+
+async def _apply(runtime: Runtime, commands: Sequence[bytes]) -> None:
+    done = 0
+    while done < len(commands):
+        done += len(runtime.replica.apply_some(commands[done : done + runtime.driver.applier.commands_per_look]))
+        await trio.lowlevel.checkpoint()
+
+
+async def _digest(replica: Replica) -> bytes:
+    """A hash of the snapshot, computed in slices."""
+    digest = hashlib.sha256()
+    for chunk in replica.snapshot(empty_chunks=True):
+        digest.update(chunk)
+        await trio.lowlevel.checkpoint()
+    return digest.digest()
+
+
+async def _copy(replica: Replica) -> Replica:
+    """A replica that nothing reads, so that it can be changed outside the log."""
+    state = Replica(OpaqueMachine())
+    restorer = state.restorer()
+    for chunk in replica.snapshot(empty_chunks=True):
+        if chunk:
+            restorer.feed(chunk)
+        await trio.lowlevel.checkpoint()
+    restorer.finish()
+    return state
+
+
+async def _end_leases(state: Replica) -> None:
+    """Delete all leases and their keys. Their holders have given them up by now (``LeaseBlocks.reliance_max_s``)."""
+    leases, keyspace = state.map.leases, state.keyspace
+    for lease in list(leases.table):
+        while keys := keyspace.attachments.keys(lease, CHANGES_PER_STEP):
+            keyspace.commit([(key, None, lease) for key in keys])
+            await trio.lowlevel.checkpoint()
+        leases.end(lease)
+
+
+async def _skip(state: Replica, numbers: int) -> None:
+    """As :meth:`Replica.advance`, in slices."""
+    state.keyspace.compact(state.keyspace.revision)
+    while state.keyspace.trim(CHANGES_PER_STEP):
+        await trio.lowlevel.checkpoint()
+    state.advance(numbers)
+
+
+async def _write(
+    runtime: Runtime, state: Replica, index: int, term: int, voters: set[str], records: Mapping[str, MemberRecord]
+) -> None:
+    """Replace the log in the runtime's storage by a snapshot of the state. Raises StorageError."""
+    storage, identity = runtime.storage, runtime.identity
+    if storage.outdated and storage.identity is not None:
+        await blocking(storage, storage.clear)  # that incarnation must never vote again
+    if storage.identity is None:  # also after an attempt to rejoin that was cut short
+        identity = dataclasses.replace(identity, incarnation=await blocking(storage, storage.draw_incarnation))
+    own = records[identity.node_id]
+    if own.incarnation != identity.incarnation:
+        own = dataclasses.replace(own, incarnation=identity.incarnation, bound_index=index)
+    membership = Membership(voters=frozenset(voters), learners=frozenset(records.keys() - voters))
+    metadata = SnapshotMetadata(index, term, membership.with_records({**records, identity.node_id: own}))
+    await _write_snapshot(storage, metadata, state)
+    runtime.replica.discard(state.keyspace)
+    if storage.identity is None:
+        await blocking(storage, storage.initialize, identity, metadata)
+        return
+    write = Write(hard_state=HardState(term, NO_NODE, index), snapshot=metadata)
+    await blocking(storage, storage.write, [write])
+    await blocking(storage, storage.release, index)
+    storage.image.apply(write)  # last: until it is replaced, the stopped runtime reads its log from the image
+
+
+async def _write_snapshot(storage: Storage, metadata: SnapshotMetadata, state: Replica) -> None:
+    writer, chunks = await blocking(storage, storage.create_snapshot, metadata), state.snapshot(empty_chunks=True)
+    try:
+        while batch := await chunks_in_slices(chunks):
+            await blocking(storage, write_all, writer, batch)
+        await blocking(storage, writer.commit)
+    finally:
+        writer.abort()

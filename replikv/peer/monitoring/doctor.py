@@ -1,0 +1,727 @@
+"""The diagnosis of a peer: a pure function from what it observes to sentences for the operator.
+
+Each sentence says what happened, to which member, for how long, and what to do. The most important comes first: what
+stops the cluster (no leader, no quorum) or may cause wrong answers, then what stops a member, then what soon will.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Final
+
+from replikv.raft.reads import CLOCK_DRIFT_MAX
+from replikv.raft.roles import Role
+from replikv.transport.refusals import Cause, Rejection
+
+__all__ = [
+    "ELECTION_TIMEOUTS",
+    "RECENT_S",
+    "RECOVERY_NOTICE",
+    "Contact",
+    "Divergence",
+    "Following",
+    "Observations",
+    "SnapshotSending",
+    "diagnose",
+]
+
+ANSWER_TIMEOUTS: Final = 1
+"""Election timeouts within which a leader's heartbeats arrive and are answered: CheckQuorum counts a follower as silent
+after one without an answer (thesis 6.2)."""
+
+CAMPAIGN_TIMEOUTS: Final = 2
+"""Election timeouts within which, without a leader, every running voter campaigns, so that all others receive its
+requests (paper, section 5.2: after a random time between one and two of them)."""
+
+START_TIMEOUTS: Final = 3
+"""Election timeouts for which voters may be missing while there is no leader: processes that start together take as
+long."""
+
+ELECTION_TIMEOUTS: Final = 5
+"""Election timeouts after which an election among voters that reach each other should be over: split votes are rare
+enough for two or three rounds (paper, section 9.3)."""
+
+PROGRESS_TIMEOUTS: Final = 5
+"""Election timeouts without progress after which a follower that lacks entries, a membership change, or the applying of
+entries counts as stuck. Much longer than the slowest sync of a busy disk."""
+
+BEHIND_ENTRIES: Final = 5_000
+"""A follower that lacks more entries is far behind, even while it catches up. The default of
+``Settings.trailing_entries``: older entries may be compacted, so that a snapshot has to be sent."""
+
+SNAPSHOT_UNMOVED_S: Final = 10.0
+"""A snapshot of which no byte was sent for so long is stuck. Receivers give a silent sender up after the same time."""
+
+STALL_TIMEOUTS: Final = 0.5
+"""A stall of half an election timeout is reported: one twice as long costs a leader its leadership."""
+
+CLOCK_JUMP_S: Final = 1.0
+"""Larger jumps of the wall clock are reported also without lease reads. NTP steps the clock by more than 0.128 s."""
+
+LEASE_JUMP_TIMEOUTS: Final = CLOCK_DRIFT_MAX
+"""With lease reads, larger jumps are reported: the drift that they allow, as a part of the election timeout."""
+
+BREAKS_MIN: Final = 2
+"""So many lost connections without progress are no restart."""
+
+NAMED_MAX: Final = 5
+"""More learners that cannot be reached share one sentence."""
+
+QUOTA_SHARE: Final = 0.9
+"""A fuller map is reported: a part of its limits."""
+
+RECENT_S: Final = 600.0
+"""For how long a past stall or clock jump is reported: an operator who got an alarm still finds its reason."""
+
+RECOVERY_NOTICE: Final = (
+    "a majority of the voters was gone for good, and the cluster continues from the newest surviving replica: recent"
+    " writes may be lost, and all leases and locks have ended"
+)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Contact:
+    """The connection to another member, as this peer observes it."""
+
+    node_id: str
+    silent_s: float = 0.0
+    """The time since its last frame, or since it connected; infinite if it did neither since this peer started."""
+    connected: bool = True
+    """Whether the connection that this peer sends on is up."""
+    away_s: float = math.inf
+    """The time since the connection was lost."""
+    volatile: bool = False
+    """Whether its data does not outlast it, so that the leader removes it once it stays silent."""
+    ephemeral: bool = False
+    """Whether it is a pod that is replaced rather than restarted."""
+    address: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SnapshotSending:
+    """A snapshot that is being sent to a follower."""
+
+    since_s: float
+    bytes_sent: int
+    unmoved_s: float
+    """The time since its last byte was sent, or since it began."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Following:
+    """A follower's log, as the leader knows it."""
+
+    node_id: str
+    lacks_entries: int = 0
+    """The leader's last index minus the follower's match index."""
+    unmoved_s: float = 0.0
+    """The time since the match index grew last, or since the follower lacks entries."""
+    snapshot: SnapshotSending | None = None
+    snapshot_failure: str = ""
+    """Why snapshots for it fail again and again; else empty."""
+    breaks: int = 0
+    """How often its connection has ended since the match index grew last."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Divergence:
+    """Another member whose replica was found to differ from this peer's."""
+
+    node_id: str
+    position: int
+    own: str
+    other: str
+    """The digests at that position."""
+    outvoted: bool
+    """Whether a majority of the voters agrees with this peer."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Observations:
+    """What a peer knows about itself, at one moment. The defaults are those of a healthy peer."""
+
+    node_id: str
+    role: str
+    """As in :class:`~replikv.peer.monitoring.status.Status`."""
+    election_timeout_s: float
+    leader: str | None
+    leader_since_s: float
+    """For how long ``leader`` has not changed; if it is None, for how long there has been no leader."""
+
+    address: str = ""
+    has_directory: bool = True
+
+    founding: str | None = None
+    """Before the cluster is founded: a sentence about the members that this peer waits for; may be empty."""
+
+    # -- the membership ------------------------------------------------------------------------------------------------
+    voters: Collection[str]
+    outgoing: Collection[str] = ()
+    """The voters of the old configuration, while the configuration is joint."""
+    membership_change_s: float = 0.0
+    """For how long a membership change is under way, the joint configuration included; 0 if none is."""
+    recovers_after_s: float = math.inf
+    """The time without a leader after which the cluster recovers from the loss of its quorum; infinite if never."""
+    recovery_obstacle: str = ""
+    recovered_ago_s: float = math.inf
+
+    # -- the others ----------------------------------------------------------------------------------------------------
+    contacts: Collection[Contact] = ()
+    """Each other member."""
+    restart_s: float = 0.0
+    """For how long a disconnected member is not reported: a planned restart takes as long."""
+    followers: Collection[Following] = ()
+    """On the leader, each other member."""
+    refused_by: Mapping[str, Rejection] = field(default_factory=dict)
+    """Members that reject this peer, by node id."""
+    refused: Mapping[str, Rejection] = field(default_factory=dict)
+    """Members that this peer rejects, by node id."""
+
+    backup_failures: Mapping[str, str] = field(default_factory=dict)
+    """Members whose continuous backup is failing, this one included: node id -> the reason."""
+
+    divergences: Collection[Divergence] = ()
+    blocked_by: Mapping[str, str] = field(default_factory=dict)
+    """Members that block a version of the commands that this peer knows: node id -> the reason."""
+    smaller_limits: Mapping[str, str] = field(default_factory=dict)
+    """Members with smaller limits than others: node id -> what they refuse."""
+
+    # -- the map -------------------------------------------------------------------------------------------------------
+    state_bytes: int = 0
+    state_bytes_max: int = 1 << 62
+    keys: int = 0
+    keys_max: int = 1 << 62
+    """The limits are those that all replicas enforce."""
+
+    # -- this process --------------------------------------------------------------------------------------------------
+    unapplied_entries: int = 0
+    """Committed and not applied here."""
+    unapplied_s: float = 0.0
+    """For how long there have always been entries to apply."""
+    stall_s: float = 0.0
+    """The longest recent time for which the event loop was blocked."""
+    stall_ago_s: float = math.inf
+    clock_jump_s: float = 0.0
+    """By how much the wall clock moved more than the monotonic clock; negative when it was set back."""
+    clock_jump_ago_s: float = math.inf
+    lease_reads: bool = False
+    proposals_in_flight: int = 0
+    proposals_max: int = 0
+    """As in the settings; 0 if not known."""
+
+    # -- its disk ------------------------------------------------------------------------------------------------------
+    disk_full: bool = False
+    """Whether a write waits for space on the disk."""
+    no_descriptor: str = ""
+    """The error of a write that waits for a file descriptor instead; else empty."""
+    disk_waits_s: float = 0.0
+    """For how long a write has been under way, without any being finished."""
+    disk_free_bytes: int | None = None
+    """None if not known, and for a peer without a disk."""
+    disk_needed_bytes: int = 0
+    """What the next segment of the log and the next snapshot will take."""
+    snapshot_failure: str = ""
+    """Why this peer's last snapshot failed; empty once one was taken."""
+    receiving_failure: str = ""
+    """Why this peer could not store the snapshot that it needs; else empty."""
+
+
+def diagnose(observations: Observations) -> list[str]:
+    """One sentence for each problem, the most important first; empty when there is none."""
+    return [reason for rule in _RULES for reason in rule(observations)]
+
+
+# -- the quorum --------------------------------------------------------------------------------------------------------
+
+
+def _no_leader(seen: Observations) -> Iterator[str]:
+    if seen.leader is not None:
+        return
+    lost = _lost_majorities(seen)
+    if lost and seen.leader_since_s < START_TIMEOUTS * seen.election_timeout_s:
+        return
+    if lost and seen.founding:
+        yield seen.founding  # what is missing is not a majority but the first start of a member
+    for half, ids, missing in lost:
+        yield (
+            f"no leader: {len(missing)} of {len(ids)} {half} unreachable for {_silence(seen, missing)}:"
+            f" {_listed(missing)}; {_start(seen, missing)}"
+        )
+    everybody = {*seen.voters, *seen.outgoing}
+    if lost:
+        return
+    if seen.founding is not None:
+        if seen.founding:
+            yield seen.founding
+        return
+    if not everybody:
+        yield f"no leader: {seen.node_id} knows of no voter, so it has joined no cluster yet; check join="
+        return
+    if seen.leader_since_s >= ELECTION_TIMEOUTS * seen.election_timeout_s:
+        port = f" at {seen.address} (do firewalls and network policies allow that port?)" if seen.address else ""
+        yield (
+            f"no leader for {seen.leader_since_s:.1f} s although {len(everybody - _unreachable(seen))} of"
+            f" {len(everybody)} voters can be reached: no election succeeds, or the leader cannot reach"
+            f" {seen.node_id}{port}; call cluster.doctor() on the others, and if disks or event loops are slow, raise"
+            f" Settings.election_timeout_s ({seen.election_timeout_s:.1f}) on every peer"
+        )
+
+
+def _no_quorum(seen: Observations) -> Iterator[str]:
+    if seen.role != Role.LEADER:
+        return
+    for half, ids, missing in _lost_majorities(seen):
+        yield (
+            f"no quorum: {seen.node_id} leads, but {len(missing)} of {len(ids)} {half} are unreachable for"
+            f" {_silence(seen, missing)}: {_listed(missing)}; nothing is committed; {_start(seen, missing)}"
+        )
+
+
+def _recovered(seen: Observations) -> Iterator[str]:
+    if seen.recovered_ago_s <= RECENT_S:
+        yield f"the quorum was recovered {seen.recovered_ago_s:.0f} s ago: {RECOVERY_NOTICE}; check the latest changes"
+
+
+def _backup_failed(seen: Observations) -> Iterator[str]:
+    for reason in dict.fromkeys(seen.backup_failures.values()):
+        members = [node_id for node_id, theirs in seen.backup_failures.items() if theirs == reason]
+        yield f"backups are failing on {_listed(members)}, so recent writes may not be backed up: {reason}"
+
+
+def _misconfigured(seen: Observations) -> Iterator[str]:
+    """First of all: if this peer is configured wrongly, its other problems follow from that."""
+    if _is_misconfigured(seen):
+        mismatches = _mismatches(seen)
+        for cause in dict.fromkeys(rejection.cause for rejection in mismatches.values()):
+            others = [node_id for node_id, rejection in mismatches.items() if rejection.cause is cause]
+            yield _differs(seen.node_id, others, mismatches[others[0]])
+
+
+def _refused(seen: Observations) -> Iterator[str]:
+    us, mismatches = seen.node_id, {} if _is_misconfigured(seen) else _mismatches(seen)
+    matching = {contact.node_id for contact in seen.contacts} - _unreachable(seen) - mismatches.keys()
+    for node_id, rejection in mismatches.items():
+        if matching:
+            yield _differs(node_id, {us, *matching}, rejection)
+        else:
+            yield f"{us} and {node_id} do not match, and one of them is wrong: {rejection.reason}"
+    for node_id, rejection in sorted(seen.refused_by.items()):
+        if rejection.cause not in _REMEDIES:
+            yield f"{node_id} refuses {us}: {rejection.reason}"
+    without_disk = _without_disk(seen)
+    for node_id, rejection in sorted(seen.refused.items()):
+        reason = rejection.reason
+        if rejection.cause is Cause.WRONG_ADDRESS:
+            yield f"{us} has a wrong address for {node_id}: {reason}; check members= of {us}, or where {node_id} runs"
+        elif node_id in matching:
+            yield f"a second process connected to {us} as {node_id}, and was refused: {reason}"
+        elif rejection.cause not in _REMEDIES and node_id not in without_disk:
+            yield f"{us} refuses {node_id}: {reason}"
+
+
+def _differs(node_id: str, others: Iterable[str], rejection: Rejection) -> str:
+    remedy = _REMEDIES[rejection.cause].format(node_id)
+    return f"{node_id} is the one that differs from {_listed(others)}: {remedy}; {rejection.reason}"
+
+
+def _joint(seen: Observations) -> Iterator[str]:
+    if seen.membership_change_s < PROGRESS_TIMEOUTS * seen.election_timeout_s:
+        return
+    missing = {*seen.voters, *seen.outgoing} & _unreachable(seen)
+    remedy = f"bring back {_listed(missing)}" if missing else "call cluster.doctor() on the leader"
+    if seen.outgoing:
+        yield (
+            f"the configuration has been joint for {seen.membership_change_s:.1f} s: until that ends, commits need a"
+            f" majority of {_listed(seen.outgoing)} and a majority of {_listed(seen.voters)}; {remedy}"
+        )
+    else:
+        yield f"a membership change has been under way for {seen.membership_change_s:.1f} s; {remedy}"
+
+
+def _diverged(seen: Observations) -> Iterator[str]:
+    us = seen.node_id
+    for found in sorted(seen.divergences, key=lambda found: found.node_id):
+        them = found.node_id
+        where = f"at position {found.position} the digest of {us} is {found.own}, that of {them} {found.other}"
+        if found.outvoted:
+            yield f"the replica of {them} has diverged from a majority: {where}; {them} stops by itself"
+        else:
+            yield (
+                f"the replicas of {us} and {them} differ, and it is not known which one is right: {where}; restart"
+                " both, one after the other; if they differ again, remove the one that is wrong and let it join again"
+            )
+
+
+# -- the others --------------------------------------------------------------------------------------------------------
+
+
+def _cut_off(seen: Observations) -> Iterator[str]:
+    named = (
+        {node_id for _, _, missing in _lost_majorities(seen) for node_id in missing} if _needs_quorum(seen) else set()
+    )
+    told = named.union(seen.refused_by, seen.refused, _breaking(seen))
+    us, contacts = seen.node_id, _contacts(seen)
+    unreachable = _unreachable(seen) - told
+    learners = [
+        contact
+        for contact in map(contacts.__getitem__, sorted(unreachable.difference(seen.voters, seen.outgoing)))
+        if not contact.connected and contact.silent_s >= ANSWER_TIMEOUTS * seen.election_timeout_s
+    ]
+    unreachable -= {contact.node_id for contact in learners if contact.volatile}  # the leader removes them
+    gone = [contact.node_id for contact in learners if not contact.volatile and contact.away_s >= seen.restart_s]
+    if len(gone) > NAMED_MAX:
+        unreachable.difference_update(gone)
+        yield (
+            f"{us} cannot reach {len(gone)} learners, such as {_listed(gone[:NAMED_MAX])}: start them, remove those"
+            " that will not return, or set Settings.member_remove_after_s"
+        )
+    for node_id in sorted(unreachable):
+        contact = contacts[node_id]
+        if contact.connected:
+            yield (
+                f"{node_id} is connected to {us}, but has sent nothing for {contact.silent_s:.1f} s: its process is"
+                f" stopped or busy, or the network loses its messages; look at {node_id}"
+            )
+        elif contact.away_s < seen.restart_s:
+            continue  # it may be restarted, or about to be removed
+        elif contact.silent_s < ANSWER_TIMEOUTS * seen.election_timeout_s:
+            yield (
+                f"{us} cannot reach {node_id}, which reaches {us} (its last message came {contact.silent_s:.1f} s ago):"
+                f" check the address of {node_id}{_at(contact.address)}, and firewalls on the way to it"
+            )
+        elif contact.ephemeral:
+            yield (
+                f"{us} cannot reach {node_id}{_at(contact.address)}: if its pod was deleted, start another one to take"
+                " over its vote; otherwise check the network between them"
+            )
+        else:
+            away = "" if math.isinf(contact.away_s) else f" for {contact.away_s:.1f} s"
+            yield (
+                f"{us} cannot reach {node_id}: no connection{away}; start {node_id}, remove it if it will not return,"
+                " or check its address and the network between them"
+            )
+
+
+def _breaking(seen: Observations) -> set[str]:
+    """Followers that connect again and again, and get no entry."""
+    there = {each.node_id for each in seen.contacts if each.connected or each.away_s < 2 * seen.election_timeout_s}
+    return there & {each.node_id for each in seen.followers if each.lacks_entries and each.breaks >= BREAKS_MIN}
+
+
+def _lagging(seen: Observations) -> Iterator[str]:
+    silent, breaking = _unreachable(seen), _breaking(seen)
+    for follower in sorted(seen.followers, key=lambda follower: follower.node_id):
+        node_id, entries, snapshot = follower.node_id, follower.lacks_entries, follower.snapshot
+        if node_id in breaking:
+            yield (
+                f"{node_id} lags: {entries:,} entries behind, and its connection has ended {follower.breaks} times"
+                f" without progress; unless {node_id} restarts all the time, the network passes small frames but no"
+                " large ones: check the MTU, proxies and firewalls between them"
+            )
+        elif node_id in silent:
+            continue  # reported by another rule, and the reason why it lags
+        elif follower.snapshot_failure:
+            yield f"{node_id} needs a snapshot, and sending it fails: {follower.snapshot_failure}; it is tried again"
+        elif snapshot is not None:
+            if snapshot.unmoved_s >= SNAPSHOT_UNMOVED_S:
+                yield (
+                    f"the snapshot for {node_id} is stuck: {_size(snapshot.bytes_sent)} sent in"
+                    f" {snapshot.since_s:.1f} s, none for {snapshot.unmoved_s:.1f} s; check whether the disk of"
+                    f" {node_id} is full, and the network between them"
+                )
+        elif entries and follower.unmoved_s >= PROGRESS_TIMEOUTS * seen.election_timeout_s:
+            yield (
+                f"{node_id} lags: {entries:,} entries behind, without progress for {follower.unmoved_s:.1f} s; check"
+                f" whether the disk of {node_id} is full or slow (its doctor tells), or whether the network passes"
+                " heartbeats but no large frames (MTU, proxies)"
+            )
+        elif entries > BEHIND_ENTRIES:
+            yield (
+                f"{node_id} lags: {entries:,} entries behind, and catching up; wait, and do not stop other voters"
+                " meanwhile"
+            )
+
+
+# -- this process ------------------------------------------------------------------------------------------------------
+
+
+def _lease_clock(seen: Observations) -> Iterator[str]:
+    if seen.lease_reads and _jumped(seen, LEASE_JUMP_TIMEOUTS * seen.election_timeout_s):
+        yield (
+            f"lease reads depend on clocks, and {_jump(seen)}: reads may have been stale then;"
+            " unless the wall clock was set by hand, turn Settings.lease_reads off on every peer"
+        )
+
+
+def _clock(seen: Observations) -> Iterator[str]:
+    if not seen.lease_reads and _jumped(seen, CLOCK_JUMP_S):
+        yield f"{_jump(seen)}: replikv does not depend on it, but your timestamps may; check the time synchronization"
+
+
+def _stalled(seen: Observations) -> Iterator[str]:
+    if seen.stall_s >= STALL_TIMEOUTS * seen.election_timeout_s and seen.stall_ago_s <= RECENT_S:
+        yield (
+            f"the event loop of {seen.node_id} stood still for {seen.stall_s:.1f} s, {seen.stall_ago_s:.1f} s ago: a"
+            " call blocked it or kept the interpreter lock, or the process was stopped; a leader that is stalled for"
+            f" Settings.election_timeout_s ({seen.election_timeout_s:.1f} s) is replaced; run blocking calls in a"
+            " thread, and C functions that keep the lock in another process"
+        )
+
+
+def _unapplied(seen: Observations) -> Iterator[str]:
+    hangs = seen.disk_waits_s >= seen.election_timeout_s
+    if not hangs and seen.unapplied_entries and seen.unapplied_s >= PROGRESS_TIMEOUTS * seen.election_timeout_s:
+        yield (
+            f"{seen.node_id} does not keep up: {seen.unapplied_entries:,} committed entries are not applied yet, and"
+            f" its replica has been behind for {seen.unapplied_s:.1f} s; give the process more CPU time, or send fewer"
+            " commands"
+        )
+
+
+def _proposals(seen: Observations) -> Iterator[str]:
+    if 0 < seen.proposals_max <= seen.proposals_in_flight:
+        yield (
+            f"{seen.proposals_in_flight:,} operations of {seen.node_id} are in flight, the maximum: further ones wait;"
+            " send fewer at once, or raise Settings.proposals_max"
+        )
+
+
+def _blocked_versions(seen: Observations) -> Iterator[str]:
+    for node_id, reason in sorted(seen.blocked_by.items()):
+        yield f"{node_id} blocks newer commands that {seen.node_id} knows: it {reason}"
+
+
+def _smaller_limits(seen: Observations) -> Iterator[str]:
+    for node_id, reason in sorted(seen.smaller_limits.items()):
+        yield f"{node_id} {reason}"
+
+
+def _quota(seen: Observations) -> Iterator[str]:
+    if seen.state_bytes >= QUOTA_SHARE * seen.state_bytes_max:
+        yield (
+            f"the map takes {_size(seen.state_bytes)} of {_size(seen.state_bytes_max)}: puts that make it larger will"
+            " be refused; delete some keys, or raise Settings.state_bytes_max on every peer"
+        )
+    if seen.keys >= QUOTA_SHARE * seen.keys_max:
+        yield (
+            f"the map has {seen.keys:,} of {seen.keys_max:,} keys: puts of new ones will be refused; delete some, or"
+            " raise Settings.keys_max on every peer"
+        )
+
+
+# -- its disk ----------------------------------------------------------------------------------------------------------
+
+
+def _disk_full(seen: Observations) -> Iterator[str]:
+    if not seen.disk_full:
+        return
+    if seen.no_descriptor:
+        yield f"{seen.node_id} cannot write, and acknowledges nothing until it can: {seen.no_descriptor}"
+    else:
+        free = "" if seen.disk_free_bytes is None else f" ({_size(seen.disk_free_bytes)} free)"
+        yield (
+            f"the disk of {seen.node_id} is full{free}: {seen.node_id} acknowledges nothing; free some space, and it"
+            " continues by itself"
+        )
+
+
+def _disk_hangs(seen: Observations) -> Iterator[str]:
+    if not seen.disk_full and seen.disk_waits_s >= seen.election_timeout_s:
+        yield (
+            f"the disk of {seen.node_id} hangs: a write has been under way for {seen.disk_waits_s:.1f} s, and until it"
+            f" is finished {seen.node_id} acknowledges nothing; look at the disk, or stop this process"
+        )
+
+
+def _disk_ahead(seen: Observations) -> Iterator[str]:
+    free = seen.disk_free_bytes
+    if not seen.disk_full and free is not None and free < seen.disk_needed_bytes:
+        yield (
+            f"the disk of {seen.node_id} is about to be full: {_size(free)} free, and the next log segment and snapshot"
+            f" take {_size(seen.disk_needed_bytes)}; free some space"
+        )
+
+
+def _snapshot_failed(seen: Observations) -> Iterator[str]:
+    if seen.receiving_failure:
+        yield f"{seen.node_id} lags, and cannot store the snapshot that it needs: {seen.receiving_failure}"
+    if seen.snapshot_failure:
+        yield (
+            f"the last snapshot of {seen.node_id} failed: {seen.snapshot_failure}; until one succeeds, the log grows:"
+            " remove the cause, and call cluster.snapshot()"
+        )
+
+
+_RULES: Final[tuple[Callable[[Observations], Iterable[str]], ...]] = (
+    _misconfigured,
+    _no_leader,
+    _no_quorum,
+    _lease_clock,
+    _diverged,
+    _recovered,
+    _refused,
+    _disk_full,
+    _disk_hangs,
+    _joint,
+    _cut_off,
+    _lagging,
+    _unapplied,
+    _stalled,
+    _disk_ahead,
+    _backup_failed,
+    _snapshot_failed,
+    _clock,
+    _proposals,
+    _quota,
+    _blocked_versions,
+    _smaller_limits,
+)
+"""Most important first. Lease reads on a clock that jumps come early: an answer may have been wrong, not only late."""
+
+
+# -- members that are configured differently ---------------------------------------------------------------------------
+
+
+_REMEDIES: Final = {
+    Cause.WRONG_CLUSTER: (
+        "start {0} with the members= and the cluster_name of the others, and not on a data_dir of another cluster"
+    ),
+    Cause.TLS: "give {0} a certificate for its node id, of the authority that the others trust (tls=)",
+    Cause.SECRET: "give {0} the secret of the others (secret=, or REPLIKV_SECRET)",
+}
+"""How to fix the misconfigured member, for each cause that is a configuration mismatch."""
+
+
+def _mismatches(seen: Observations) -> dict[str, Rejection]:
+    """The members that cannot connect to this peer because one of the two is misconfigured."""
+    rejections = {**seen.refused, **seen.refused_by}
+    return {node_id: rejections[node_id] for node_id in sorted(rejections) if rejections[node_id].cause in _REMEDIES}
+
+
+def _misdialed(seen: Observations) -> list[str]:
+    """Members whose configured address leads to another member."""
+    return [node_id for node_id, rejection in seen.refused.items() if rejection.cause is Cause.WRONG_ADDRESS]
+
+
+def _without_disk(seen: Observations) -> set[str]:
+    """Voters that have lost their disks, if that costs the quorum: without one, they cannot join again."""
+    emptied = {node_id for node_id, rejection in seen.refused.items() if rejection.cause is Cause.WRONG_INCARNATION}
+    return {node_id for _, _, missing in _lost_majorities(seen) if missing <= emptied for node_id in missing}
+
+
+def _is_misconfigured(seen: Observations) -> bool:
+    """Whether at least two others differ from this peer, and none matches it: then this peer is the wrong one."""
+    mismatches = _mismatches(seen)
+    matching = {contact.node_id for contact in seen.contacts if contact.connected} - mismatches.keys()
+    return bool(mismatches) and len(mismatches) + len(_misdialed(seen)) > 1 and not matching
+
+
+# -- what can be reached -----------------------------------------------------------------------------------------------
+
+
+def _contacts(seen: Observations) -> dict[str, Contact]:
+    """All other members. A voter without observations has never sent anything."""
+    known = {contact.node_id: contact for contact in seen.contacts}
+    unknown = {*seen.voters, *seen.outgoing} - known.keys() - {seen.node_id}
+    return known | {
+        node_id: Contact(node_id=node_id, silent_s=math.inf, connected=False) for node_id in sorted(unknown)
+    }
+
+
+def _unreachable(seen: Observations) -> set[str]:
+    """Members that should be connected and are not, or that should have sent something and have not.
+
+    A leader and its followers send to each other, and so do voters without a leader. Followers of a leader send each
+    other nothing, and learners receive no vote requests: there, silence is normal. So is silence from before the last
+    change of the leader. Two learners need no connection.
+    """
+    everybody_voting = {*seen.voters, *seen.outgoing}
+    voting = seen.node_id in everybody_voting
+    unreachable = set()
+    for node_id, contact in _contacts(seen).items():
+        if not voting and node_id not in everybody_voting and seen.leader not in (seen.node_id, node_id):
+            continue
+        if seen.role == Role.LEADER or node_id == seen.leader:
+            expected_s = ANSWER_TIMEOUTS * seen.election_timeout_s
+        elif seen.leader is None and voting and node_id in everybody_voting:
+            expected_s = CAMPAIGN_TIMEOUTS * seen.election_timeout_s
+        else:
+            expected_s = math.inf
+        if not contact.connected or min(contact.silent_s, seen.leader_since_s) >= expected_s:
+            unreachable.add(node_id)
+    return unreachable
+
+
+def _lost_majorities(seen: Observations) -> list[tuple[str, Collection[str], set[str]]]:
+    """The sets of voters without a reachable majority: (name of the set, its voters, the unreachable ones)."""
+    unreachable = _unreachable(seen)
+    halves = (("voters", seen.voters), ("outgoing voters", seen.outgoing))
+    return [
+        (half, ids, unreachable & set(ids))
+        for half, ids in halves
+        if ids and len(ids) - len(unreachable & set(ids)) <= len(ids) // 2
+    ]
+
+
+def _needs_quorum(seen: Observations) -> bool:
+    """Whether this peer reports a lost quorum: while it leads, or while there is no leader."""
+    return seen.leader is None or seen.role == Role.LEADER
+
+
+def _silence(seen: Observations, node_ids: Iterable[str]) -> str:
+    """For how long all of these members have been silent, counted from the last change of the leader."""
+    contacts = _contacts(seen)
+    return f"{min(seen.leader_since_s, *(contacts[node_id].silent_s for node_id in node_ids)):.1f} s"
+
+
+def _start(seen: Observations, missing: Collection[str]) -> str:
+    if set(missing) <= {*_mismatches(seen), *_misdialed(seen)}:
+        return f"{'it runs, but does' if len(missing) == 1 else 'they run, but do'} not match {seen.node_id}"
+    them = "it" if len(missing) == 1 else "them"
+    network = f"repair the network between {them} and {seen.node_id}"
+    if seen.recovers_after_s < math.inf:
+        waits = f" (not yet: {seen.recovery_obstacle})" if seen.recovery_obstacle else ""
+        return (
+            f"if those pods still exist, {network}; if they are gone, keep the remaining pods running: the cluster"
+            f" recovers automatically after {seen.recovers_after_s:g} s without a leader{waits}"
+        )
+    save = "save the data with 'replikv backup --local FILE' before you stop the survivors"
+    if any(_contacts(seen)[node_id].ephemeral for node_id in missing):
+        return f"if those pods still exist, {network}; if they are gone, this cluster cannot recover by itself: {save}"
+    if set(missing) <= _without_disk(seen):
+        lost = "their disks are lost, and without a majority no peer can join: bring the disks back, or"
+        if seen.has_directory:
+            return f"{lost} stop all peers and run 'replikv recover' on the data_dir of {seen.node_id}"
+        return f"{lost} {save}"
+    return f"start {them}, or {network}"
+
+
+def _at(address: str) -> str:
+    return f" at {address}" if address else ""
+
+
+def _jumped(seen: Observations, least_s: float) -> bool:
+    return abs(seen.clock_jump_s) >= least_s and seen.clock_jump_ago_s <= RECENT_S
+
+
+def _jump(seen: Observations) -> str:
+    ago = f"{seen.clock_jump_ago_s:.1f} s ago"
+    if seen.clock_jump_s < 0:
+        return f"the wall clock of {seen.node_id} was set back by {-seen.clock_jump_s:.1f} s, {ago}"
+    return (
+        f"the wall clock of {seen.node_id} jumped ahead by {seen.clock_jump_s:.1f} s, {ago} (it was set, or the machine"
+        " slept or was moved)"
+    )
+
+
+def _listed(node_ids: Iterable[str]) -> str:
+    return ", ".join(sorted(node_ids))
+
+
+def _size(size: int) -> str:
+    for factor, unit in ((1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")):
+        if size >= factor:
+            return f"{size / factor:.1f} {unit}"
+    return f"{size} bytes"

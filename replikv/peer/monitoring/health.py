@@ -1,0 +1,271 @@
+"""Observes a peer over time, for the doctor: since when it has no leader, lacks entries, or is disconnected."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+
+import trio
+
+from replikv.peer.bootstrap.quorum_recovery import QuorumRecovery
+from replikv.peer.membership.admission import EPHEMERAL, STORAGE, VOLATILE, is_durable
+from replikv.peer.membership.announcements import backup_failures
+from replikv.peer.monitoring.doctor import (
+    ELECTION_TIMEOUTS,
+    RECENT_S,
+    RECOVERY_NOTICE,
+    Contact,
+    Following,
+    Observations,
+    SnapshotSending,
+)
+from replikv.peer.runtime import Runtime
+from replikv.process.logs import get_logger
+from replikv.raft.progress import Progress
+from replikv.raft.roles import Role
+from replikv.transport.refusals import Rejection
+
+__all__ = ["HealthTracker"]
+
+AWAY_S = 10.0
+"""A member that is away for longer is looked at once per election timeout: there may be hundreds."""
+
+FORGET_S = 600.0
+"""After this time a smaller stall or clock jump replaces a larger one."""
+
+
+@dataclass(slots=True)
+class Peak:
+    """The largest recent value, and its time."""
+
+    size: float = 0.0
+    at: float = -math.inf
+
+    def note(self, size: float, now: float) -> None:
+        if abs(size) >= abs(self.size) or now - self.at > FORGET_S:
+            self.size, self.at = size, now
+
+
+class HealthTracker:
+    """Observes one runtime of a peer, once per tick."""
+
+    def __init__(self, runtime: Runtime, doctor: Callable[[], list[str]], recovery: QuorumRecovery | None) -> None:
+        self._runtime = runtime
+        self._recovery = recovery
+        # The index of the last quorum recovery that was seen, and its time.
+        self._recovered = 0, -math.inf
+        self._doctor = doctor
+        now = trio.current_time()
+        self._leader = ""
+        self._leader_since = now
+        self._settled_at = now
+        self._applied_at = now
+        # Follower -> (match index, the last time at which it grew, or was complete, or the follower was disconnected).
+        self._matches: dict[str, tuple[int, float]] = {}
+        # Member -> (whether it is connected or needs no connection, since when).
+        self._links: dict[str, tuple[bool, float]] = {}
+        self._stall = Peak()
+        self._jump = Peak()
+        self._offset_s = wall_offset_s()
+        # Since when there is no leader; None until that is logged.
+        self._leaderless_since: float | None = None
+        self._log = get_logger("peer", node=runtime.identity.node_id)
+
+    @property
+    def leader_for_s(self) -> float:
+        """For how long there has been this leader, or none."""
+        runtime = self._runtime
+        known = runtime.driver.node.raft.leader == self._leader  # else it has changed since the last tick
+        return trio.current_time() - self._leader_since if known else 0.0
+
+    def tick(self) -> None:
+        """About a heartbeat interval has passed."""
+        now = trio.current_time()
+        runtime, driver = self._runtime, self._runtime.driver
+        raft = driver.node.raft
+        self._stall.note(max(0.0, now - runtime.tick_due), now)
+        offset_s = wall_offset_s()
+        self._jump.note(offset_s - self._offset_s, now)
+        self._offset_s = offset_s
+        if raft.leader != self._leader:
+            self._leader, self._leader_since = raft.leader, now
+            if not raft.leader and raft.id in raft.membership.learners:  # it has waited longer than an election
+                self._leader_since -= raft.leader_silence * runtime.settings.heartbeat_interval_s
+        self._log_leader(now)
+        self._note_recovery(now)
+        self._look_at_links(raft.tracker.membership.ids, now)
+        if not raft.tracker.membership.joint and raft.pending_membership_index <= raft.log.applied:
+            self._settled_at = now
+        if driver.applier.index >= raft.log.committed:
+            self._applied_at = now
+        if raft.role is Role.LEADER:
+            self._follow(raft.tracker.progress, raft.log.last_index(), now)
+        else:
+            self._matches.clear()
+            runtime.breaks.clear()
+            runtime.sender.failures.clear()
+
+    def _log_leader(self, now: float) -> None:
+        """Log a missing leader, with the reason, when it takes longer than an election; then log the new leader."""
+        since = self._leaderless_since
+        patience_s = ELECTION_TIMEOUTS * self._runtime.settings.election_timeout_s
+        if not self._leader and since is None and now - self._leader_since >= patience_s:
+            self._leaderless_since = self._leader_since
+            self._log.bind(reason="; ".join(self._doctor())).warning("waiting for a leader")
+        elif self._leader and since is not None:
+            self._leaderless_since = None
+            self._log.bind(leader=self._leader, waited_s=round(now - since, 1)).warning("leader found")
+
+    def _note_recovery(self, now: float) -> None:
+        index, unix_time = self._runtime.admission.recovery
+        if index > self._recovered[0]:
+            ago_s = max(0.0, time.time() - unix_time)
+            self._recovered = index, now - ago_s
+            if ago_s <= RECENT_S:
+                self._log.warning("quorum recovered", reason=RECOVERY_NOTICE)
+
+    def _founding(self) -> str | None:
+        runtime, founding = self._runtime, self._runtime.founding
+        if founding is not None and runtime.awaits_restore:
+            return founding.missing_backup()
+        return founding.missing() if founding is not None and runtime.driver.founding else None
+
+    def _look_at_links(self, node_ids: Collection[str], now: float) -> None:
+        address_book, links = self._runtime.address_book, self._links
+        for node_id in links.keys() - node_ids:
+            del links[node_id]
+        all_due = self._runtime.driver.ticks % self._runtime.settings.election_ticks == 0
+        for node_id in node_ids:
+            if not all_due and node_id in links and not links[node_id][0] and links[node_id][1] < now - AWAY_S:
+                continue
+            up = node_id not in address_book.dialed or address_book.connected(node_id)
+            if node_id not in links or links[node_id][0] is not up:
+                links[node_id] = up, now
+
+    def _follow(self, members: dict[str, Progress], last_index: int, now: float) -> None:
+        for node_id in self._matches.keys() - members.keys():
+            del self._matches[node_id]
+        breaks, failures = self._runtime.breaks, self._runtime.sender.failures
+        for node_id in {*breaks, *failures}:
+            now_at = members[node_id].match if node_id in members else last_index
+            if now_at >= last_index or now_at != self._matches.get(node_id, (-1, now))[0]:
+                breaks.pop(node_id, None)
+                failures.pop(node_id, None)
+        for node_id, progress in members.items():
+            match, _ = self._matches.get(node_id, (-1, now))
+            up, _ = self._links.get(node_id, (True, now))
+            if not up or progress.match != match or progress.match >= last_index:
+                self._matches[node_id] = progress.match, now
+
+    def observations(self) -> Observations:
+        """The observations at this moment."""
+        runtime, driver = self._runtime, self._runtime.driver
+        raft, settings, now = driver.node.raft, runtime.settings, trio.current_time()
+        membership = raft.tracker.membership
+        own = runtime.identity.node_id
+        free, needed = driver.disk_room()
+        self._stall.note(max(0.0, now - runtime.tick_due), now)  # the tick after a stall may come later
+        self._note_recovery(now)
+        return Observations(
+            node_id=own,
+            address=runtime.identity.address,
+            has_directory=runtime.admission.hello().attributes.get(STORAGE) != VOLATILE,
+            recovers_after_s=runtime.admission.recovers_after_s(),
+            recovery_obstacle="" if self._recovery is None else self._recovery.obstacle,
+            recovered_ago_s=now - self._recovered[1],
+            backup_failures=backup_failures(runtime),
+            role=str(raft.role),
+            election_timeout_s=settings.election_timeout_s,
+            leader=raft.leader or None,
+            founding=self._founding(),
+            leader_since_s=self.leader_for_s,
+            voters=membership.voters,
+            outgoing=membership.outgoing,
+            membership_change_s=now - self._settled_at if membership.joint else 0.0,
+            contacts=[self._contact(node_id) for node_id in sorted(membership.ids - {own})],
+            restart_s=settings.voter_replace_after_s,
+            followers=self._followers(raft.log.last_index(), now) if raft.role is Role.LEADER else (),
+            divergences=list(driver.divergence_check.divergences.values()),
+            blocked_by=driver.settings_keeper.blocking_members(),
+            smaller_limits=driver.sizes.differing(),
+            state_bytes=driver.replica.keyspace.state_bytes,
+            state_bytes_max=driver.replica.governance.limits.state_bytes,
+            keys=len(driver.replica.keyspace),
+            keys_max=driver.replica.governance.limits.keys,
+            refused_by={
+                node_id: Rejection.parse(reason)
+                for node_id, reason in runtime.refusals.items()
+                if node_id in runtime.address_book.dialed
+            },
+            refused={node_id: Rejection.parse(reason) for node_id, reason in runtime.objections().items()},
+            unapplied_entries=max(0, raft.log.committed - driver.applier.index),
+            unapplied_s=now - self._applied_at,
+            stall_s=self._stall.size,
+            stall_ago_s=now - self._stall.at,
+            clock_jump_s=self._jump.size,
+            clock_jump_ago_s=now - self._jump.at,
+            lease_reads=settings.lease_reads,
+            proposals_in_flight=driver.proposals.in_flight,
+            proposals_max=settings.proposals_max,
+            disk_full=driver.persister.full,
+            no_descriptor=driver.persister.no_descriptor,
+            disk_waits_s=driver.disk_waits_ticks * settings.heartbeat_interval_s,
+            disk_free_bytes=free,
+            disk_needed_bytes=needed,
+            snapshot_failure=str(driver.taker.failure or ""),
+            receiving_failure=runtime.receiver.failure_at(raft.log.committed),
+        )
+
+    def _contact(self, node_id: str) -> Contact:
+        runtime = self._runtime
+        heard = runtime.driver.voter_manager.heard.get(node_id)
+        connected = runtime.address_book.connected(node_id)
+        now = trio.current_time()
+        known, since = self._links.get(node_id, (connected, now))
+        link_s = now - since if known is connected else 0.0  # else the connection has changed since the last tick
+        silent_s = math.inf if heard is None else (runtime.driver.ticks - heard) * runtime.settings.heartbeat_interval_s
+        attributes, record = runtime.admission.attributes_of(node_id), runtime.admission.membership.members.get(node_id)
+        return Contact(
+            node_id=node_id,
+            address="" if record is None else record.address,
+            silent_s=min(silent_s, link_s) if connected else silent_s,  # without a connection, no frame could arrive
+            connected=connected,
+            away_s=0.0 if connected else link_s,
+            volatile=not is_durable(attributes),
+            ephemeral=EPHEMERAL in attributes,
+        )
+
+    def _followers(self, last_index: int, now: float) -> list[Following]:
+        runtime = self._runtime
+        followers = []
+        for node_id, progress in runtime.driver.node.raft.tracker.progress.items():
+            if node_id == runtime.identity.node_id:
+                continue
+            transfer = runtime.sender.sending.get(node_id)
+            failure = runtime.sender.failures.get(node_id)
+            sending = None
+            if transfer is not None:
+                sending = SnapshotSending(
+                    since_s=now - transfer.since,
+                    bytes_sent=transfer.moved_bytes,
+                    unmoved_s=0.0 if transfer.waiting else now - transfer.moved_at,
+                )
+            _, moved_at = self._matches.get(node_id, (0, now))
+            followers.append(
+                Following(
+                    node_id=node_id,
+                    lacks_entries=max(0, last_index - progress.match),
+                    unmoved_s=now - moved_at,
+                    snapshot=sending,
+                    snapshot_failure=failure.reason if failure is not None and failure.repeated else "",
+                    breaks=runtime.breaks[node_id],
+                )
+            )
+        return followers
+
+
+def wall_offset_s() -> float:
+    """The wall clock minus the monotonic clock: constant, except when the wall clock is set."""
+    return time.time() - time.monotonic()

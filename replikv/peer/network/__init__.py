@@ -1,0 +1,1 @@
+"""What peers send each other over the transport: messages, fragments, size limits and connection handling."""

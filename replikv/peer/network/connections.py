@@ -1,0 +1,160 @@
+"""What the transport calls: a peer's answers to connections, frames and channels."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Mapping
+
+import trio
+
+from replikv.errors import ClusterClosedError, ConfigurationError, UnavailableError
+from replikv.peer.bootstrap.cloned_directory import deny_copy, is_copy
+from replikv.peer.bootstrap.joining import serve_joiner
+from replikv.peer.membership.admission import EMPTY, REJOINS
+from replikv.peer.membership.messages import is_request
+from replikv.peer.network.protocol import MalformedFrameError, SnapshotHeader, decode
+from replikv.peer.runtime import Runtime
+from replikv.peer.snapshots.channel import TransferError
+from replikv.process.logs import get_logger
+from replikv.settings import Settings
+from replikv.storage.base import StorageFullError
+from replikv.transport.base import Channel, Hello, Transport
+from replikv.transport.refusals import Refused, not_incarnation
+
+__all__ = ["Connections"]
+
+
+class Connections:
+    """Implements the transport's Receiver. Passes each call to the runtime that the peer has at that time."""
+
+    def __init__(
+        self,
+        node_id: str,
+        transport: Transport,
+        settings: Settings,
+        *,
+        runtime: Callable[[], Runtime],
+        progress: Callable[[], Mapping[str, str]],
+    ) -> None:
+        """``runtime`` returns the current one, and ``progress`` the attributes that tell callers how far it is."""
+        self._progress = progress
+        self._node_id = node_id
+        self._transport = transport
+        self._settings = settings
+        self._runtime = runtime
+        self._log = get_logger("peer", node=node_id)
+
+    def hello(self) -> Hello:
+        """As :meth:`Receiver.hello`."""
+        runtime = self._runtime()
+        hello = runtime.admission.hello()
+        attributes = {**hello.attributes, **self._progress()}
+        if runtime.driver.ended:
+            attributes[REJOINS] = runtime.last_commit
+        return dataclasses.replace(hello, attributes=attributes)
+
+    def admit(self, hello: Hello) -> str | None:
+        """As :meth:`Receiver.admit`."""
+        runtime = self._runtime()
+        if runtime.driver.ended or runtime.driver.outdated:
+            runtime.address_book.called_by(hello)
+            return f"{Refused.REJOINING}: {self._node_id!r} is joining the cluster again: try again"
+        replaces = runtime.admission.replaces(hello)
+        reason = (
+            self._address_objection(hello)
+            or runtime.admission.other_cluster(hello)
+            or runtime.driver.settings_keeper.machine_missing(hello)
+            or runtime.admission.admit(hello)
+        )
+        if reason is None:
+            runtime.address_book.admitted(hello, replaces=replaces)
+            runtime.note_hello(hello)
+            runtime.driver.stir()
+        else:
+            if reason.startswith(Refused.INCARNATION) and runtime.address_book.connected(hello.node_id):
+                reason = (
+                    f"{Refused.INCARNATION}: another process runs as {hello.node_id!r}, on another data directory"
+                    f" (incarnation {runtime.admission.known_incarnation(hello.node_id)[:8]},"
+                    f" {not_incarnation(hello.incarnation)}): give this process another node id; or, if it is to"
+                    f" replace the other one, bring the disk back, or remove {hello.node_id!r} and let this process"
+                    " join again"
+                )
+            # A peer without data whose node id is known with another directory rejoins, or ends, and logs that itself.
+            settles = reason.startswith(Refused.INCARNATION) and not hello.attributes.keys().isdisjoint(
+                (EMPTY, REJOINS)
+            )
+            log = self._log.info if settles or reason.startswith(Refused.REJOINING) else self._log.warning
+            log("peer refused", peer=hello.node_id, reason=reason)
+        runtime.note_admission(hello.node_id, reason)
+        return reason
+
+    def _address_objection(self, hello: Hello) -> str | None:
+        try:
+            if hello.address:
+                self._transport.check_address(hello.address)
+        except ConfigurationError as exc:
+            return f"the address of {hello.node_id!r} cannot be dialed: {exc}"
+        return None
+
+    def receive(self, node_id: str, frame: bytes) -> None:
+        """As :meth:`Receiver.receive`. Drops frames of peers whose admission the log has contradicted since."""
+        runtime = self._runtime()
+        if runtime.running and runtime.admission.listens_to(node_id):
+            runtime.driver.receive(node_id, frame)
+
+    def connected(self, node_id: str) -> None:
+        """As :meth:`Receiver.connected`."""
+        runtime = self._runtime()
+        runtime.refusals.pop(node_id, None)
+        if runtime.founding and not runtime.founding.asks and EMPTY not in runtime.admission.attributes_of(node_id):
+            runtime.driver.founding = False  # a member with data has admitted this peer: the cluster exists
+        runtime.driver.connected(node_id)
+
+    def disconnected(self, node_id: str) -> None:
+        """As :meth:`Receiver.disconnected`."""
+        runtime = self._runtime()
+        runtime.breaks[node_id] += 1
+        runtime.driver.disconnected(node_id)
+
+    def unreachable(self, node_id: str) -> None:
+        """As :meth:`Receiver.unreachable`."""
+        self._runtime().driver.unreachable(node_id)
+
+    def refused(self, node_id: str, reason: str) -> None:
+        """As :meth:`Receiver.refused`."""
+        self._runtime().decisions.refused(node_id, reason)
+
+    def turned_away(self, hello: Hello, reason: str) -> None:
+        """As :meth:`Receiver.turned_away`."""
+        self._runtime().decisions.turned_away(hello, reason)
+
+    async def serve_channel(self, node_id: str, channel: Channel) -> None:
+        """As :meth:`Receiver.serve_channel`: receives a snapshot, or answers a request."""
+        runtime = self._runtime()
+        with trio.move_on_after(self._settings.connect_timeout_s) as silence:
+            frame = await channel.receive()
+        if silence.cancelled_caught or not runtime.admission.listens_to(node_id):
+            return
+        if is_request(frame):
+            await runtime.membership_changes.serve(node_id, channel, frame)
+            return
+        try:
+            header = decode(frame, node_id, self._node_id)
+        except MalformedFrameError:
+            return
+        if isinstance(header, SnapshotHeader):
+            await runtime.receiver.receive(node_id, channel, header)
+
+    async def serve_stranger(self, hello: Hello, channel: Channel) -> None:
+        """As :meth:`Receiver.serve_stranger`: answers a request to join."""
+        runtime = self._runtime()
+        if is_copy(hello, runtime.identity, runtime.admission):
+            with trio.move_on_after(self._settings.connect_timeout_s):
+                await deny_copy(hello, runtime.identity, channel)
+            return
+        try:
+            await serve_joiner(
+                channel, runtime.membership_changes, runtime.driver.deadline(), runtime.send_first_snapshot, self._log
+            )
+        except (UnavailableError, StorageFullError, ClusterClosedError, TransferError) as exc:
+            self._log.info("join request failed", newcomer=hello.node_id, reason=str(exc))

@@ -1,0 +1,539 @@
+"""The messages between peers: their frames, and the header of the snapshot channel (``docs/format.md``).
+
+Consensus messages are packed by struct, each with a fixed header. Entries and commands are sent as the bytes that were
+proposed; values of the application are not decoded here. A frame that does not parse raises ``MalformedFrameError``,
+and is dropped.
+"""
+
+from __future__ import annotations
+
+import enum
+import json
+import struct
+from collections.abc import Callable, Mapping
+from typing import Final, NamedTuple, TypeAlias
+
+from replikv.errors import InternalError
+from replikv.machine.digests import DIGEST_BYTES, StateDigest
+from replikv.raft.entries import Entry, EntryKind, SnapshotMetadata
+from replikv.raft.log import check_slice
+from replikv.raft.membership import Membership, MembershipChange
+from replikv.raft.messages import (
+    AppendEntries,
+    AppendEntriesResponse,
+    Heartbeat,
+    HeartbeatResponse,
+    Message,
+    ReadIndex,
+    ReadIndexResponse,
+    RequestVote,
+    RequestVoteResponse,
+    TimeoutNow,
+    TransferLeadership,
+)
+
+__all__ = [
+    "PART_HEADER_BYTES",
+    "Digest",
+    "Forwarded",
+    "FrameKind",
+    "LeaseAnswers",
+    "LeaseQuestions",
+    "Load",
+    "MalformedFrameError",
+    "Moved",
+    "Part",
+    "Refusal",
+    "SnapshotHeader",
+    "decode",
+    "encode_digest",
+    "encode_forwarded",
+    "encode_lease_answers",
+    "encode_lease_questions",
+    "encode_load",
+    "encode_message",
+    "encode_moved",
+    "encode_part",
+    "encode_refusal",
+    "encode_snapshot_header",
+]
+
+
+class MalformedFrameError(Exception):
+    """Bytes that no peer of this protocol version sends."""
+
+
+class FrameKind(enum.IntEnum):
+    """The first byte of a frame. The numbers are on the wire: never change one."""
+
+    APPEND_ENTRIES = 1
+    APPEND_ENTRIES_RESPONSE = 2
+    REQUEST_VOTE = 3
+    REQUEST_VOTE_RESPONSE = 4
+    HEARTBEAT = 5
+    HEARTBEAT_RESPONSE = 6
+    READ_INDEX = 7
+    READ_INDEX_RESPONSE = 8
+    TIMEOUT_NOW = 9
+    TRANSFER_LEADERSHIP = 10
+    FORWARDED = 32
+    REFUSAL = 33
+    MOVED = 34
+    DIGEST = 35
+    PART = 36
+    LOAD = 37
+    LEASE_QUESTIONS = 40
+    LEASE_ANSWERS = 41
+    SNAPSHOT_HEADER = 64
+
+
+class Forwarded(NamedTuple):
+    """Commands that a follower forwards to the leader, packed as in an entry; a refusal names their ``batch``."""
+
+    batch: int
+    commands: bytes
+
+
+class Refusal(NamedTuple):
+    """The batch was not proposed, and will not be. ``leader`` is the leader that the sender knows, or empty."""
+
+    batch: int
+    leader: str
+
+
+class Moved(NamedTuple):
+    """The new address of another member, as that member has sent it."""
+
+    node_id: str
+    incarnation: str
+    address: str
+
+
+class Load(NamedTuple):
+    """A word about where the leader of this term should run: see placement.py. Unknown words are ignored."""
+
+    word: int
+    term: int
+    percent: int = 0
+    """Of a core, which the application of the sender uses."""
+
+
+class Digest(NamedTuple):
+    """The digest of the sender's replica at a position: see machine/digests.py."""
+
+    format: int
+    """The version of the digest's algorithm."""
+    position: int
+    digest: StateDigest
+
+
+class Part(NamedTuple):
+    """A part of a message that is too large for a frame of its receiver: see fragments.py."""
+
+    number: int
+    """The sender's number for the whole message."""
+    size: int
+    """Bytes of the whole message."""
+    offset: int
+    """Bytes of the message before this part."""
+    data: bytes
+
+
+class LeaseQuestions(NamedTuple):
+    """Questions of a peer to the leader: to keep leases alive, or only how long they have left."""
+
+    number: int
+    """The sender's number for these questions, repeated in the answers."""
+    items: tuple[tuple[int, bool], ...]
+    """(lease, whether to keep it alive)"""
+
+
+class LeaseAnswers(NamedTuple):
+    """The leader's answers, valid at a moment after the questions arrived. A lease that is left out has none yet."""
+
+    number: int
+    items: tuple[tuple[int, int, int], ...]
+    """(lease, its time to live, the time it has left), in milliseconds; 0 and 0 if the lease does not exist"""
+
+
+class SnapshotHeader(NamedTuple):
+    """The first frame of a snapshot channel: the leader's term, and the metadata of the snapshot that follows."""
+
+    term: int
+    snapshot: SnapshotMetadata
+
+
+Content: TypeAlias = (
+    Message | Forwarded | Refusal | Moved | Load | Digest | Part | LeaseQuestions | LeaseAnswers | SnapshotHeader
+)
+"""The content of a frame."""
+
+MOVED_BYTES_MAX: Final = 4096
+"""The same limit as that of a handshake, in which a node sends the same fields."""
+
+NUMBER_MAX: Final = 1 << 62
+"""The highest term and index that is accepted: a million a second for 146,000 years. So the next number always exists,
+and fits eight bytes."""
+
+_APPEND: Final = struct.Struct(">BQQQQI")  # kind, term, previous index, previous term, commit, entries
+_LOAD: Final = struct.Struct(">BBQB")  # kind, word, term, percent
+_ENTRY_KINDS: Final = frozenset(map(int, EntryKind))
+_ENTRY: Final = struct.Struct(">QBI")  # term, kind, bytes of data; the index follows from the position
+_APPEND_RESPONSE: Final = struct.Struct(">BQQ?QQ")  # kind, term, index, reject, hint index, hint term
+_VOTE: Final = struct.Struct(">BQQQ??QQ")  # kind, term, last index, last term, pre-vote, transfer, commit and its term
+_VOTE_RESPONSE: Final = struct.Struct(">BQ??QQ")  # kind, term, reject, pre-vote, commit and its term
+_HEARTBEAT: Final = struct.Struct(">BQQQ")  # kind, term, commit, read position
+_HEARTBEAT_RESPONSE: Final = struct.Struct(">BQQ")  # kind, term, read position
+_READ_INDEX: Final = struct.Struct(">BQB")  # kind, context, hops; then the node id of the peer that asked
+_READ_INDEX_RESPONSE: Final = struct.Struct(">BQQ")  # kind, context, index
+_TERM: Final = struct.Struct(">BQ")  # kind, term
+_BATCH: Final = struct.Struct(">BQ")  # kind, batch
+_DIGEST: Final = struct.Struct(f">BBQ{DIGEST_BYTES}s{DIGEST_BYTES}s")  # kind, format, position; state, machine
+_PART: Final = struct.Struct(">BQQQ")  # kind, number and size of the message, offset; then the bytes
+PART_HEADER_BYTES: Final = _PART.size
+"""The size of the header of a part."""
+_LEASE_QUESTION: Final = struct.Struct(">QB")  # lease, 1 to keep it alive
+_LEASE_ANSWER: Final = struct.Struct(">QII")  # lease, time to live, time left
+_SNAPSHOT: Final = struct.Struct(">BQQQ")  # kind, term, index, term of the index; then the membership
+
+
+def encode_message(message: Message) -> bytes:
+    """The frame of a consensus message. InstallSnapshot has none: snapshots are sent on a channel."""
+    match message:
+        case AppendEntries():
+            parts = [
+                _APPEND.pack(
+                    FrameKind.APPEND_ENTRIES,
+                    message.term,
+                    message.previous_index,
+                    message.previous_term,
+                    message.commit,
+                    len(message.entries),
+                )
+            ]
+            for entry in message.entries:
+                parts += (_ENTRY.pack(entry.term, entry.kind, len(entry.data)), entry.data)
+            return b"".join(parts)
+        case AppendEntriesResponse():
+            return _APPEND_RESPONSE.pack(
+                FrameKind.APPEND_ENTRIES_RESPONSE,
+                message.term,
+                message.index,
+                message.reject,
+                message.hint_index,
+                message.hint_term,
+            )
+        case Heartbeat():
+            return _HEARTBEAT.pack(FrameKind.HEARTBEAT, message.term, message.commit, message.read_position)
+        case HeartbeatResponse():
+            return _HEARTBEAT_RESPONSE.pack(FrameKind.HEARTBEAT_RESPONSE, message.term, message.read_position)
+        case RequestVote():
+            return _VOTE.pack(
+                FrameKind.REQUEST_VOTE,
+                message.term,
+                message.last_index,
+                message.last_term,
+                message.pre_vote,
+                message.transfer,
+                message.commit,
+                message.commit_term,
+            )
+        case RequestVoteResponse():
+            return _VOTE_RESPONSE.pack(
+                FrameKind.REQUEST_VOTE_RESPONSE,
+                message.term,
+                message.reject,
+                message.pre_vote,
+                message.commit,
+                message.commit_term,
+            )
+        case ReadIndex():
+            return _READ_INDEX.pack(FrameKind.READ_INDEX, message.context, message.hops) + message.sender.encode()
+        case ReadIndexResponse():
+            return _READ_INDEX_RESPONSE.pack(FrameKind.READ_INDEX_RESPONSE, message.context, message.index)
+        case TimeoutNow():
+            return _TERM.pack(FrameKind.TIMEOUT_NOW, message.term)
+        case TransferLeadership():
+            return _TERM.pack(FrameKind.TRANSFER_LEADERSHIP, message.term) + message.transferee.encode()
+        case _:
+            raise TypeError(f"{type(message).__name__} has no frame")
+
+
+def encode_forwarded(batch: int, commands: bytes) -> bytes:
+    """The frame of :class:`Forwarded`."""
+    return _BATCH.pack(FrameKind.FORWARDED, batch) + commands
+
+
+def encode_refusal(batch: int, leader: str) -> bytes:
+    """The frame of :class:`Refusal`."""
+    return _BATCH.pack(FrameKind.REFUSAL, batch) + leader.encode()
+
+
+def encode_moved(moved: Moved) -> bytes:
+    """The frame of :class:`Moved`."""
+    return bytes([FrameKind.MOVED]) + json.dumps(moved, separators=(",", ":"), ensure_ascii=False).encode()
+
+
+def encode_load(load: Load) -> bytes:
+    """The frame of :class:`Load`."""
+    return _LOAD.pack(FrameKind.LOAD, load.word, load.term, load.percent)
+
+
+def encode_digest(digest: Digest) -> bytes:
+    """The frame of :class:`Digest`."""
+    return _DIGEST.pack(FrameKind.DIGEST, digest.format, digest.position, *digest.digest)
+
+
+def encode_part(part: Part) -> bytes:
+    """The frame of :class:`Part`."""
+    return _PART.pack(FrameKind.PART, part.number, part.size, part.offset) + part.data
+
+
+def encode_lease_questions(questions: LeaseQuestions) -> bytes:
+    """The frame of :class:`LeaseQuestions`."""
+    head = _BATCH.pack(FrameKind.LEASE_QUESTIONS, questions.number)
+    return head + b"".join(_LEASE_QUESTION.pack(*item) for item in questions.items)
+
+
+def encode_lease_answers(answers: LeaseAnswers) -> bytes:
+    """The frame of :class:`LeaseAnswers`."""
+    head = _BATCH.pack(FrameKind.LEASE_ANSWERS, answers.number)
+    return head + b"".join(_LEASE_ANSWER.pack(*item) for item in answers.items)
+
+
+def encode_snapshot_header(header: SnapshotHeader) -> bytes:
+    """The frame of :class:`SnapshotHeader`."""
+    snapshot = header.snapshot
+    return (
+        _SNAPSHOT.pack(FrameKind.SNAPSHOT_HEADER, header.term, snapshot.index, snapshot.term)
+        + snapshot.membership.encode()
+    )
+
+
+def decode(frame: bytes, sender: str, to: str) -> Content:
+    """The frame's content, as sent by ``sender`` to ``to``. Raises MalformedFrameError."""
+    try:
+        return _DECODERS[frame[0]](frame, sender, to)
+    except (struct.error, KeyError, IndexError, ValueError, TypeError, RecursionError) as exc:
+        raise MalformedFrameError(
+            f"{sender} sent {len(frame)} bytes that are not a valid frame: {frame[:32]!r}"
+        ) from exc
+
+
+def _decode_append(frame: bytes, sender: str, to: str) -> AppendEntries:
+    _, term, previous_index, previous_term, commit, count = _APPEND.unpack_from(frame)
+    _check_numbers(term, previous_index, commit)
+    entries = []
+    position = _APPEND.size
+    for index in range(previous_index + 1, previous_index + 1 + count):
+        entry_term, kind, length = _ENTRY.unpack_from(frame, position)
+        position += _ENTRY.size
+        data = frame[position : position + length]
+        position += length
+        if kind not in _ENTRY_KINDS:
+            raise ValueError(f"entry {index} is of kind {kind}")
+        if kind == EntryKind.MEMBERSHIP:
+            _check_change(data)
+        entries.append(Entry(index, entry_term, data, kind))
+    if position != len(frame):
+        raise ValueError("the last entry is cut off, or more bytes follow it")
+    check_slice(term, previous_index, previous_term, entries)
+    return AppendEntries(
+        to=to,
+        sender=sender,
+        term=term,
+        previous_index=previous_index,
+        previous_term=previous_term,
+        entries=tuple(entries),
+        commit=commit,
+    )
+
+
+def _check_numbers(*numbers: int) -> None:
+    """Raise ValueError for terms and indexes that no log can have reached."""
+    if max(numbers) > NUMBER_MAX:
+        raise ValueError(f"a term or an index above {NUMBER_MAX}")
+
+
+def _check_change(data: bytes) -> None:
+    """Raise ValueError for a membership change that cannot be read: in the log, it would fail at every start."""
+    try:
+        change = MembershipChange.decode(data)
+        for member in change.changes:
+            _check_words(member.node_id, *(word for word in (member.address, member.incarnation) if word is not None))
+            if member.attributes is not None:
+                _check_words(*member.attributes.keys(), *member.attributes.values())
+    except (InternalError, AttributeError, KeyError, TypeError, RecursionError) as exc:
+        raise ValueError("an invalid membership change") from exc
+
+
+def _check_membership(membership: Membership) -> None:
+    """Raise ValueError, TypeError or AttributeError for an invalid membership."""
+    _check_words(*membership.ids, *membership.members)
+    auto_leave: object = membership.auto_leave
+    if type(auto_leave) is not bool or not membership.ids <= membership.members.keys():
+        raise ValueError("a membership with a voter or a learner that has no record")
+    if membership.voters & membership.learners or not membership.learners_next <= membership.outgoing:
+        raise ValueError("a membership with a member in two roles")
+    for record in membership.members.values():
+        _check_words(record.address, record.incarnation, *record.attributes.keys(), *record.attributes.values())
+        if type(record.bound_index) is not int or record.bound_index < 0:
+            raise ValueError("a member with an invalid bound index")
+
+
+def _check_words(*words: object) -> None:
+    """Raise ValueError for a value that is not a string, or that has half a surrogate pair (by an escape of JSON)."""
+    for word in words:
+        if type(word) is not str:
+            raise ValueError(f"a {type(word).__name__} instead of a string")
+        word.encode()
+
+
+def _decode_append_response(frame: bytes, sender: str, to: str) -> AppendEntriesResponse:
+    _, term, index, reject, hint_index, hint_term = _APPEND_RESPONSE.unpack(frame)
+    _check_numbers(term, index, hint_index, hint_term)
+    return AppendEntriesResponse(
+        to=to, sender=sender, term=term, index=index, reject=reject, hint_index=hint_index, hint_term=hint_term
+    )
+
+
+def _decode_vote(frame: bytes, sender: str, to: str) -> RequestVote:
+    _, term, last_index, last_term, pre_vote, transfer, commit, commit_term = _VOTE.unpack(frame)
+    _check_numbers(term, last_index, last_term, commit, commit_term)
+    return RequestVote(
+        to=to,
+        sender=sender,
+        term=term,
+        last_index=last_index,
+        last_term=last_term,
+        pre_vote=pre_vote,
+        transfer=transfer,
+        commit=commit,
+        commit_term=commit_term,
+    )
+
+
+def _decode_vote_response(frame: bytes, sender: str, to: str) -> RequestVoteResponse:
+    _, term, reject, pre_vote, commit, commit_term = _VOTE_RESPONSE.unpack(frame)
+    _check_numbers(term, commit, commit_term)
+    return RequestVoteResponse(
+        to=to, sender=sender, term=term, reject=reject, pre_vote=pre_vote, commit=commit, commit_term=commit_term
+    )
+
+
+def _decode_heartbeat(frame: bytes, sender: str, to: str) -> Heartbeat:
+    _, term, commit, read_position = _HEARTBEAT.unpack(frame)
+    _check_numbers(term, commit)
+    return Heartbeat(to=to, sender=sender, term=term, commit=commit, read_position=read_position)
+
+
+def _decode_heartbeat_response(frame: bytes, sender: str, to: str) -> HeartbeatResponse:
+    _, term, read_position = _HEARTBEAT_RESPONSE.unpack(frame)
+    _check_numbers(term)
+    return HeartbeatResponse(to=to, sender=sender, term=term, read_position=read_position)
+
+
+def _decode_read_index(frame: bytes, sender: str, to: str) -> ReadIndex:
+    _, context, hops = _READ_INDEX.unpack_from(frame)
+    asker = frame[_READ_INDEX.size :].decode()
+    return ReadIndex(to=to, sender=asker or sender, context=context, hops=hops)
+
+
+def _decode_read_index_response(frame: bytes, sender: str, to: str) -> ReadIndexResponse:
+    _, context, index = _READ_INDEX_RESPONSE.unpack(frame)
+    _check_numbers(index)
+    return ReadIndexResponse(to=to, sender=sender, context=context, index=index)
+
+
+def _decode_timeout_now(frame: bytes, sender: str, to: str) -> TimeoutNow:
+    _, term = _TERM.unpack(frame)
+    _check_numbers(term)
+    return TimeoutNow(to=to, sender=sender, term=term)
+
+
+def _decode_transfer(frame: bytes, sender: str, to: str) -> TransferLeadership:
+    _, term = _TERM.unpack_from(frame)
+    _check_numbers(term)
+    return TransferLeadership(to=to, sender=sender, term=term, transferee=frame[_TERM.size :].decode())
+
+
+def _decode_forwarded(frame: bytes, _sender: str, _to: str) -> Forwarded:
+    _, batch = _BATCH.unpack_from(frame)
+    return Forwarded(batch, frame[_BATCH.size :])
+
+
+def _decode_moved(frame: bytes, _sender: str, _to: str) -> Moved:
+    if len(frame) > MOVED_BYTES_MAX:
+        raise ValueError("too long for an address")
+    words = json.loads(frame[1:])
+    if type(words) is not list or not all(type(word) is str for word in words):
+        raise TypeError("not a list of strings")
+    return Moved(*words)
+
+
+def _decode_load(frame: bytes, _sender: str, _to: str) -> Load:
+    _, word, term, percent = _LOAD.unpack(frame)
+    return Load(word, term, percent)
+
+
+def _decode_digest(frame: bytes, _sender: str, _to: str) -> Digest:
+    _, made, position, state, machine = _DIGEST.unpack_from(frame)  # other formats may have more bytes
+    return Digest(made, position, StateDigest(state, machine))
+
+
+def _decode_part(frame: bytes, _sender: str, _to: str) -> Part:
+    _, number, size, offset = _PART.unpack_from(frame)
+    part = Part(number, size, offset, frame[PART_HEADER_BYTES:])
+    if not part.data or offset + len(part.data) > size:
+        raise ValueError("a part that is empty, or beyond the end of its message")
+    return part
+
+
+def _decode_refusal(frame: bytes, _sender: str, _to: str) -> Refusal:
+    _, batch = _BATCH.unpack_from(frame)
+    return Refusal(batch, frame[_BATCH.size :].decode())
+
+
+def _decode_lease_questions(frame: bytes, _sender: str, _to: str) -> LeaseQuestions:
+    _, number = _BATCH.unpack_from(frame)
+    items = _LEASE_QUESTION.iter_unpack(frame[_BATCH.size :])
+    return LeaseQuestions(number, tuple((lease, bool(renew)) for lease, renew in items))
+
+
+def _decode_lease_answers(frame: bytes, _sender: str, _to: str) -> LeaseAnswers:
+    _, number = _BATCH.unpack_from(frame)
+    return LeaseAnswers(number, tuple(_LEASE_ANSWER.iter_unpack(frame[_BATCH.size :])))
+
+
+def _decode_snapshot_header(frame: bytes, _sender: str, _to: str) -> SnapshotHeader:
+    _, term, index, index_term = _SNAPSHOT.unpack_from(frame)
+    _check_numbers(term, index, index_term)
+    try:
+        membership = Membership.decode(frame[_SNAPSHOT.size :])
+        _check_membership(membership)
+    except (InternalError, AttributeError, RecursionError) as exc:
+        raise ValueError("an invalid membership") from exc
+    return SnapshotHeader(term, SnapshotMetadata(index, index_term, membership))
+
+
+_DECODERS: Final[Mapping[int, Callable[[bytes, str, str], Content]]] = {
+    FrameKind.APPEND_ENTRIES: _decode_append,
+    FrameKind.APPEND_ENTRIES_RESPONSE: _decode_append_response,
+    FrameKind.REQUEST_VOTE: _decode_vote,
+    FrameKind.REQUEST_VOTE_RESPONSE: _decode_vote_response,
+    FrameKind.HEARTBEAT: _decode_heartbeat,
+    FrameKind.HEARTBEAT_RESPONSE: _decode_heartbeat_response,
+    FrameKind.READ_INDEX: _decode_read_index,
+    FrameKind.READ_INDEX_RESPONSE: _decode_read_index_response,
+    FrameKind.TIMEOUT_NOW: _decode_timeout_now,
+    FrameKind.TRANSFER_LEADERSHIP: _decode_transfer,
+    FrameKind.FORWARDED: _decode_forwarded,
+    FrameKind.REFUSAL: _decode_refusal,
+    FrameKind.MOVED: _decode_moved,
+    FrameKind.LOAD: _decode_load,
+    FrameKind.DIGEST: _decode_digest,
+    FrameKind.PART: _decode_part,
+    FrameKind.LEASE_QUESTIONS: _decode_lease_questions,
+    FrameKind.LEASE_ANSWERS: _decode_lease_answers,
+    FrameKind.SNAPSHOT_HEADER: _decode_snapshot_header,
+}

@@ -1,0 +1,1 @@
+"""Calls that are waiting for an answer from the cluster: proposals, outcomes and ReadIndex."""

@@ -1,0 +1,52 @@
+"""The tasks that wait for an answer of the cluster. They outlast a runtime, when the peer joins again."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+
+from replikv.errors import UnavailableError, with_cli_message
+from replikv.peer.leases.client import LeaseClient
+from replikv.peer.requests.proposals import Proposals
+from replikv.peer.requests.read_index import Barriers
+from replikv.settings import Settings
+
+__all__ = ["Callers"]
+
+
+class Callers:
+    """The commands, linearizable reads and questions about leases of one peer."""
+
+    def __init__(self, node_id: str, settings: Settings, randomness: random.Random) -> None:
+        self.proposals = Proposals(node_id, settings.proposals_max, randomness, settings.patience_s)
+        self.barriers = Barriers(randomness.getrandbits(62))
+        self.lease_client = LeaseClient(randomness.getrandbits(62))
+        self._limit_s = settings.request_timeout_s
+
+    def expire(self, now: float, why: Callable[[], str]) -> None:
+        """Raise an error in the callers whose deadline has passed. ``why`` returns the cause."""
+
+        def error(what: str, advice: str) -> Callable[[], Exception]:
+            return lambda: UnavailableError(f"{what} within {self._limit_s} s: {why()}; {advice}")
+
+        def read_error() -> Exception:
+            problem = f"no linearizable read within {self._limit_s} s: {why()}"
+            return with_cli_message(
+                UnavailableError(f"{problem}; this process's replica can still be read without await"), problem
+            )
+
+        self.proposals.expire(
+            now,
+            error("not applied", "nothing was changed, so it is safe to try again"),
+            lambda: f"no answer within {self._limit_s} s: {why()}",
+        )
+        self.barriers.expire(now, read_error)
+        self.lease_client.expire(
+            now, error("no answer about a lease", "the lease may have been renewed, and it is safe to try again")
+        )
+
+    def fail_all(self, error: Callable[[], Exception]) -> None:
+        """The peer ends: raise the error in all callers."""
+        self.proposals.fail_all(error, "the cluster was closed before an answer came")
+        self.barriers.fail_all(error)
+        self.lease_client.fail_all(error)

@@ -1,0 +1,473 @@
+"""This peer's commands, from the call to the result: each is applied at most once, and each call gets an answer.
+
+A command has one of three states:
+
+- *queued*, until it is handed over: proposed by this peer as the leader, or forwarded to the leader;
+- *handed*, until its result is known here;
+- *unsettled*, if its caller has ended before the result was known.
+
+The lowest sequence that is handed or unsettled is the session's mark. Every replica keeps the results from the mark on,
+because a caller may still ask for them (thesis 6.3). Unsettled commands hold the mark back by half a window at most.
+
+A command may be handed over several times, because a replica applies each sequence once. So a command that may be lost
+is handed over again, until its deadline. A command may be lost when the leader changes, when a connection ends, when a
+batch is rejected, or when a result is overdue.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+import struct
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Final
+
+import trio
+
+from replikv.errors import InternalError, OutcomeUnknownError, UnavailableError
+from replikv.machine.envelope import CommandKind, Envelope, Status, pack_commands, pack_head
+from replikv.machine.sessions import WINDOW, Sessions
+from replikv.peer.monitoring.histograms import Distribution
+from replikv.peer.requests.outcomes import Seals
+from replikv.process.results import Raised, resume
+
+__all__ = ["Proposal", "Proposals"]
+
+_session_and_sequence: Final = struct.Struct(">QQ").unpack_from
+_SESSION_AT: Final = 4  # the offset of session and sequence in the envelope
+_FAILED: Final = int(Status.FAILED)  # an IntEnum member costs an attribute look-up per command
+_UNKNOWN_COMMAND: Final = int(Status.UNKNOWN_COMMAND)
+UNSETTLED_MAX: Final = WINDOW // 2
+
+
+class Proposal:
+    """A command, and the task that waits for its result.
+
+    It is also what the task is rescheduled with: trio unwraps it as a ``Returned``, which takes longer to make.
+    """
+
+    __slots__ = ("attempts", "deadline", "handed_ticks", "kind", "owner", "payload", "result", "sequence", "task")
+
+    def __init__(self, owner: Proposals, kind: int, payload: bytes, task: trio.lowlevel.Task, deadline: float) -> None:
+        self.owner = owner
+        self.kind = kind
+        self.payload = payload
+        # None once the caller was cancelled, or has its result.
+        self.task: trio.lowlevel.Task | None = task
+        self.deadline = deadline
+        # 0 until the command is handed over for the first time.
+        self.sequence = 0
+        # How often it was handed over, without the rejected attempts. 0 means that it was certainly not applied.
+        self.attempts = 0
+        self.handed_ticks = 0
+
+    def unwrap(self) -> bytes:
+        """The result, for the task."""
+        return self.result
+
+    def answer(self, result: bytes) -> None:
+        """Wake the task with the result, unless it was cancelled."""
+        self.payload = b""  # frees memory: a forwarded batch may refer to the proposal for a while
+        if (task := self.task) is not None:
+            self.task = None
+            self.result = result
+            trio.lowlevel.reschedule(task, self)  # type: ignore[arg-type]  # as the docstring of the class says
+
+    def fail(self, task: trio.lowlevel.Task, error: Exception) -> None:
+        """Wake the task, which this proposal has had until now, with an error."""
+        resume(task, Raised(error))
+
+    def abandon(self, _: object) -> trio.lowlevel.Abort:
+        """The task was cancelled."""
+        self.task = None
+        self.payload = b""
+        if self.sequence:
+            self.owner.leave_unsettled(self, token=False)
+        return trio.lowlevel.Abort.SUCCEEDED
+
+
+class Proposals:
+    """The session of this peer and the commands in it.
+
+    Invariants: sequences begin at 1, and each is used once. ``low`` is the lowest sequence in ``handed`` or
+    ``unsettled``, or else the next one. ``next_sequence - low`` never exceeds the window. The deadlines in ``queue``
+    and in ``handed`` ascend, except for proposals in ``_early_deadlines``.
+    """
+
+    def __init__(self, node_id: str, in_flight_max: int, randomness: random.Random, patience_s: float) -> None:
+        """``patience_s`` is the time from a call to its deadline, except for early deadlines."""
+        self.patience_s = patience_s
+        self._node_id = node_id
+        self._in_flight_max = min(in_flight_max, UNSETTLED_MAX)
+        self._random = randomness
+        self._queue: deque[Proposal] = deque()
+        self._handed: dict[int, Proposal] = {}
+        # Proposals with an earlier deadline than the usual one -> when they were submitted.
+        self._early_deadlines: dict[Proposal, float] = {}
+        # Commands to hand over again, before new ones.
+        self._again: deque[Proposal] = deque()
+        # Sequence -> until when it holds the mark back. Without end, if the caller has its token and may ask for the
+        # outcome. A cancelled caller never asks. Its command is here until it is applied, so that the mark does not
+        # pass an attempt under way, or until its deadline, because the attempt may be lost. Every replica rejects a
+        # command that arrives below the mark.
+        self._unsettled: dict[int, float] = {}
+        self.crowded = False
+        """Whether a replica keeps too many results of this session to accept a command: wait a little."""
+        # The position at which the session was registered; 0 without a session.
+        self.session = 0
+        self._nonce = randomness.getrandbits(63)
+        self._registration_handed_ticks: int | None = None
+        self._next_sequence = 1
+        self._low = 1
+        self._seals = Seals(randomness)
+        self.handed_over = 0
+        """How many commands were handed over, each counted once."""
+        self.failed = 0
+        """How many callers got an error."""
+        self.latency = Distribution()
+        """The time from a call to its result, for the oldest command of a batch, and for one batch at a time."""
+        # That command, while it is handed over and has no result.
+        self._timed: Proposal | None = None
+
+    # -- called by tasks -----------------------------------------------------------------------------------------------
+
+    @trio.lowlevel.enable_ki_protection
+    async def submit(self, kind: int, payload: bytes, deadline: float) -> bytes:
+        """Queue a command and wait for its result. The caller wakes the driver first.
+
+        A command that is cancelled before it is handed over is never applied. After that it may be applied, once.
+        """
+        proposal = Proposal(self, kind, payload, trio.lowlevel.current_task(), deadline)
+        self._queue.append(proposal)
+        result: bytes = await trio.lowlevel.wait_task_rescheduled(proposal.abandon)
+        return result
+
+    @trio.lowlevel.enable_ki_protection
+    async def submit_with_early_deadline(self, kind: int, payload: bytes, deadline: float) -> bytes:
+        """As :meth:`submit`, with any deadline: the deadlines of :meth:`submit` must ascend from call to call."""
+        proposal = Proposal(self, kind, payload, trio.lowlevel.current_task(), deadline)
+        self._early_deadlines[proposal] = trio.current_time()
+        self._queue.append(proposal)
+        try:
+            result: bytes = await trio.lowlevel.wait_task_rescheduled(proposal.abandon)
+            return result
+        finally:
+            del self._early_deadlines[proposal]
+
+    @trio.lowlevel.enable_ki_protection
+    async def settle(self, token: tuple[int, int], deadline: float) -> bytes:
+        """The answer of a seal: see outcomes.py. The caller wakes the driver first.
+
+        A settled command does not hold the mark back any more.
+        """
+        answer = await self._seals.ask(token, deadline)
+        session, sequence = token
+        if session == self.session:
+            self._unsettled.pop(sequence, None)
+        return answer
+
+    def add(self, proposal: Proposal) -> None:
+        """As :meth:`submit`, for a proposal that answers its caller itself."""
+        self._queue.append(proposal)
+
+    # -- handing over --------------------------------------------------------------------------------------------------
+
+    def take(self, now_ticks: int, bytes_max: int) -> tuple[list[Proposal], bytes]:
+        """The proposals to hand over now, and their commands packed as in an entry. Repeated ones come first.
+
+        Limited by ``bytes_max`` of payload (but at least one command), by the window, and by the commands in flight.
+        Empty without a session: see :meth:`take_registration`.
+        """
+        taken: list[Proposal] = []
+        if not self.session:
+            return taken, b""
+        size = 0
+        again, handed, queue = self._again, self._handed, self._queue
+        while again and size < bytes_max:
+            if taken and len(again[0].payload) > bytes_max:
+                break  # a leader may reject it for its size, and the smaller ones with it
+            proposal = again.popleft()
+            if proposal.task is not None and proposal.sequence in handed:
+                size += len(proposal.payload)
+                taken.append(proposal)
+        low = self._advance_low()
+        sequence = self._next_sequence
+        room = min(self._in_flight_max - len(handed), low + WINDOW - sequence)
+        while queue and size < bytes_max and room > 0:
+            proposal = queue.popleft()
+            if proposal.task is None:
+                continue
+            proposal.sequence = sequence
+            handed[sequence] = proposal
+            size += len(proposal.payload)
+            taken.append(proposal)
+            sequence += 1
+            room -= 1
+        if new := sequence - self._next_sequence:
+            self.handed_over += new
+            if self._timed is None:
+                self._timed = handed[self._next_sequence]
+            self._next_sequence = sequence
+        return taken, self._pack(taken, low, now_ticks)
+
+    def _pack(self, proposals: list[Proposal], low: int, now_ticks: int) -> bytes:
+        session = self.session
+        parts: list[bytes] = []
+        for proposal in proposals:
+            proposal.attempts += 1
+            proposal.handed_ticks = now_ticks
+            payload = proposal.payload
+            parts += (pack_head(len(payload), proposal.kind, session, proposal.sequence, low), payload)
+        return b"".join(parts)
+
+    def take_seals(self, now_ticks: int) -> tuple[bytes, Callable[[], None]] | None:
+        """The seals to hand over now, packed as in an entry, and the function to call if they are rejected; or None."""
+        if not self._seals.waiting:
+            return None
+        nonces, commands = self._seals.take(now_ticks, self.session, self._advance_low())
+        return pack_commands(commands), lambda: self._seals.give_back(nonces)
+
+    def take_registration(self, now_ticks: int) -> bytes | None:
+        """The command that registers this peer's session; None if there is a session, or a registration under way."""
+        if self.session or self._registration_handed_ticks is not None:
+            return None
+        self._registration_handed_ticks = now_ticks
+        return Envelope(CommandKind.REGISTER, 0, self._nonce, 0, self._node_id.encode()).encode()
+
+    def give_back(self, proposals: Sequence[Proposal], session: int) -> None:
+        """These proposals were rejected: hand them over again, and do not count this attempt.
+
+        ``session`` is the one in which they were handed over. The rejection does not concern attempts in a later
+        session.
+        """
+        if session != self.session:
+            return
+        for proposal in proposals:
+            if proposal.sequence in self._handed:
+                proposal.attempts -= 1
+        self._again.extend(proposals)
+
+    def registration_lost(self) -> None:
+        """The registration was rejected, or its answer is overdue."""
+        self._registration_handed_ticks = None
+
+    def retry_all(self) -> None:
+        """Hand over everything again: the leader or the connection to it has changed, and commands may be lost."""
+        self._again = deque(self._handed.values())
+        self._registration_handed_ticks = None
+        self._seals.retry_all()
+
+    def retry_overdue(self, before_ticks: int) -> None:
+        """Hand over again what was handed over before that tick and has no answer."""
+        self._seals.retry_overdue(before_ticks)
+        first = next(iter(self._handed.values()), None)
+        if first is not None and first.handed_ticks < before_ticks and not self._again:
+            self._again = deque(p for p in self._handed.values() if p.handed_ticks < before_ticks)
+        if self._registration_handed_ticks is not None and self._registration_handed_ticks < before_ticks:
+            self._registration_handed_ticks = None
+
+    @property
+    def waiting(self) -> bool:
+        """Whether there is anything to hand over now."""
+        if self._seals and self._seals.waiting:
+            return True
+        if not self.session:
+            return self._registration_handed_ticks is None
+        return bool(self._again) or (bool(self._queue) and len(self._handed) < self._in_flight_max)
+
+    @property
+    def idle(self) -> bool:
+        """Whether no caller waits."""
+        return not (self._queue or self._handed or self._seals)
+
+    @property
+    def in_flight(self) -> int:
+        """Commands handed over and without an answer."""
+        return len(self._handed)
+
+    # -- answers -------------------------------------------------------------------------------------------------------
+
+    def applied(self, commands: Sequence[bytes], results: Sequence[bytes]) -> None:
+        """The replica has applied these commands: complete those of this session."""
+        if self._seals:
+            self._seals.applied(commands, results)
+        if not self.session:
+            self._find_registration(commands, results)
+            return
+        session, handed = self.session, self._handed
+        for command, result in zip(commands, results, strict=True):
+            owner, sequence = _session_and_sequence(command, _SESSION_AT)
+            if owner != session:
+                continue
+            if (proposal := handed.get(sequence)) is None:
+                if self._unsettled.get(sequence, math.inf) < math.inf:
+                    del self._unsettled[sequence]
+                continue
+            if result[0] <= _FAILED:  # _answer's first case, for the many
+                del handed[sequence]
+                proposal.answer(result)
+                continue
+            self._answer(proposal, result)
+            if self.session != session:
+                return  # the session has ended: the replica has rejected its later commands as well
+        if (timed := self._timed) is not None and timed.sequence not in handed:
+            called_at = self._early_deadlines.get(timed, timed.deadline - self.patience_s)
+            self.latency.add(trio.current_time() - called_at)
+            self._timed = None
+
+    def _answer(self, proposal: Proposal, result: bytes) -> None:
+        status = result[0]
+        if status <= _FAILED or status >= _UNKNOWN_COMMAND:
+            del self._handed[proposal.sequence]
+            proposal.answer(result)
+        elif status == Status.UNKNOWN_SESSION:
+            # Earlier commands in the log have their answers already. So the commands that are still handed were not
+            # applied, and never will be. It is safe to repeat them in a new session.
+            self._reset_session(list(self._handed.values()))
+        elif status == Status.BEYOND_WINDOW:
+            # The replicas keep too many results of this session. Release those without a waiting caller.
+            proposal.attempts -= 1
+            self._again.append(proposal)
+            self._unsettled.clear()
+            self.crowded = True
+        elif status == Status.SEALED:
+            del self._handed[proposal.sequence]
+            self._fail(
+                proposal,
+                UnavailableError(
+                    f"command {proposal.sequence} of session {self.session} was not applied, and never will be: its"
+                    " outcome was asked for before; it is safe to send it again"
+                ),
+            )
+        else:
+            error = InternalError(f"command {proposal.sequence} of session {self.session}: {Status(status).name}")
+            del self._handed[proposal.sequence]
+            self._fail(proposal, error)
+
+    def _reset_session(self, proposals: list[Proposal]) -> None:
+        for proposal in reversed(proposals):
+            if proposal.task is not None:
+                proposal.sequence = proposal.attempts = 0
+                self._queue.appendleft(proposal)
+        self._handed.clear()
+        self._again.clear()
+        self._unsettled.clear()
+        self._timed = None
+        self.session = 0
+        self._nonce = self._random.getrandbits(63)
+        self._registration_handed_ticks = None
+        self._next_sequence = self._low = 1
+
+    def _find_registration(self, commands: Sequence[bytes], results: Sequence[bytes]) -> None:
+        wanted = (0, self._nonce)
+        for command, result in zip(commands, results, strict=True):
+            if (
+                _session_and_sequence(command, _SESSION_AT) == wanted
+                and command[1] == CommandKind.REGISTER
+                and result[0] == Status.OK
+            ):
+                self._open_session(int.from_bytes(result[1:9]))
+                return
+
+    def _open_session(self, session: int) -> None:
+        self.session = session
+        self._next_sequence = self._low = 1
+
+    def find_in(self, sessions: Sessions) -> None:
+        """A snapshot was installed: complete the commands that its session table has results of."""
+        if not self.session:
+            found = sessions.find(self._nonce, self._node_id)
+            if found is not None:
+                self._open_session(found)
+            return
+        if self.session not in sessions.table:
+            # The session was evicted in a skipped part of the log. The commands may have been applied before that.
+            lost, session = list(self._handed.values()), self.session
+            self._reset_session([])
+            for proposal in lost:
+                self._fail(proposal, self._unknown(session, proposal.sequence, "its session was removed meanwhile"))
+            return
+        for proposal in list(self._handed.values()):
+            result = sessions.result(self.session, proposal.sequence)
+            if result is not None:
+                self._answer(proposal, result)
+
+    # -- deadlines -----------------------------------------------------------------------------------------------------
+
+    def expire(self, now: float, not_applied: Callable[[], Exception], why: Callable[[], str]) -> None:
+        """Raise an error in callers whose deadline has passed: ``not_applied`` if the command was never handed over."""
+        self._seals.expire(
+            now, lambda: UnavailableError(f"the outcome is not known yet: {why()}; it is safe to ask again")
+        )
+        queue = self._queue
+        while queue and (queue[0].task is None or queue[0].deadline <= now):
+            self._fail(queue.popleft(), not_applied)
+        while self._handed:
+            proposal = next(iter(self._handed.values()))
+            if proposal.task is not None and proposal.deadline > now:
+                break
+            self._give_up(proposal, not_applied, why)
+        for sequence in [sequence for sequence, until in self._unsettled.items() if until <= now < math.inf]:
+            del self._unsettled[sequence]
+        for proposal in [each for each in self._early_deadlines if each.deadline <= now]:
+            if self._handed.get(proposal.sequence) is proposal:
+                self._give_up(proposal, not_applied, why)
+            else:
+                self._fail(proposal, not_applied)  # it stays in the queue, where it is skipped
+
+    def _give_up(self, proposal: Proposal, not_applied: Callable[[], Exception], why: Callable[[], str]) -> None:
+        if proposal.attempts == 0:
+            del self._handed[proposal.sequence]
+            self._fail(proposal, not_applied)
+        else:
+            task = proposal.task
+            self.leave_unsettled(proposal, token=task is not None)
+            proposal.task = task
+            self._fail(proposal, self._unknown(self.session, proposal.sequence, why()))
+
+    def fail_all(self, not_applied: Callable[[], Exception], why: str) -> None:
+        """The peer ends: raise an error in all callers."""
+        self._seals.expire(float("inf"), not_applied)
+        self.expire(float("inf"), not_applied, lambda: why)
+
+    def _fail(self, proposal: Proposal, error: Exception | Callable[[], Exception]) -> None:
+        task, proposal.task = proposal.task, None
+        if proposal is self._timed:
+            self._timed = None
+        if task is not None:
+            self.failed += 1
+            proposal.fail(task, error if isinstance(error, Exception) else error())
+
+    @staticmethod
+    def _unknown(session: int, sequence: int, why: str) -> OutcomeUnknownError:
+        return OutcomeUnknownError(
+            f"command {sequence} of session {session} may have been applied, or may yet be: {why};"
+            " settle that with cluster.outcome(error.token) before you send it again",
+            (session, sequence),
+        )
+
+    def leave_unsettled(self, proposal: Proposal, *, token: bool) -> None:
+        """The caller ends before the result is known; ``token``: it has the token, and may ask for the outcome."""
+        if proposal is self._timed:
+            self._timed = None
+        if self._handed.pop(proposal.sequence, None) is None or proposal.attempts == 0:
+            return
+        self._unsettled[proposal.sequence] = math.inf if token else proposal.deadline
+        # The oldest first. A dict keeps the order, which is about that of the sequences.
+        while self._unsettled and self._next_sequence - next(iter(self._unsettled)) > UNSETTLED_MAX:
+            del self._unsettled[next(iter(self._unsettled))]
+
+    def _advance_low(self) -> int:
+        low = self._low
+        handed, unsettled, end = self._handed, self._unsettled, self._next_sequence
+        while low < end and low not in handed and low not in unsettled:
+            low += 1
+        if end - low > UNSETTLED_MAX:
+            # Callers that have ended must not block the window: their results may be removed.
+            for sequence in [s for s in unsettled if end - s > UNSETTLED_MAX]:
+                del unsettled[sequence]
+            while low < end and low not in handed and low not in unsettled:
+                low += 1
+        self._low = low
+        return low

@@ -1,0 +1,289 @@
+"""Proposes waiting commands on the leader, and forwards them to the leader on all other peers.
+
+The leader packs commands into as few entries as possible. Other peers forward theirs in batches. A batch is forwarded
+once only, and the receiver answers with a refusal if it does not accept the batch.
+
+The leader also decides where the history of the map begins, and proposes this as a command. So all replicas reject the
+same reads, and replicas need no clock. The leader counts the ticks of its own leadership. A new leader does not know
+the age of earlier revisions, so it keeps the history longer, never shorter.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from replikv.errors import InternalError
+from replikv.machine.commands import encode_compact, encode_revoke
+from replikv.machine.envelope import HEADER_BYTES, CommandKind, Envelope, pack_commands, unpack_commands
+from replikv.machine.keyspace import Keyspace
+from replikv.machine.replica import Replica
+from replikv.peer.leases.server import LeaseServer
+from replikv.peer.network.fragments import PartSender
+from replikv.peer.network.protocol import Forwarded, Refusal, encode_forwarded, encode_refusal
+from replikv.peer.network.sizes import Sizes
+from replikv.peer.requests.proposals import Proposals
+from replikv.process.logs import get_logger
+from replikv.raft.entries import NO_NODE
+from replikv.raft.errors import ProposalDroppedError
+from replikv.raft.node import RawNode
+from replikv.raft.roles import Role
+from replikv.settings import Settings
+
+__all__ = ["Compactor", "Proposer"]
+
+REVOKE_BYTES: Final = 64
+"""An upper limit for the size of a REVOKE in an entry: those of one turn must fit into one entry."""
+
+FORWARDED_REMEMBERED: Final = 1024
+"""How many forwarded batches are remembered to detect duplicates."""
+
+
+class Batch(NamedTuple):
+    """Packed commands of one source, and the function to call if the core rejects them."""
+
+    commands: bytes
+    dropped: Callable[[], None]
+
+
+class Proposer:
+    """Proposes or forwards the waiting commands, once per turn of the driver."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        sizes: Sizes,
+        node: RawNode,
+        sender: PartSender,
+        replica: Replica,
+        proposals: Proposals,
+        lease_server: LeaseServer,
+        first_batch: int,
+    ) -> None:
+        self._settings = settings
+        self._sizes = sizes
+        self._node = node
+        self._sender = sender
+        self._replica = replica
+        self._proposals = proposals
+        self._lease_server = lease_server
+        self._ticks = 0
+        # Batches that other peers have forwarded, to be proposed in this turn.
+        self._forwarded: list[Batch] = []
+        # (sender, number) of the last ones, so that a duplicate of a proposed batch is not refused.
+        self._forwarded_lately: dict[tuple[str, int], None] = {}
+        # The number of the last batch that this peer has forwarded. The first number is random, so that a refusal for a
+        # previous process of this peer matches no batch.
+        self._batch = first_batch
+        # The forwarded batches that may still be refused: number -> (tick, function to call then).
+        self._outstanding: dict[int, tuple[int, Callable[[], None]]] = {}
+        # Nothing is handed over before this tick: the last attempt was refused, or could not be sent.
+        self._hold_until_ticks = 0
+        self.forwarded_index = 0
+        """The last entry of this leader with commands of other peers."""
+        self._compactor = Compactor(settings)
+        self._log = get_logger("proposer", node=node.raft.id)
+
+    def tick(self, ticks: int) -> None:
+        """Time has passed."""
+        self._ticks = ticks
+        if self._node.raft.role is Role.LEADER:
+            self._compactor.tick(ticks, self._replica.keyspace.revision)
+        overdue = ticks - 2 * self._settings.election_ticks
+        for batch in [number for number, (handed_ticks, _) in self._outstanding.items() if handed_ticks < overdue]:
+            del self._outstanding[batch]
+
+    def hold(self) -> None:
+        """Hand over nothing before the next tick."""
+        self._hold_until_ticks = self._ticks + 1
+
+    def reset(self) -> None:
+        """Leader or term have changed."""
+        self._compactor.reset()
+        self._hold_until_ticks = 0
+
+    def forget_forwarded(self) -> None:
+        """Ignore refusals of earlier batches: their commands are handed over again anyway."""
+        self._outstanding.clear()
+
+    def hand_over(self) -> None:
+        """Propose the waiting commands, or forward them to the leader."""
+        raft = self._node.raft
+        if raft.leader == raft.id:
+            self._propose()
+            return
+        if self._forwarded:
+            forwarded, self._forwarded = self._forwarded, []
+            for batch in forwarded:
+                batch.dropped()  # this peer has lost leadership in this turn
+        if raft.leader != NO_NODE and self._proposals.waiting and self._ticks >= self._hold_until_ticks:
+            self._forward(raft.leader)
+
+    def take_forwarded(self, sender: str, forwarded: Forwarded) -> None:
+        """Accept or refuse a batch that another peer has forwarded to this one as the leader."""
+        packed = forwarded.commands
+        machine_in_use = self._replica.governance.versions.machine > 0
+        unused = False
+        try:
+            commands = unpack_commands(packed)
+            for command in commands:
+                if len(command) < HEADER_BYTES:
+                    raise InternalError(f"a command of {len(command)} bytes is shorter than its header")
+                if command[1] == CommandKind.CLUSTER:
+                    raise InternalError("only the leader proposes versions and limits")
+                unused |= command[1] == CommandKind.CUSTOM and not machine_in_use
+        except InternalError as exc:
+            self._log.warning("malformed frame", sender=sender, reason=str(exc))
+            return
+
+        if unused:
+            # A member without the StateMachine would have to stop at such a command. Released versions forward them
+            # nevertheless. Their callers get the error for a lost command: the outcome is unknown.
+            packed = pack_commands(command for command in commands if command[1] != CommandKind.CUSTOM)
+            if not packed:
+                return
+
+        name = (sender, forwarded.batch)
+        if name in self._forwarded_lately:
+            return
+        self._forwarded_lately[name] = None
+        while len(self._forwarded_lately) > FORWARDED_REMEMBERED:
+            del self._forwarded_lately[next(iter(self._forwarded_lately))]
+
+        def refuse() -> None:
+            self._sender.send(sender, encode_refusal(forwarded.batch, self._node.raft.leader))
+
+        if self._node.raft.role is Role.LEADER and len(packed) <= self._sizes.taken_bytes_max:
+            self._forwarded.append(Batch(packed, refuse))
+        else:
+            refuse()
+
+    def take_refusal(self, refusal: Refusal) -> None:
+        """The leader has refused a batch of this peer: hand it over again."""
+        found = self._outstanding.pop(refusal.batch, None)
+        if found is not None:
+            found[1]()
+            self.hold()
+
+    def _own_batch(self) -> Batch | None:
+        """The commands of this peer's tasks, at most one entry."""
+        proposals = self._proposals
+        seals = proposals.take_seals(self._ticks)
+        if seals is not None:
+            return Batch(*seals)
+        registration = proposals.take_registration(self._ticks)
+        if registration is not None:
+            return Batch(pack_commands([registration]), proposals.registration_lost)
+        taken, commands = proposals.take(self._ticks, self._sizes.batch_bytes_max)
+        session = proposals.session
+        return Batch(commands, lambda: proposals.give_back(taken, session)) if taken else None
+
+    def _propose(self) -> None:
+        batches = self._forwarded
+        forwarded = bool(batches)
+        entry_bytes_max = self._sizes.entry_bytes_max
+        if (floor := self._compactor.floor(self._replica.keyspace)) is not None:
+            batches.append(self._floor_command(floor))
+        if revocations := self._lease_server.take_revocations(1 + entry_bytes_max // REVOKE_BYTES):
+            batches.append(self._revoke_commands(revocations))
+        if self._ticks >= self._hold_until_ticks:
+            while self._proposals.waiting and (own := self._own_batch()) is not None:
+                batches.append(own)
+        if not batches:
+            return
+        self._forwarded = []
+        entry: list[Batch] = []
+        size = 0
+        for batch in batches:
+            if entry and size + len(batch.commands) > entry_bytes_max:
+                self._propose_entry(entry)
+                entry, size = [], 0
+            entry.append(batch)
+            size += len(batch.commands)
+        if entry:
+            self._propose_entry(entry)
+        if forwarded:
+            self.forwarded_index = self._node.raft.log.last_index()
+
+    def _propose_entry(self, batches: list[Batch]) -> None:
+        try:
+            self._node.propose(b"".join(batch.commands for batch in batches))
+        except ProposalDroppedError:
+            self.hold()
+            for batch in batches:
+                batch.dropped()
+
+    def _forward(self, leader: str) -> None:
+        while self._proposals.waiting and (own := self._own_batch()) is not None:
+            self._batch += 1
+            if not self._sender.send(leader, encode_forwarded(self._batch, own.commands)):
+                own.dropped()
+                self.hold()
+                return
+            self._outstanding[self._batch] = (self._ticks, own.dropped)
+
+    def _revoke_commands(self, leases: list[int]) -> Batch:
+        """The leader's commands that end leases. They need no session, because a repeated one changes nothing."""
+        commands = [Envelope(CommandKind.MAP, 0, 0, 0, encode_revoke(lease)).encode() for lease in leases]
+        return Batch(pack_commands(commands), lambda: self._lease_server.dropped(leases))
+
+    def _floor_command(self, floor: int) -> Batch:
+        """The leader's command that raises the history floor. It needs no session: a repeated one changes nothing."""
+        command = Envelope(CommandKind.MAP, 0, 0, 0, encode_compact(floor)).encode()
+        return Batch(pack_commands([command]), self._compactor.dropped)
+
+
+SAMPLES_PER_AGE: Final = 100
+"""How often in ``history_age_s`` the leader records its revision, but at most once per tick. So the history is kept for
+up to a hundredth longer."""
+
+
+class Compactor:
+    """Decides on the leader where the history begins, by the limits in its settings."""
+
+    def __init__(self, settings: Settings) -> None:
+        self._revisions_max = settings.history_revisions
+        self._bytes_max = settings.history_bytes_max
+        self._age_ticks = math.ceil(settings.history_age_s / settings.heartbeat_interval_s)
+        self._sample_ticks = max(1, self._age_ticks // SAMPLES_PER_AGE)
+        # (tick, newest revision at that tick), both ascending. The first one may be older than history_age_s.
+        self._samples: deque[tuple[int, int]] = deque()
+        self._ticks = 0
+        # The last floor that was proposed.
+        self._proposed = 0
+
+    def reset(self) -> None:
+        """Leader or term have changed."""
+        self._samples.clear()
+        self._proposed = 0
+
+    def dropped(self) -> None:
+        """The proposed floor was rejected."""
+        self._proposed = 0
+
+    def tick(self, ticks: int, revision: int) -> None:
+        """A tick has passed while this peer leads, and the map is at that revision."""
+        samples = self._samples
+        if not samples or (revision > samples[-1][1] and ticks >= samples[-1][0] + self._sample_ticks):
+            samples.append((ticks, revision))
+        # The newest sample that is old enough stays first: the history should begin there.
+        while len(samples) > 1 and samples[1][0] <= ticks - self._age_ticks:
+            samples.popleft()
+        self._ticks = ticks
+
+    def floor(self, keyspace: Keyspace) -> int | None:
+        """The floor to propose now, or None. Each is returned once, until :meth:`dropped` or :meth:`reset`."""
+        floor = least = max(self._proposed, keyspace.floor)
+        # A tolerance of a tenth, so that one command covers many revisions.
+        excess = keyspace.revision - least > self._revisions_max + self._revisions_max // 10
+        if excess or keyspace.history_bytes > self._bytes_max:
+            bytes_max = self._bytes_max - self._bytes_max // 10
+            floor = max(floor, keyspace.floor_for(revisions_max=self._revisions_max, bytes_max=bytes_max))
+        if self._samples and self._samples[0][0] <= self._ticks - self._age_ticks:
+            floor = max(floor, self._samples[0][1])
+        if floor <= least:
+            return None
+        self._proposed = floor
+        return floor

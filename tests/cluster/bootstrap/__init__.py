@@ -1,0 +1,1 @@
+"""How peers get into a cluster, tested with whole clusters."""

@@ -1,0 +1,107 @@
+"""The rules for staying, joining again and ending, in every situation."""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+
+from replikv import RemovedError, UpgradeRequiredError, WrongClusterError
+from replikv.peer.bootstrap import rejoining
+from replikv.peer.bootstrap.rejoining import Decision, Rejoin, Situation
+from replikv.peer.membership.voters import Standing, dismiss
+from replikv.transport.refusals import FOR_SILENCE, FORGOTTEN, Refused
+
+FACTS = [field.name for field in dataclasses.fields(Situation)]
+SITUATIONS = [
+    Situation(**dict(zip(FACTS, values, strict=True))) for values in itertools.product((False, True), repeat=len(FACTS))
+]
+SILENT = f"{Refused.REMOVED}: {FOR_SILENCE}"
+REASONS = [*Refused, SILENT, "not authenticated: removed"]
+
+REFUSALS = [
+    # (reason or any, facts that hold or with "-" do not, outcome); the first row that fits counts.
+    (None, "-recognized -unused -leaderless", "stays"),
+    (None, "-recognized -unused has_origin", "stays"),
+    *((reason, "unbound -leaderless", "stays") for reason in (SILENT, Refused.REMOVED, Refused.INCARNATION)),
+    (SILENT, "", "joins"),
+    *((reason, "unbound addressed -volatile", "joins") for reason in (Refused.REMOVED, Refused.INCARNATION)),
+    *((reason, "unbound addressed replaces", "joins") for reason in (Refused.REMOVED, Refused.INCARNATION)),
+    (Refused.REMOVED, "silent", "joins"),
+    (Refused.REMOVED, "-addressed", RemovedError),
+    (Refused.REMOVED, "volatile -replaces", RemovedError),
+    (Refused.REMOVED, "removed_before", "joins"),
+    (Refused.REMOVED, "unused", "joins"),
+    (Refused.REMOVED, "replaces -has_followed", "joins"),
+    (Refused.REMOVED, "", RemovedError),
+    (Refused.MACHINE, "", UpgradeRequiredError),
+    (Refused.INCARNATION, "volatile", "joins"),
+    (Refused.INCARNATION, "unused replaces", "joins"),
+    (Refused.INCARNATION, "unused removed_before", "joins"),
+    (Refused.INCARNATION, "recognized -unused", "heals"),
+    (Refused.INCARNATION, "removed_before addressed -has_followed", "joins"),
+    (Refused.INCARNATION, "", WrongClusterError),
+    (None, "", "stays"),
+]
+
+
+def outcome(decision: Decision) -> object:
+    if isinstance(decision, Rejoin):
+        return "heals" if decision.outdated else "joins"
+    return "stays" if decision is None else type(decision)
+
+
+def test_each_refusal_has_the_outcome_in_the_table() -> None:
+    """The outcome is that of the table, and each row of the table is needed."""
+    used = set()
+    for situation, recognized in itertools.product(SITUATIONS, (False, True)):
+        facts = {fact if getattr(situation, fact) else f"-{fact}" for fact in FACTS}
+        facts.add("recognized" if recognized else "-recognized")
+        rows = [row for row in REFUSALS if facts.issuperset(row[1].split())]
+        for reason in REASONS:
+            row = next(row for row in rows if row[0] in (None, reason))
+            used.add(row)
+            assert row[2] == outcome(rejoining.judge_refusal(situation, reason, reason, recognized=recognized)), facts
+    assert set(REFUSALS) == used
+
+
+def test_no_stranger_moves_a_member_with_a_leader() -> None:
+    """Not by a refusal, a call, or an answer at a given address."""
+    for situation in SITUATIONS:
+        if situation.unused or situation.founding or situation.leaderless or situation.alone:
+            continue
+        assert not any(rejoining.judge_refusal(situation, reason, reason, recognized=False) for reason in REASONS)
+        assert not rejoining.believes_caller(situation, recognized=False)
+        assert None is rejoining.judge_meeting(situation, "x")
+        assert None is rejoining.judge_other_cluster(situation, "x")
+
+
+def test_only_a_founder_changes_its_cluster_and_only_to_a_given_one() -> None:
+    """With ``join=``, a peer without data believes no caller."""
+    for situation in SITUATIONS:
+        assert (situation.founding and situation.may_join) == bool(rejoining.judge_meeting(situation, "x"))
+        if situation.unused and situation.replaces:
+            assert not rejoining.believes_caller(situation, recognized=False)
+
+
+def test_no_removal_for_silence_costs_the_majority() -> None:
+    """For up to five voters that are alive, silent or gone, with disks or without."""
+    kinds = list(itertools.product((0.0, 5.0, 100.0), (False, True)))
+    for count in range(1, 6):
+        for chosen in itertools.combinations_with_replacement(kinds, count):
+            voters = [
+                Standing(node_id=str(number), voter=True, silent_s=silent_s, volatile=volatile, gone=silent_s > 50)
+                for number, (silent_s, volatile) in enumerate(chosen)
+            ]
+            majority = 2 * sum(voter.silent_s == 0 for voter in voters) > count
+            allowed = {voter.node_id for voter in voters if majority and voter.gone and (voter.volatile or count > 3)}
+            removed = {change.node_id for change in dismiss(voters, alive_within_s=1.0)}
+            assert removed <= allowed
+            assert min(1, len(allowed)) == len(removed)
+
+
+def test_a_forgotten_cause_counts_as_silence_only_at_a_start_with_addresses() -> None:
+    """And only where silent members are removed. Otherwise it counts as a request."""
+    for each in SITUATIONS:
+        joins = each.expires and each.may_join and not each.has_followed
+        expected = "joins" if joins else outcome(rejoining.judge_removal(each, ""))
+        assert expected == outcome(rejoining.judge_removal(each, FORGOTTEN))

@@ -1,0 +1,120 @@
+"""Messages that are larger than a frame arrive complete and unchanged, or not at all."""
+
+from __future__ import annotations
+
+import dataclasses
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from replikv.peer.membership.admission import Admission
+from replikv.peer.network.fragments import PART_BYTES_MAX, PartReceiver, PartSender
+from replikv.peer.network.protocol import MalformedFrameError, Part, decode
+from replikv.peer.network.sizes import ALWAYS_TAKEN_BYTES, Sizes, announced
+from replikv.raft.membership import Membership
+from replikv.settings import KIB, MIB, Settings
+from replikv.storage.base import Identity
+from replikv.transport.base import Hello
+from replikv.transport.memory import MemoryTransport
+
+SETTINGS = Settings(frame_bytes_max=8 * MIB, outbox_bytes_max=20 * MIB)
+
+
+class Wire(MemoryTransport):
+    """Keeps the sent frames, and accepts ``room`` of them."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.sent: list[bytes] = []
+        self.room = 1000
+
+    def send(self, node_id: str, frame: bytes) -> bool:
+        if len(self.sent) == self.room:
+            return False
+        self.sent.append(frame)
+        return True
+
+
+def sending(theirs: dict[str, str], ours: Settings = SETTINGS) -> tuple[PartSender, Wire]:
+    """A sender from a to b, where b has announced these attributes."""
+    admission = Admission(Identity("c1", "a", "a1", "", ""), Membership.of_voters({"a": "", "b": ""}))
+    assert admission.admit(Hello(cluster_id="c1", node_id="b", incarnation="b1", attributes=theirs)) is None
+    wire = Wire()
+    return PartSender(wire, ours, Sizes(ours, admission, "a")), wire
+
+
+def parts(message: bytes, size: int, number: int = 1) -> list[Part]:
+    return [Part(number, len(message), start, message[start : start + size]) for start in range(0, len(message), size)]
+
+
+def test_frames_are_as_large_as_both_sides_allow() -> None:
+    """A message that fits is sent unchanged. A larger one is sent in parts that make up the same message."""
+    small = dataclasses.replace(SETTINGS, entry_bytes_max=2 * MIB + KIB, frame_bytes_max=4 * MIB)
+    for ours, theirs in ((SETTINGS, small), (small, SETTINGS)):
+        sender, wire = sending(announced(theirs), ours)
+        message = bytes(4 * MIB)
+        assert sender.send("b", message)
+        assert [message] == wire.sent
+        message += b"more"
+        assert sender.send("b", message)
+        _, *frames = wire.sent
+        assert PART_BYTES_MAX == max(map(len, frames))
+        receiver = PartReceiver(lambda _: 8 * MIB)
+        wholes = [receiver.take("a", part, 1) for part in (decode(frame, "a", "b") for frame in frames)]  # type: ignore[arg-type]
+        assert [None] * (len(frames) - 1) + [message] == wholes
+
+
+def test_a_member_of_an_earlier_version_is_sent_no_parts() -> None:
+    """It gets each message in one frame, if the own limit allows that."""
+    sender, wire = sending({"version": "0.1"})
+    assert sender.send("b", bytes(8 * MIB))
+    assert not sender.send("b", bytes(8 * MIB + 1))
+    assert [8 * MIB] == list(map(len, wire.sent))
+
+
+@pytest.mark.parametrize("nonsense", ["0", "1", "-1", "many", "9" * 30])
+def test_invalid_size_attributes_are_replaced(nonsense: str) -> None:
+    """Invalid attributes are replaced by limits that Settings allow."""
+    sender, wire = sending({"frame": nonsense, "entry": nonsense, "value": nonsense})
+    assert sender.send("b", bytes(MIB))
+    assert MIB <= sum(map(len, wire.sent))
+    sizes = sender._sizes
+    sizes.check(ALWAYS_TAKEN_BYTES)
+    assert sizes.batch_bytes_max > 0
+    assert isinstance(sizes.differing(), dict)
+
+
+def test_a_message_is_not_sent_when_a_part_is_not() -> None:
+    """If the outbox is full, no further part is queued, and the caller learns that the message is lost."""
+    sender, wire = sending(announced(SETTINGS))
+    wire.room = 3
+    assert not sender.send("b", bytes(9 * MIB))
+    assert 3 == len(wire.sent)
+
+
+@given(st.data())
+def test_a_reassembled_message_equals_the_sent_one(data: st.DataObject) -> None:
+    """This holds if parts are lost, repeated or late. Without faults, every message arrives."""
+    messages = data.draw(st.lists(st.binary(min_size=1, max_size=30), min_size=1, max_size=4))
+    sent = [part for number, message in enumerate(messages) for part in parts(message, 7, number)]
+    receiver = PartReceiver(lambda _: 30)
+    assert messages == [whole for part in sent if (whole := receiver.take("a", part, 1)) is not None]
+
+    arriving = data.draw(st.lists(st.sampled_from(sent), max_size=30))
+    for part in arriving:
+        whole = receiver.take("a", part, 1)
+        assert whole in (None, messages[part.number])
+
+
+def test_kept_parts_are_bounded() -> None:
+    """At most one message of each sender is kept, within its limit, and only for a limited time."""
+    receiver = PartReceiver({"a": 10, "b": 10}.__getitem__)
+    with pytest.raises(MalformedFrameError, match="a sends a message of 11 bytes, and may send 10"):
+        receiver.take("a", Part(1, 11, 0, b"12345"), 1)
+    first, second = parts(b"1234567890", 5)
+    for sender, ticks in (("a", 1), ("b", 2)):
+        assert receiver.take(sender, first, ticks) is None
+    receiver.forget(2)
+    assert receiver.take("a", second, 3) is None
+    assert b"1234567890" == receiver.take("b", second, 3)
