@@ -18,7 +18,7 @@ from replikv.aio.calls import AsyncioBlock, Caller, Cancellation
 from replikv.bridge.blocks import run_as
 from replikv.bridge.changes import Inbox, next_item
 from replikv.bridge.entries import Entry, OpenBlocks
-from replikv.bridge.faces import BaseFace
+from replikv.bridge.wrappers import BaseFace
 from replikv.errors import ConfigurationError, OutcomeUnknownError, UnavailableError
 from replikv.process.loop_thread import asyncio_task
 

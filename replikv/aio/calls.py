@@ -20,8 +20,8 @@ import trio
 from replikv.bridge.blocks import Block, BodyEnd
 from replikv.bridge.changes import BATCH_S, Inbox
 from replikv.bridge.entries import Entry
-from replikv.bridge.faces import BaseCaller
 from replikv.bridge.loop import LOOK_S, NO_ARGUMENTS, Call, PeerLoop
+from replikv.bridge.wrappers import BaseCaller
 from replikv.errors import ConfigurationError, ReplikvError, WrongThreadError
 from replikv.process.forked import forked_error, unstarted_error
 from replikv.process.logs import get_logger

@@ -1,4 +1,4 @@
-"""The cluster, for programs on asyncio. Written by tools/faces.py."""
+"""The cluster, for asyncio. Written by tools/generate_apis.py."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Self, TypeVar
 import replikv
 from replikv import Backup, Compare, Metrics, Outcome, Settings, StateMachine, Status, Transport
 from replikv.aio.base import Face
-from replikv.aio.peer import Peer
+from replikv.aio.lifecycle import Peer
 from replikv.aio.store import Lease
 
 __all__ = ["Cluster", "Leadership"]

@@ -1,4 +1,4 @@
-"""The gateway for clients of etcd, for programs on asyncio. Written by tools/faces.py."""
+"""The gateway for clients of etcd, for asyncio. Written by tools/generate_apis.py."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The map, for programs on asyncio. Written by tools/faces.py."""
+"""The map, for asyncio. Written by tools/generate_apis.py."""
 
 from __future__ import annotations
 

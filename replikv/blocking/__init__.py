@@ -7,7 +7,7 @@
     with Cluster("a") as cluster:
         cluster.store.put("flags/dark-mode", True)
 
-The peer runs in a thread of its own. So it works on while the application is busy. Written by tools/faces.py.
+The peer runs in a thread of its own. So it works on while the application is busy. Written by tools/generate_apis.py.
 """
 
 from replikv import (

@@ -16,7 +16,7 @@ from replikv.blocking.calls import Caller, ThreadBlock
 from replikv.bridge.blocks import run_as
 from replikv.bridge.changes import Inbox, next_item
 from replikv.bridge.entries import Entry, OpenBlocks
-from replikv.bridge.faces import BaseFace
+from replikv.bridge.wrappers import BaseFace
 from replikv.errors import ConfigurationError, ReplikvError
 
 if TYPE_CHECKING:

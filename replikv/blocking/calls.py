@@ -20,8 +20,8 @@ from replikv.blocking.waiting import Lost, end_with_program, listening
 from replikv.bridge.blocks import Block, BodyEnd
 from replikv.bridge.changes import Inbox
 from replikv.bridge.entries import Entry
-from replikv.bridge.faces import BaseCaller
 from replikv.bridge.loop import LOOK_S, NO_ARGUMENTS, Call, CallCancelledError, PeerLoop
+from replikv.bridge.wrappers import BaseCaller
 from replikv.errors import (
     ConfigurationError,
     ReplikvError,

@@ -1,4 +1,4 @@
-"""The cluster, for programs on threads. Written by tools/faces.py."""
+"""The cluster, for threads. Written by tools/generate_apis.py."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Self, TypeVar
 import replikv
 from replikv import Backup, Compare, Metrics, Outcome, Settings, StateMachine, Status, Transport
 from replikv.blocking.base import Held
-from replikv.blocking.peer import Peer
+from replikv.blocking.lifecycle import Peer
 from replikv.blocking.store import Lease
 
 __all__ = ["Cluster", "Leadership"]

@@ -1,4 +1,4 @@
-"""The map, for programs on threads. Written by tools/faces.py."""
+"""The map, for threads. Written by tools/generate_apis.py."""
 
 # mypy: disable-error-code="override"
 from __future__ import annotations

@@ -3,7 +3,7 @@
 A command that fails writes one sentence with the reason to standard error, and exits with 1. Invalid arguments exit
 with 2, as argparse does.
 
-The commands of the shell, which talk to a running peer, are in ``cli/shell/``. They need the extra ``cli``, and have
+The commands of the shell, which talk to a running peer, are in ``cli/client/``. They need the extra ``cli``, and have
 more exit codes. They are run in loops and by cron, so they import no more than they need.
 """
 
@@ -71,7 +71,7 @@ def _run(words: list[str]) -> int:
 
 def _run_shell(words: Sequence[str]) -> int:
     try:
-        from replikv.cli.shell.commands import run_shell  # noqa: PLC0415 - its dependencies are optional
+        from replikv.cli.client.commands import run_shell  # noqa: PLC0415 - its dependencies are optional
     except ModuleNotFoundError as exc:
         if exc.name not in {"click", "rich"}:
             raise

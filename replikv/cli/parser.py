@@ -1,4 +1,4 @@
-"""The parser of the commands that are not in ``cli/shell/``. Each of them has its own module."""
+"""The parser of the commands that are not in ``cli/client/``. Each of them has its own module."""
 
 from __future__ import annotations
 

@@ -36,8 +36,8 @@ from replikv.process.stalls import current_pulse
 from replikv.process.threads import run_in_thread
 from replikv.settings import Settings
 from replikv.store.bound.bindings import Bindings
-from replikv.store.former_leases import revoke_former_leases
-from replikv.store.settled import check_interpreter_lock
+from replikv.store.orphaned_leases import revoke_former_leases
+from replikv.store.seqlock import check_interpreter_lock
 from replikv.store.store import Store
 from replikv.store.watches.hub import WatchHub
 

@@ -30,7 +30,7 @@ from replikv.etcd.grpc import Context, GrpcError, Method, Parts, Send, Status, b
 from replikv.etcd.keys import AFTER_RESERVED, RESERVED, Keys, encode_key, encode_lease
 from replikv.etcd.messages import Message
 from replikv.etcd.rpc import KeyValue, MemberListRequest, ResponseHeader, StatusRequest
-from replikv.etcd.turns import Turn
+from replikv.etcd.time_slices import Turn
 from replikv.etcd.users import Users
 from replikv.etcd.values import Values
 

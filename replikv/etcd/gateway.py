@@ -28,7 +28,7 @@ from replikv.etcd.grpc import Method, serve_grpc
 from replikv.etcd.json_api import JsonApi
 from replikv.etcd.kv import KV
 from replikv.etcd.leases import Leases
-from replikv.etcd.turns import Turn
+from replikv.etcd.time_slices import Turn
 from replikv.etcd.urls import publish_url
 from replikv.etcd.users import Users, parse_users
 from replikv.etcd.watches import Watches

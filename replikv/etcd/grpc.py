@@ -26,7 +26,7 @@ import trio
 from replikv.etcd.http1 import Exchange
 from replikv.etcd.http2 import Http2Server, Http2Stream
 from replikv.etcd.messages import DecodeError, Message
-from replikv.etcd.turns import Turn
+from replikv.etcd.time_slices import Turn
 from replikv.process.logs import get_logger
 
 __all__ = [

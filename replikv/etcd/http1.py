@@ -14,7 +14,7 @@ from typing import Final, Protocol
 
 import trio
 
-from replikv.etcd.turns import Turn
+from replikv.etcd.time_slices import Turn
 
 try:
     import h11

@@ -19,7 +19,7 @@ from typing import Any, Final
 import trio
 
 from replikv.etcd.http1 import Exchange, serve_http1
-from replikv.etcd.turns import Turn
+from replikv.etcd.time_slices import Turn
 from replikv.process.logs import get_logger
 from replikv.transport.sending import QuietStream
 

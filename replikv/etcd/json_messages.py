@@ -13,7 +13,7 @@ from google.protobuf import json_format
 from replikv.etcd.grpc import MESSAGE_BYTES_MAX, GrpcError, Method, Parts, Status
 from replikv.etcd.http1 import Exchange
 from replikv.etcd.messages import Message
-from replikv.etcd.turns import Turn
+from replikv.etcd.time_slices import Turn
 
 __all__ = ["JsonRequests", "dump", "to_text"]
 

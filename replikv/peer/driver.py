@@ -148,7 +148,7 @@ class Driver:
         self.leader_found_at = -math.inf
         """When this peer last learned of a new leader, which may be gone again by the next tick."""
         self.founding = False
-        """Whether this peer has no data and waits for the start of a new cluster, without elections (founding.py)."""
+        """Whether this peer has no data and waits for the start of a new cluster, without elections (bootstrap.py)."""
         self.accepts: Callable[[Message], bool] = lambda _: True
         """While ``founding``, whether a message may be handled."""
         self.outdated = False

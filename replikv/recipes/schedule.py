@@ -35,7 +35,7 @@ from replikv.recipes.arguments import check_seconds
 from replikv.recipes.changes import wait_changed
 from replikv.recipes.job_state import JobKeys, JobState, time_of_day
 from replikv.recipes.runs import Attempt, Awaiter, Run
-from replikv.recipes.timetables import Cron, Every
+from replikv.recipes.triggers import Cron, Every
 
 __all__ = ["CutOff", "JobFunction", "Missed", "Schedule"]
 

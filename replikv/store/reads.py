@@ -14,7 +14,7 @@ from replikv.store.arguments import RAISE, check_count, check_key, range_of
 from replikv.store.entry import Entry, entry_of
 from replikv.store.hints import Hints
 from replikv.store.replicator import Replicator
-from replikv.store.settled import count_at, count_slowly, read_settled, record_during_change, scan, settle
+from replikv.store.seqlock import count_at, count_slowly, read_settled, record_during_change, scan, settle
 
 __all__ = ["LocalMap", "LocalReads"]
 

@@ -4,7 +4,7 @@ To test an application under faults:
 
 - :mod:`~replikv.testing.peers`: the peers of a cluster in one event loop. :mod:`~replikv.testing.pytest_plugin` makes a
   fixture of them
-- :mod:`~replikv.testing.faced_peers`: the same for programs on asyncio and on threads
+- :mod:`~replikv.testing.thread_peers`: the same for programs on asyncio and on threads
 
 To hold your own implementation to its contract, subclass a suite:
 

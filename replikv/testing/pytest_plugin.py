@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import pytest
 
 if TYPE_CHECKING:
-    from replikv.testing.faced_peers import AsyncioPeers, ThreadPeers
     from replikv.testing.peers import Peers
+    from replikv.testing.thread_peers import AsyncioPeers, ThreadPeers
 
     PeersT = TypeVar("PeersT", Peers, ThreadPeers)
 
@@ -49,7 +49,7 @@ def replikv_cluster(request: pytest.FixtureRequest) -> Any:
 
     An async test that pytest-trio runs gets a ``replikv.testing.peers.Peers`` in its event loop. Name the fixture
     ``autojump_clock``, too, so that it does not wait for elections. Any other async test gets the peers of
-    ``replikv.aio``, and a plain test those of ``replikv.blocking``: see ``replikv.testing.faced_peers``.
+    ``replikv.aio``, and a plain test those of ``replikv.blocking``: see ``replikv.testing.thread_peers``.
     """
     if request.node.get_closest_marker("trio") is None:
         return request.getfixturevalue("_replikv_faced_peers")
@@ -69,7 +69,7 @@ async def _replikv_peers(request: pytest.FixtureRequest) -> AsyncIterator[Peers]
 
 @pytest.fixture
 def _replikv_faced_peers(request: pytest.FixtureRequest) -> Iterator[ThreadPeers | AsyncioPeers]:
-    from replikv.testing.faced_peers import ThreadPeers  # noqa: PLC0415  # likewise
+    from replikv.testing.thread_peers import ThreadPeers  # noqa: PLC0415  # likewise
 
     with _made_for(request, ThreadPeers) as peers:
         yield peers.aio if inspect.iscoroutinefunction(request.function) else peers

@@ -12,7 +12,7 @@ It talks to the peer through the control socket in its ``data_dir``, so it runs 
 from __future__ import annotations
 
 try:
-    from replikv.web.page import status_page
+    from replikv.web.app import status_page
 except ModuleNotFoundError as exc:
     if exc.name != "starlette":
         raise

@@ -1,6 +1,6 @@
 """Much is done for a long time at constant size: what a process holds, and what its directory holds, stays as it is.
 
-``REPLIKV_SOAK_S=600 pytest -m long tests/multiprocess/test_soak.py`` soaks for ten minutes, and writes what it saw, a line
+``REPLIKV_SOAK_S=600 pytest -m long tests/multiprocess/test_soak.py`` runs ten minutes and writes what it saw, a line
 of JSON for each look, beside the peers' directories: ``--basetemp`` says where.
 """
 

@@ -18,7 +18,7 @@ from replikv.blocking import recipes as blocking_recipes
 from replikv.control.jobs import describe_jobs, steer_job
 from replikv.recipes import Schedule
 from replikv.recipes.job_state import JobKeys, JobState, time_of_day
-from replikv.recipes.timetables import Cron
+from replikv.recipes.triggers import Cron
 
 
 class Work:

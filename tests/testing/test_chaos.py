@@ -20,8 +20,8 @@ import trio
 from replikv.testing.__main__ import main
 from replikv.testing.chaos import Options, run
 from replikv.testing.chaos.command import describe
+from replikv.testing.chaos.nemesis import FAULTS
 from replikv.testing.chaos.nodes import Nodes
-from replikv.testing.chaos.storm import FAULTS
 from replikv.testing.linearizability.__main__ import main as check_file
 from replikv.testing.simulator.planted import CATALOGUE
 

@@ -189,7 +189,7 @@ class Admission:
         *,
         waits_for_all: bool = False,
     ) -> None:
-        """``waits_for_all``: an empty peer of this cluster casts no vote before that is safe (``founding.py``)."""
+        """``waits_for_all``: an empty peer of this cluster casts no vote before that is safe (``bootstrap.py``)."""
         self._waits_for_all = waits_for_all
         self._identity = identity
         self._attributes = dict(attributes or {})

@@ -13,10 +13,10 @@ import trio
 
 from replikv.testing.chaos.holders import HELD
 from replikv.testing.chaos.judge import Verdicts, judge
+from replikv.testing.chaos.nemesis import Storm
 from replikv.testing.chaos.nodes import CommandError, Node, Nodes
 from replikv.testing.chaos.options import Options
 from replikv.testing.chaos.records import Lines
-from replikv.testing.chaos.storm import Storm
 
 __all__ = ["Report", "run"]
 

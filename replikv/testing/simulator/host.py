@@ -26,11 +26,11 @@ from replikv.store.leases import Lease
 from replikv.testing.simulated_disk import SimulatedDisk
 from replikv.testing.simulator.disks import BACKUPS, DIRECTORY, Backups, Mount, Volume
 from replikv.testing.simulator.jobs import Jobs
-from replikv.testing.simulator.machines import Machines
 from replikv.testing.simulator.network import Network
 from replikv.testing.simulator.oracle import Node, Oracle
 from replikv.testing.simulator.process import Process
 from replikv.testing.simulator.runs import Run
+from replikv.testing.simulator.state_machine import Machines
 from replikv.testing.simulator.transport import SimulatedTransport
 from replikv.testing.simulator.world import Computer, broken
 

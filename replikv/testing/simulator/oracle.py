@@ -29,9 +29,9 @@ from replikv.storage.base import Storage
 from replikv.testing import linearizability
 from replikv.testing.simulator.copies import Copies
 from replikv.testing.simulator.disks import Mount
-from replikv.testing.simulator.machines import Machines
 from replikv.testing.simulator.mandates import Mandates
 from replikv.testing.simulator.read_leases import ReadLeases
+from replikv.testing.simulator.state_machine import Machines
 from replikv.testing.simulator.strangers import changes_after, check_refusals
 from replikv.testing.simulator.tenures import Tenures
 from replikv.testing.simulator.world import World, broken

@@ -20,7 +20,7 @@ from replikv.peer.bootstrap import seeding
 from replikv.peer.monitoring import health
 from replikv.peer.requests import lease_clock
 from replikv.peer.snapshots import backup, continuous, receiving
-from replikv.process import stalls as pulse
+from replikv.process import stalls
 from replikv.process.logs import Logger
 from replikv.recipes import runs, schedule
 from replikv.storage import backups, generations
@@ -155,7 +155,7 @@ class Simulation(World):
             if self.options.slow_transfers:
                 patch.set(receiving, "WRITE_BYTES", 256)
             # Diagnoses compare real clocks, which must not show in a run.
-            patch.set(pulse.Pulse, "watched", lambda *_: contextlib.nullcontext())
+            patch.set(stalls.Pulse, "watched", lambda *_: contextlib.nullcontext())
             patch.set(health, "wall_offset_s", lambda: 0.0)
             self._replace_wall_clock(patch)
             check_rules(self, patch)

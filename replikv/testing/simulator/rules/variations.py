@@ -105,7 +105,7 @@ class VariationChecks(Checks):
                 broken("old disks do not vote", f"{own}, whose log ends at {last}, would misjudge {message}")
 
     def _check_first_votes(self, runtime: Runtime) -> None:
-        """With ``join=``, an empty peer votes, and starts the cluster, only as ``founding.py`` argues."""
+        """With ``join=``, an empty peer votes, and starts the cluster, only as ``bootstrap.py`` argues."""
         random, own, membership = self._random, runtime.identity.node_id, runtime.admission.membership
         if own not in membership.voters:
             return

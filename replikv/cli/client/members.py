@@ -9,8 +9,8 @@ import click
 from rich.progress import BarColumn, DownloadColumn, Progress
 from rich.text import Text
 
-from replikv.cli.shell.command import Exit, command
-from replikv.cli.shell.output import console, printable, remark, styled, table, write_json
+from replikv.cli.client.command import Exit, command
+from replikv.cli.client.output import console, printable, remark, styled, table, write_json
 from replikv.control.client import ControlClient
 from replikv.transport.addresses import parse_address
 

@@ -8,8 +8,8 @@ from typing import Any, Final
 import click
 from rich.text import Text
 
-from replikv.cli.shell.command import command
-from replikv.cli.shell.output import console, printable, remark, styled, table, write_json
+from replikv.cli.client.command import command
+from replikv.cli.client.output import console, printable, remark, styled, table, write_json
 from replikv.control.client import ControlClient
 
 __all__ = ["jobs"]

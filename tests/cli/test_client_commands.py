@@ -19,9 +19,9 @@ import pytest
 from replikv import Settings
 from replikv.blocking import Cluster
 from replikv.cli import main
-from replikv.cli.shell.command import Exit
-from replikv.cli.shell.members import member_table
-from replikv.cli.shell.output import console
+from replikv.cli.client.command import Exit
+from replikv.cli.client.members import member_table
+from replikv.cli.client.output import console
 from replikv.cli.suggestions import SHELL
 
 
@@ -370,7 +370,7 @@ def test_output_that_cannot_be_written(store, tmp_path, command):
 
 def test_a_missing_package_is_named(monkeypatch, capsys):
     """The commands that do not need it are not affected."""
-    for name in [name for name in sys.modules if name.startswith("replikv.cli.shell")]:
+    for name in [name for name in sys.modules if name.startswith("replikv.cli.client")]:
         monkeypatch.delitem(sys.modules, name)
     monkeypatch.setitem(sys.modules, "click", None)
     assert 1 == main(["ls"])

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from replikv.cli.shell import holding, keys, members
-from replikv.cli.shell.command import run
-from replikv.cli.shell.jobs import jobs
-from replikv.cli.shell.top import top
+from replikv.cli.client import keys, locks, members
+from replikv.cli.client.command import run
+from replikv.cli.client.jobs import jobs
+from replikv.cli.client.top import top
 
 __all__ = ["run_shell"]
 
@@ -19,8 +19,8 @@ COMMANDS = {
         keys.delete,
         keys.ls,
         keys.watch,
-        holding.lock,
-        holding.lead,
+        locks.lock,
+        locks.lead,
         jobs,
         members.status,
         members.members,

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from replikv import ClusterClosedError
-from replikv.testing.faced_peers import AsyncioPeers, ThreadPeers
+from replikv.testing.thread_peers import AsyncioPeers, ThreadPeers
 
 
 @pytest.fixture(scope="module")

@@ -16,8 +16,8 @@ from typing import Any, Final
 
 import click
 
-from replikv.cli.shell.command import Exit, command, seconds
-from replikv.cli.shell.output import printable, remark, write_json
+from replikv.cli.client.command import Exit, command, seconds
+from replikv.cli.client.output import printable, remark, write_json
 from replikv.control.client import ControlClient, HeldError
 from replikv.errors import ReplikvError
 

@@ -12,9 +12,9 @@ from typing import Any
 
 import click
 
-from replikv.cli.shell.command import Exit, command, seconds
-from replikv.cli.shell.output import as_text, printable, remark, styled, write_json
-from replikv.cli.shell.values import read_value
+from replikv.cli.client.command import Exit, command, seconds
+from replikv.cli.client.output import as_text, printable, remark, styled, write_json
+from replikv.cli.client.values import read_value
 from replikv.control.client import ControlClient
 from replikv.errors import SchemaError
 

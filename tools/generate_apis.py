@@ -1,6 +1,6 @@
 """Writes the classes of ``replikv.aio`` and ``replikv.blocking`` from those of ``replikv``, which runs on trio.
 
-Run ``python tools/faces.py`` after a public signature or its docstring has changed. A test compares the results.
+Run ``python tools/generate_apis.py`` after changing a public signature or docstring. A test compares the results.
 
 Each class stands for one of trio's. Its methods have the same names and arguments, and hand each call over. What
 differs between asyncio and threads is in the base classes, which are written by hand.
@@ -69,6 +69,8 @@ BASES: Final = {
     "Schedule": "Scheduling",
 }
 """Class -> its base class, unless that follows from its methods."""
+
+BASE_MODULES: Final = {"Peer": "lifecycle", "Scheduling": "scheduling"}
 
 HELD: Final = {"Leadership", "Claim", "Elected", "Delivery", "Registration"}
 """Classes whose objects a block gives, beside Lease. For threads, they tell whether the block is lost."""
@@ -194,8 +196,8 @@ class Writer:
         if self.module == "recipes":
             if unknown := sorted(set(recipes.__all__) - HOME.keys() - PLAIN_RECIPES):
                 raise LookupError(
-                    f"tools/faces.py does not know the recipes {', '.join(unknown)}: add a class that uses the cluster"
-                    " to MODULES, and to CONSTRUCTED if applications make it; add plain data to PLAIN_RECIPES"
+                    f"tools/generate_apis.py does not know the recipes {', '.join(unknown)}: add a class that uses the"
+                    " cluster to MODULES, and to CONSTRUCTED if applications make it; add plain data to PLAIN_RECIPES"
                 )
             names |= {self.use("replikv.recipes", name) for name in recipes.__all__ if name not in HOME}
         if self.variables:
@@ -207,7 +209,7 @@ class Writer:
             for module, found in sorted(self.imports.items())
         ]
         lines = [
-            f'"""{DOCSTRINGS[self.module]}, for programs on {self.world.habitat}. Written by tools/faces.py."""',
+            f'"""{DOCSTRINGS[self.module]}, for {self.world.habitat}. Written by tools/generate_apis.py."""',
             '# mypy: disable-error-code="override"' if "(Map[" in classes else "",
             "from __future__ import annotations",
             *imports,
@@ -286,7 +288,7 @@ class Writer:
         base = BASES.get(name)
         package = f"replikv.{self.world.name}"
         if base is not None:
-            return self.use(f"{package}.{base.lower() if base in ('Peer', 'Scheduling') else 'base'}", base)
+            return self.use(f"{package}.{BASE_MODULES.get(base, 'base')}", base)
         if hasattr(source, "__aenter__"):
             value = self.value_of_block(inspect.unwrap(source.__aenter__))
             return f"{self.use(f'{package}.base', 'Entering')}[{own}, {value}]"
@@ -517,7 +519,7 @@ def write_package(world: World) -> str:
     {start} Cluster("a") as cluster:
         {world.waits}cluster.store.put("flags/dark-mode", True)
 
-The peer runs in a thread of its own. So it works on while the application is busy. Written by tools/faces.py.
+The peer runs in a thread of its own. So it works on while the application is busy. Written by tools/generate_apis.py.
 """
 
 {chr(10).join(lines)}

@@ -15,9 +15,9 @@ from rich.console import Group, RenderableType
 from rich.live import Live
 from rich.text import Text
 
-from replikv.cli.shell.command import command, seconds
-from replikv.cli.shell.members import member_table
-from replikv.cli.shell.output import console, printable
+from replikv.cli.client.command import command, seconds
+from replikv.cli.client.members import member_table
+from replikv.cli.client.output import console, printable
 from replikv.control.client import ControlClient
 
 __all__ = ["top"]

@@ -9,7 +9,7 @@ from pathlib import Path
 import replikv
 
 sys.path.insert(0, str(Path(replikv.__file__).parents[1] / "tools"))
-generator = importlib.import_module("faces")
+generator = importlib.import_module("generate_apis")
 
 CLASSES = [*generator.HOME, "Watch"]
 

@@ -52,7 +52,7 @@ def definitions(text):
 
 @pytest.mark.parametrize(("path", "text"), [pytest.param(*each, id=str(each[0].name)) for each in generator.modules()])
 def test_the_generated_modules_are_those_of_the_generator(path, text):
-    """``python tools/faces.py`` was run after the last change of a signature or docstring."""
+    """``python tools/generate_apis.py`` was run after the last change of a signature or docstring."""
     assert definitions(path.read_text("utf-8")) == definitions(text)
 
 
