@@ -24,7 +24,6 @@ from replikv.raft.entries import SnapshotMetadata
 from replikv.raft.membership import Membership
 from replikv.settings import Settings
 from replikv.storage.base import Identity, Storage
-from replikv.storage.disk import DiskStorage
 from replikv.storage.lease_notes import LeaseNotes
 from replikv.storage.locations import BackupLocation
 from replikv.storage.memory import VolatileStorage
@@ -229,7 +228,7 @@ class Startup:
 
     def _open_disk(self, directory: Path) -> Storage:
         settings = self._settings
-        make = SYSTEM.get().disk or DiskStorage
+        make = SYSTEM.get().disk
         disk = make(directory, segment_bytes=settings.wal_segment_bytes, snapshots_kept=settings.snapshots_kept)
         try:
             self._forget_former_list(disk)

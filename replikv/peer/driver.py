@@ -11,6 +11,7 @@ about seven such turns on three peers, and each of them would need another round
 
 from __future__ import annotations
 
+import dataclasses
 import math
 import random
 from collections import deque
@@ -18,7 +19,6 @@ from collections.abc import Callable, Collection, Sequence
 
 import trio
 
-from replikv.errors import ClusterClosedError, InternalError, UnavailableError
 from replikv.machine.replica import Replica
 from replikv.peer.applier import Applier
 from replikv.peer.bootstrap.disk_rollback import SetbackCheck
@@ -46,16 +46,15 @@ from replikv.peer.network.protocol import (
 from replikv.peer.network.sizes import Sizes
 from replikv.peer.observer import Observer
 from replikv.peer.persister import Persister
-from replikv.peer.placement import Placement
-from replikv.peer.quiescence import Rest
+from replikv.peer.placement import Placement, processor_time_s
+from replikv.peer.quiescence import Quiescence
 from replikv.peer.requests.lease_clock import LeaseClock
 from replikv.peer.requests.pending import Callers
 from replikv.peer.requests.proposer import Proposer
-from replikv.peer.snapshots.receiving import ReceivedSnapshot
-from replikv.peer.snapshots.taking import SnapshotTaker, compactable_index, keepable_index
+from replikv.peer.snapshots.coordinator import SnapshotCoordinator
+from replikv.peer.snapshots.taking import SnapshotTaker
+from replikv.peer.wakeup import Wakeup
 from replikv.process.logs import get_logger
-from replikv.process.stalls import recent_stall
-from replikv.raft.elections import lacks_log
 from replikv.raft.entries import NO_NODE, Entry, EntryKind, SnapshotMetadata
 from replikv.raft.membership import Membership
 from replikv.raft.messages import AppendEntries, InstallSnapshot, Message, RequestVote
@@ -65,7 +64,7 @@ from replikv.settings import Settings
 from replikv.storage.base import Storage
 from replikv.transport.base import Transport
 
-__all__ = ["Driver", "Wakeup"]
+__all__ = ["Driver", "DriverFactories", "DriverHooks"]
 
 CHANGES_REMEMBERED = 16
 """Applied membership changes whose log position is kept. Only one change is under way at a time."""
@@ -74,34 +73,52 @@ TRIMMED_PER_TICK = 500
 """Changes below the history floor that are freed per tick: about 1 ms. Each command frees some as well."""
 
 
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class DriverFactories:
+    """The components of a driver that test tools replace. Each factory takes the same arguments as its default."""
+
+    persister: Callable[..., Persister] = Persister
+    applier: Callable[..., Applier] = Applier
+    taker: Callable[..., SnapshotTaker] = SnapshotTaker
+    clock: Callable[[float], LeaseClock] = LeaseClock
+    cpu_s: Callable[[], float] = processor_time_s
+    observer: Callable[[Driver, Storage], Observer] | None = None
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class DriverHooks:
+    """The callbacks from a driver to its runtime. They run within an iteration, so they must not block."""
+
+    send_snapshot: Callable[[str, int, int], None]
+    """Start sending a snapshot. Takes the follower's node id, the term and the snapshot's index."""
+    membership_applied: Callable[[Membership], None]
+    moved: Callable[[Moved], None]
+    """A member has reported a new address."""
+    set_back: Callable[[Message, str], None]
+    """A message shows that this peer's disk was rolled back. Takes the message and a description of the evidence."""
+    why_unavailable: Callable[[], str]
+    """Return the reason to give to callers that time out."""
+
+
 class Driver:
-    """Consensus, storage, transport and replica of one peer, turn by turn."""
+    """Connects the Raft core of one peer to its storage, transport and replica."""
 
     def __init__(
         self,
-        *,
-        node_id: str,
-        settings: Settings,
         node: RawNode,
         storage: Storage,
         transport: Transport,
         replica: Replica,
         admission: Admission,
+        settings: Settings,
+        *,
         callers: Callers,
         listeners: list[Callable[[], None]],
-        send_snapshot: Callable[[str, int, int], None],
-        membership_applied: Callable[[Membership], None],
-        moved: Callable[[Moved], None],
-        set_back: Callable[[Message, str], None],
+        hooks: DriverHooks,
+        factories: DriverFactories,
         randomness: random.Random,
-        make_persister: Callable[..., Persister],
-        make_applier: Callable[..., Applier],
-        make_taker: Callable[..., SnapshotTaker],
-        clock: LeaseClock,
-        cpu_s: Callable[[], float],
-        make_observer: Callable[[Driver, Storage], Observer] | None = None,
     ) -> None:
-        self.node_id = node_id
+        self.node_id = node_id = node.raft.id
         self.settings = settings
         self.node = node
         self.replica = replica
@@ -114,20 +131,30 @@ class Driver:
         self.divergence_check = DivergenceCheck(node_id, replica, admission, transport)
         lease_server = LeaseServer(replica, settings.election_timeout_s, 1 << 63 | randomness.getrandbits(62))
         self.lease_messages = LeaseMessages(node, transport, callers.lease_client, lease_server)
-        self.placement = Placement(node, admission, transport, settings, cpu_s)
-        self.rest = Rest(settings)
+        self.placement = Placement(node, admission, transport, settings, factories.cpu_s)
+        self.quiescence = Quiescence(node.raft, settings, self._has_work)
         self.sizes = Sizes(settings, admission, node_id)
         self._parts = PartReceiver(self.sizes.message_bytes_of)
         self._sender = PartSender(transport, settings, self.sizes)
         self._proposer = Proposer(
             settings, self.sizes, node, self._sender, replica, proposals, lease_server, randomness.getrandbits(62)
         )
-        self.persister = make_persister(storage, self.input_arrived, settings.shutdown_timeout_s)
-        self.snapshot_lock = trio.Lock()
-        self.taker = make_taker(storage, settings, self.snapshot_lock, self._snapshot_taken, self._tell_snapshot_ended)
+        self.persister = factories.persister(storage, self.input_arrived, settings.shutdown_timeout_s)
         snapshot = storage.image.snapshot()
-        self.applier = make_applier(
+        self.applier = factories.applier(
             replica, snapshot.index, snapshot.term, self.proposals.applied, self._apply_membership
+        )
+        self.snapshots = SnapshotCoordinator(
+            node,
+            storage,
+            replica,
+            admission,
+            settings,
+            applier=self.applier,
+            persister=self.persister,
+            make_taker=factories.taker,
+            wake=self.wake,
+            is_responsive=self._is_responsive,
         )
         self.listeners = listeners
         """Called after commands were applied or a snapshot was installed."""
@@ -139,10 +166,6 @@ class Driver:
         """Set, and replaced by a new event, when a connection to a member has ended."""
         self.applied_changes: deque[tuple[int, int]] = deque(maxlen=CHANGES_REMEMBERED)
         """(index, term) of the membership changes that were applied last."""
-        self.snapshot_ended = trio.Event()
-        """Set, and replaced by a new event, when a snapshot was taken or received, or has failed."""
-        self.snapshot_wanted = False
-        """Whether to take a snapshot as soon as possible, even if none is due."""
         self.ended = False
         """Whether the driver has ended: there are no more turns."""
         self.leader_found_at = -math.inf
@@ -156,36 +179,22 @@ class Driver:
         self.leader_changes = 0
         """The number of terms in which this peer has known a leader."""
         self.ticks = 0
-        self.dozing = False
-        """Whether the last tick of a calm leader has left out the sweeps."""
         # The last tick at which a write completed, or at which none was under way.
         self._written_ticks = 0
         self._storage = storage
         self._image = storage.image
-        self._transport = transport
-        self._send_snapshot = send_snapshot
-        self._membership_applied = membership_applied
-        self._moved = moved
-        self._set_back = set_back
+        self.transport = transport
+        self._hooks = hooks
         self._setback_check = SetbackCheck(node.raft)
-        self._clock = clock
+        self._clock = factories.clock(settings.heartbeat_interval_s)
         self._woken = Wakeup()
         # -- the inbox --
         self._frames: list[tuple[str, bytes]] = []
-        self._received: list[ReceivedSnapshot] = []
         self._ticks_due = 0
         self._gone = NO_NODE
-        # The tick of the last event that later ticks may have to act on, and the applied index then.
-        self._stirred_ticks = 0
-        self._stirred_index = 0
         # The deadline of the operations that have begun since the last turn; 0 if there are none.
         self._shared_deadline = 0.0
         # -- in progress --
-        # The received snapshot that the core has accepted and that is being written to the log.
-        self._installing: ReceivedSnapshot | None = None
-        # The bytes and entries that were applied since the last snapshot began.
-        self._log_bytes = 0
-        self._log_entries = 0
         # (term, leader) as of the last turn.
         self._route = (node.raft.term, node.raft.leader)
         self._role = node.raft.role
@@ -197,7 +206,7 @@ class Driver:
         self._in_turn = False
         self._failure: BaseException | None = None
         self._log = get_logger("driver", node=node_id)
-        self._observer = None if make_observer is None else make_observer(self, storage)
+        self._observer = None if factories.observer is None else factories.observer(self, storage)
 
     # -- the inbox -----------------------------------------------------------------------------------------------------
 
@@ -231,14 +240,14 @@ class Driver:
         """A heartbeat interval has passed."""
         # One tick after a pause of any length: time in which the process could not run must not start an election.
         self._ticks_due = 1
-        if self.dozing:
+        if self.quiescence.skips_sweep:
             self.input_arrived()  # saves a round of the event loop
         else:
             self._woken.set()
 
-    def stir(self) -> None:
+    def record_activity(self) -> None:
         """Something has happened that the next ticks may have to act on."""
-        self._stirred_ticks, self._stirred_index = self.ticks, self.applier.index
+        self.quiescence.record_activity(self.ticks, self.applier.index)
         self._woken.set()
 
     @property
@@ -246,44 +255,39 @@ class Driver:
         """Whether this peer has known a leader since it was started."""
         return self.leader_found_at > -math.inf
 
-    @property
-    def calm(self) -> bool:
-        """Whether there is a leader, nobody waits, and nothing has happened for longer than any timer of a tick."""
-        raft = self.node.raft
-        return (
-            self._stirred_index == raft.log.last_index()
-            and self.ticks - self._stirred_ticks > 2 * self.settings.election_ticks
-            and raft.leader != NO_NODE
-            and self.proposals.idle
-            and self.barriers.idle
-            and self.lease_messages.lease_client.idle
-            and not (self.persister.outstanding or self.persister.lost or self.outdated or self.snapshot_wanted)
+    def _has_work(self) -> bool:
+        persister = self.persister
+        return not (self.proposals.idle and self.barriers.idle and self.lease_messages.lease_client.idle) or bool(
+            persister.outstanding or persister.lost or self.outdated or self.snapshots.requested
         )
 
-    def make_up(self, ticks: int) -> None:
+    @property
+    def idle(self) -> bool:
+        """Whether this peer may quiesce."""
+        return self.quiescence.is_idle(self.ticks)
+
+    def _is_responsive(self, node_id: str) -> bool:
+        return self.voter_manager.heard.get(node_id, 0) >= self.ticks - self.settings.election_ticks
+
+    def replay_ticks(self, ticks: int) -> None:
         """A rest has left out so many ticks since the last message of the leader: fewer than an election timeout."""
         self.ticks += ticks
         self._written_ticks += ticks
         for _ in range(ticks):
             self.node.tick()
 
-    def install(self, received: ReceivedSnapshot) -> None:
-        """Install a snapshot that was received and is durable."""
-        self._received.append(received)
-        self._woken.set()
-
     def connected(self, node_id: str) -> None:
         """The connection to the node is back. If it leads, send it again what may have been lost."""
         if node_id == self.node.raft.leader:
             self._retry_all()
-        self.stir()
+        self.record_activity()
 
     def disconnected(self, node_id: str) -> None:
         """The connection to the node has ended: frames may have been lost."""
         self.node.report_unreachable(node_id)
         lost, self.connection_lost = self.connection_lost, trio.Event()
         lost.set()
-        self.stir()
+        self.record_activity()
 
     def unreachable(self, node_id: str) -> None:
         """A dial has found no process of the node."""
@@ -354,7 +358,7 @@ class Driver:
         self.ended = True
         self.leader_changed.set()
         self.membership_changed.set()
-        self.snapshot_ended.set()
+        self.snapshots.close()
         self.connection_lost.set()
 
     def _turn(self, *, on_arrival: bool = False) -> None:
@@ -366,8 +370,8 @@ class Driver:
         if not self._take_input() and on_arrival and not self._commit_awaited():
             return
         self._shared_deadline = 0.0
-        if self._received and not self.outdated:
-            self._take_received_snapshots()
+        if self.snapshots.inbox and not self.outdated:
+            self.snapshots.step_received()
         if self._gone:  # after its last frames
             node.report_gone(self._gone)
             self._gone = NO_NODE
@@ -376,7 +380,7 @@ class Driver:
             self._ticks_due = 0
             self._tick()
         self._check_leader()
-        if raft.role is Role.LEADER and not self.dozing:
+        if raft.role is Role.LEADER and not self.quiescence.skips_sweep:
             self.settings_keeper.propose_due(self.ticks)
         self._proposer.hand_over()
         if (commit_untold and not on_arrival) or self._commit_awaited():
@@ -386,10 +390,10 @@ class Driver:
         self._handle_ready()
         self._check_leader()
         self._apply()
-        if ticked or self.snapshot_wanted:
-            self._begin_snapshot()
-        if self.rest.scope is not None and not self.calm:
-            self.rest.scope.cancel()
+        if ticked or self.snapshots.requested:
+            self.snapshots.start_if_due()
+        if self.quiescence.sleep_scope is not None and not self.idle:
+            self.quiescence.sleep_scope.cancel()
 
     def _commit_awaited(self) -> bool:
         """Whether callers on followers wait for a commit index that was not sent. They propose nothing more before."""
@@ -436,7 +440,7 @@ class Driver:
             elif isinstance(content, LeaseQuestions | LeaseAnswers):
                 self.lease_messages.take(sender, content)
             elif isinstance(content, Moved):
-                self._moved(content)
+                self._hooks.moved(content)
             elif isinstance(content, Load):
                 self.placement.take(sender, content, can_lead=not (self.persister.full or self.persister.lost))
             elif isinstance(content, Digest):
@@ -452,16 +456,16 @@ class Driver:
             if not self.accepts(message):
                 return
             self.founding = isinstance(message, RequestVote) and message.pre_vote
-        if self.rest.scope is not None and message.sender == self.node.raft.leader:
-            self.rest.heard()
+        if self.quiescence.sleep_scope is not None and message.sender == self.node.raft.leader:
+            self.quiescence.on_leader_message()
         if (evidence := self._setback_check.inspect(message)) is None:
             self.node.step(message)
         else:
-            self._set_back(message, evidence)
+            self._hooks.set_back(message, evidence)
 
     def successor(self, among: Collection[str] | None = None) -> str:
         """The best voter to transfer leadership to; NO_NODE if none is connected, or if this peer does not lead."""
-        statistics = self._transport.statistics()
+        statistics = self.transport.statistics()
         voters = self.node.raft.membership.voters
         allowed = voters if among is None else among
         return self.node.successor(
@@ -479,30 +483,22 @@ class Driver:
         if self.founding:
             self.node.raft.leader_silence += 1  # with lease_reads, it grants no vote for an election timeout
         elif not self.outdated:
-            self.node.tick(quiet=self.dozing)
+            self.node.tick(quiet=self.quiescence.skips_sweep)
         now, election_ticks = trio.current_time(), self.settings.election_ticks
         leads = self.node.raft.role is Role.LEADER
         if leads:
             self.lease_messages.lease_server.tick(now, may_end=self.applier.term == self.node.raft.term)
-            if self.ticks % (election_ticks // 2) == 0 and not self.taker.busy:
+            if self.ticks % (election_ticks // 2) == 0 and not self.snapshots.taker.busy:
                 self.placement.look(self.successor)
-        if self._stirred_index != self.applier.index:
-            self._stirred_ticks, self._stirred_index = self.ticks, self.applier.index
-        self.dozing = leads and self.ticks % (3 * election_ticks) != 0 and self.calm and self._hears_all()
-        if not self.dozing:
+        self.quiescence.on_tick(self.ticks, self.applier.index, self.voter_manager.heard)
+        if not self.quiescence.skips_sweep:
             self._sweep(now)
-
-    def _hears_all(self) -> bool:
-        heard, others = self.voter_manager.heard, len(self.node.raft.tracker.progress) - 1
-        return (
-            len(heard) >= others and self.ticks - min(heard.values(), default=self.ticks) < self.settings.election_ticks
-        )
 
     def _sweep(self, now: float) -> None:
         """Look at everything that has a time limit."""
-        self._callers.expire(now, self.why)
+        self._callers.expire(now, self._hooks.why_unavailable)
         if self.persister.lost:
-            self.proposals.fail_all(self._lost, self.persister.lost)
+            self._callers.fail_proposals(self.persister.lost)
         election_ticks = self.settings.election_ticks
         self.proposals.retry_overdue(self.ticks - 2 * election_ticks)
         self.barriers.give_up_rounds(self.ticks - max(2, election_ticks // 2))
@@ -519,7 +515,7 @@ class Driver:
         if self.ticks % election_ticks == 0:
             self.node.save_commit()  # otherwise an idle peer could lose its newest commit index in a crash
         if self.replica.trim(TRIMMED_PER_TICK):
-            self._stirred_ticks = self.ticks
+            self.quiescence.record_activity(self.ticks)
 
     def _disk_outpaced(self) -> bool:
         """Whether the successor has more of the log on disk than this leader.
@@ -541,7 +537,8 @@ class Driver:
             self._log.info(event, term=raft.term)
         elif raft.leader not in (NO_NODE, self.node_id):
             self._log.info("leader changed", leader=raft.leader, term=raft.term)
-        self._role, self._stirred_ticks = raft.role, self.ticks
+        self._role = raft.role
+        self.quiescence.record_activity(self.ticks)
         if raft.leader != NO_NODE:
             self.leader_found_at = trio.current_time()
             if raft.term != self._led_term:
@@ -613,7 +610,7 @@ class Driver:
             self._image.apply(write)
             outgoing = self.node.persisted(write)
             if write.snapshot is not None:
-                self._finish_install(write.snapshot)
+                self.snapshots.finish_install(write.snapshot, self._snapshot_installed)
                 installed = True
             for message in outgoing:
                 self._send(message)
@@ -623,7 +620,7 @@ class Driver:
         if self._observer is not None:
             self._observer.sending(message)
         if isinstance(message, InstallSnapshot):
-            self._send_snapshot(message.to, message.term, message.snapshot.index)
+            self._hooks.send_snapshot(message.to, message.term, message.snapshot.index)
         elif not self._sender.send(message.to, encode_message(message)) and isinstance(message, AppendEntries):
             self.node.report_unreachable(message.to)
 
@@ -639,8 +636,7 @@ class Driver:
             if self.proposals.crowded:
                 self.proposals.crowded = False
                 self._proposer.hold()
-            self._log_bytes += sum(entry.size for entry in done)
-            self._log_entries += len(done)
+            self.snapshots.count_applied(done)
             for listener in self.listeners:
                 listener()
             if self.applier.behind or self.node.has_ready():
@@ -665,7 +661,7 @@ class Driver:
         heard = self.voter_manager.heard
         for node_id in heard.keys() - membership.ids:
             del heard[node_id]
-        self._membership_applied(membership)
+        self._hooks.membership_applied(membership)
         self._tell_membership_changed()
 
     def _tell_membership_changed(self) -> None:
@@ -677,187 +673,13 @@ class Driver:
     def _state_bytes(self) -> int:
         return max(self.replica.keyspace.state_bytes, self._storage.snapshot_bytes)
 
-    def _begin_snapshot(self) -> None:
-        if not self.applier.at_boundary or self.taker.busy or self._installing is not None:
-            return
-        if self.snapshot_wanted or self.node.snapshot_wanted or self.taker.due(self._log_bytes, self._log_entries):
-            self.snapshot_wanted = False
-            self._log_bytes = self._log_entries = 0
-            metadata = SnapshotMetadata(self.applier.index, self.applier.term, self.admission.membership)
-            self.taker.begin(metadata, self.replica.snapshot(empty_chunks=True))
-
-    async def take_snapshot(self, index: int) -> None:
-        """Return when there is a durable snapshot at ``index`` or later. Cancelling does not stop the snapshot.
-
-        Raises StorageError if the disk is full, ClusterClosedError if the driver has ended.
-        """
-        while self._image.snapshot().index < index:
-            if self.ended:
-                raise ClusterClosedError(f"{self.node_id} was closed before the snapshot was taken")
-            self.snapshot_wanted = True
-            self.wake()
-            await self.snapshot_ended.wait()
-            if self.taker.failure is not None:
-                raise self.taker.failure
-
     def restored(self) -> None:
         """The replica was rebuilt from the newest snapshot: complete this peer's commands that it contains."""
         self.proposals.find_in(self.replica.sessions)
         for listener in self.listeners:
             listener()
 
-    def _snapshot_taken(self, metadata: SnapshotMetadata) -> None:
-        if metadata.index <= self._image.snapshot().index:
-            return  # a newer one was received meanwhile
-        self._image.record_snapshot(metadata)
-        index = self._needed_by_followers(compactable_index(self._image, self.settings))
-        if index >= self._image.first_index():
-            self._image.compact(index)
-            self.persister.release(index)
-
-    def _needed_by_followers(self, index: int) -> int:
-        """The last index that may be compacted, at most ``index``, so that connected followers find the next entries.
-
-        A follower that receives a snapshot needs the entries that follow it. ``settings.catch_up_log_bytes`` limits how
-        much is kept.
-        """
-        raft = self.node.raft
-        if raft.role is not Role.LEADER:
-            return index
-        lately = self.ticks - self.settings.election_ticks
-        needed = [
-            max(progress.match, progress.pending_snapshot)
-            for node_id, progress in raft.tracker.progress.items()
-            if node_id != self.node_id and self.voter_manager.heard.get(node_id, 0) >= lately
-        ]
-        return keepable_index(self._image, min(needed, default=index), index, self.settings)
-
-    def _tell_snapshot_ended(self) -> None:
-        ended, self.snapshot_ended = self.snapshot_ended, trio.Event()
-        ended.set()
-
-    def _take_received_snapshots(self) -> None:
-        received, self._received = self._received, []
-        for snapshot in received:
-            metadata = snapshot.metadata
-            self.node.step(
-                InstallSnapshot(to=self.node_id, sender=snapshot.sender, term=snapshot.term, snapshot=metadata)
-            )
-            if self.node.raft.log.unstable.snapshot == metadata and self._installing is None:
-                self._installing = snapshot
-            else:
-                snapshot.done.set()  # the log has these entries by now
-
-    def _finish_install(self, metadata: SnapshotMetadata) -> None:
-        installing, self._installing = self._installing, None
-        if installing is None or installing.restorer is None or installing.metadata != metadata:
-            raise InternalError(f"the log has a snapshot at entry {metadata.index}, but its state was not received")
-        installing.restorer.finish()
-        self.applier.installed(metadata.index, metadata.term)
-        self.admission.applied_index = metadata.index
-        self.node.installed(metadata.index)
+    def _snapshot_installed(self, metadata: SnapshotMetadata) -> None:
         self._set_membership(metadata.membership)
-        self._log_bytes = self._log_entries = 0
-        self.proposals.find_in(self.replica.sessions)
         self.persister.release(metadata.index)
-        for listener in self.listeners:
-            listener()
-        self._tell_snapshot_ended()
-        installing.done.set()
-        self._log.info("snapshot installed", index=metadata.index, sender=installing.sender)
-
-    # -- errors, and their reasons -------------------------------------------------------------------------------------
-
-    def _lost(self) -> Exception:
-        return UnavailableError(f"not applied: {self.persister.lost}; nothing was changed")
-
-    def disk_room(self) -> tuple[int | None, int]:
-        """The free bytes on the disk (None: unknown), and the bytes that the log and the next snapshot need."""
-        return self._storage.free_bytes(), 2 * self.settings.wal_segment_bytes + self.taker.last_bytes
-
-    def why(self) -> str:
-        """Why operations do not complete, as far as this peer knows."""
-        causes = filter(None, (self._obstacle(), recent_stall(self.settings.request_timeout_s)))
-        leader = self.node.raft.leader
-        return "; ".join(causes) or (
-            f"{leader} leads and every voter is connected: the cluster is slower than the load, or a link passes"
-            f" heartbeats but no large frames, which cluster.doctor() on {leader} would report"
-        )
-
-    def _obstacle(self) -> str:
-        missing = self.missing()
-        raft = self.node.raft
-        voters = self.admission.membership.voters
-        absent = f"{len(missing)} of {len(voters)} voters cannot be reached from {self.node_id}: {', '.join(missing)}"
-        if self.persister.lost:
-            return self.persister.lost
-        if self.persister.full:
-            return f"the disk of {self.node_id} is full"
-        if self.disk_waits_ticks >= self.settings.election_ticks:
-            return f"the disk of {self.node_id} hangs"
-        if raft.leader == NO_NODE and missing:
-            return f"no leader; {absent}"
-        if raft.leader == NO_NODE:
-            why = "waiting for the backup location" if lacks_log(raft) else "an election is under way"
-            return f"no leader yet: {why}"
-        if missing:
-            return f"{raft.leader} leads, as far as {self.node_id} knows; {absent}"
-        if raft.leader != self.node_id and raft.leader_silence >= self.settings.election_ticks:
-            return f"{raft.leader} leads and is connected, but sends nothing: its process may be stalled"
-        return ""
-
-    def missing(self) -> list[str]:
-        """The voters without a connection to this peer, and those that should have sent messages but have not.
-
-        Without a leader, all voters answer requests for votes, at least every two election timeouts. A leader receives
-        answers to its heartbeats. A follower receives messages from its leader only, so there the connection decides.
-        """
-        statistics = self._transport.statistics()
-        following = self.node.raft.leader not in (NO_NODE, self.node_id)
-        silent_before = self.ticks - 2 * self.settings.election_ticks
-        absent = []
-        for node_id in sorted(self.admission.membership.voters - {self.node_id}):
-            connected = node_id in statistics and bool(statistics[node_id]["connected"])
-            silent = not following and self.voter_manager.heard.get(node_id, 0) < silent_before
-            if silent or not connected:
-                absent.append(node_id)
-        return absent
-
-
-class Wakeup:
-    """Wakes the one task that waits for it, as an event that can be used again."""
-
-    __slots__ = ("_is_set", "_task")
-
-    def __init__(self) -> None:
-        self._is_set = False
-        self._task: trio.lowlevel.Task | None = None
-
-    @property
-    def awaited(self) -> bool:
-        """Whether the task waits: it is neither scheduled nor cancelled."""
-        return self._task is not None
-
-    def set(self) -> None:
-        """Wake the task, or let its next ``wait`` return at once."""
-        self._is_set = True
-        if (task := self._task) is not None:
-            self._task = None
-            trio.lowlevel.reschedule(task)
-
-    def clear(self) -> None:
-        """Forget the calls of ``set``."""
-        self._is_set = False
-
-    async def wait(self) -> None:
-        """Return when ``set`` was called after the last ``clear``."""
-        if self._is_set:
-            await trio.lowlevel.checkpoint()
-            return
-        self._task = trio.lowlevel.current_task()
-
-        def abort(_: object) -> trio.lowlevel.Abort:
-            self._task = None
-            return trio.lowlevel.Abort.SUCCEEDED
-
-        await trio.lowlevel.wait_task_rescheduled(abort)
+        self.restored()

@@ -21,6 +21,7 @@ from replikv.peer.membership.announcements import backup_failures
 from replikv.peer.membership.readiness import why_unready
 from replikv.peer.monitoring.metrics import Metrics, metrics_of
 from replikv.peer.monitoring.status import Status, status_of
+from replikv.peer.monitoring.unavailability import unreachable_voters, why_unavailable
 from replikv.peer.network.sizes import ALWAYS_TAKEN_BYTES
 from replikv.peer.requests.outcomes import Outcome, outcome_of
 from replikv.peer.requests.proposals import Proposal
@@ -100,7 +101,9 @@ class Peer(PeerLifetime):
             self.check_open()
             if trio.current_time() >= deadline:
                 without = self._driver.settings_keeper.blocking_members()
-                why = "; ".join(f"{node_id} {reason}" for node_id, reason in without.items()) or self._driver.why()
+                why = "; ".join(f"{node_id} {reason}" for node_id, reason in without.items()) or why_unavailable(
+                    self._driver
+                )
                 raise UnavailableError(
                     f"not applied within {self.settings.request_timeout_s} s: {rule}, and {why}; nothing was changed,"
                     " so it is safe to try again"
@@ -180,7 +183,7 @@ class Peer(PeerLifetime):
         while True:
             with contextlib.suppress(UnavailableError):
                 await self.barrier()
-                reason = self._why_unready(self._driver.missing())
+                reason = self._why_unready(unreachable_voters(self._driver))
                 if not reason:
                     if logged:
                         self._log.warning("ready")
@@ -209,7 +212,7 @@ class Peer(PeerLifetime):
         successor = to or driver.successor()
         if node.raft.leader != successor:
             if not successor or not node.transfer_leadership(successor):
-                raise UnavailableError(f"leadership was not handed over: {driver.why()}")
+                raise UnavailableError(f"leadership was not handed over: {why_unavailable(driver)}")
             driver.wake()
             # The leader gives up after one election timeout; this peer knows the new leader after two.
             with trio.move_on_after(2 * self.settings.election_timeout_s):
@@ -217,7 +220,7 @@ class Peer(PeerLifetime):
                     await driver.leader_changed.wait()
                     self.check_open()
             if node.raft.leader != successor:
-                raise UnavailableError(f"{successor} did not take leadership over in time: {driver.why()}")
+                raise UnavailableError(f"{successor} did not take leadership over in time: {why_unavailable(driver)}")
         driver.placement.keep(successor)
         await trio.lowlevel.checkpoint()
 
@@ -228,9 +231,9 @@ class Peer(PeerLifetime):
         """
         self._check_caller()
         driver = self._driver
-        driver.snapshot_wanted = True
+        driver.snapshots.requested = True
         driver.wake()
-        await driver.take_snapshot(driver.applier.index)
+        await driver.snapshots.take(driver.applier.index)
         await trio.lowlevel.checkpoint()
 
     def status(self) -> Status:

@@ -1,60 +1,103 @@
-"""A follower at rest has no timer of its own: only the heartbeats of its leader wake it.
+"""Keeps an idle peer cheap by skipping the periodic work that would find nothing to do.
 
-Its ticks would do nothing but count the silence of the leader. So they are left out, and those since the last heartbeat
-are made up for when the rest ends. It ends when there is work, and when a heartbeat is late: before an election timeout
-has passed, so no failure is found later.
+A quiescent leader still ticks, but skips most of its sweeps for expired deadlines.
+
+A quiescent follower stops its timer, and wakes only for the leader's heartbeats. Its ticks would do nothing except
+count the time since the last heartbeat, so it replays them when it resumes. It resumes as soon as there is work or a
+heartbeat is late. That is before an election timeout has passed, so quiescing never delays failure detection.
 """
 
 from __future__ import annotations
 
 import math
+from collections.abc import Callable, Mapping
 from typing import Final
 
 import trio
 
+from replikv.raft.core import Raft
+from replikv.raft.entries import NO_NODE
 from replikv.raft.replication import resting_learner_ticks, resting_voter_ticks
+from replikv.raft.roles import Role
 from replikv.settings import Settings
 
-__all__ = ["Rest"]
+__all__ = ["Quiescence"]
 
 SLACK_TICKS: Final = 2
-"""How late a heartbeat may be."""
+"""How late a heartbeat may be before a quiescent follower resumes ticking."""
 
-REST_TIMEOUTS: Final = 3
-"""Election timeouts after which there is a tick in any case, for what no event announces, such as a jump of a clock."""
+QUIESCENT_TIMEOUTS_MAX: Final = 3
+"""A full tick runs after this many election timeouts regardless, to catch silent changes such as a clock jump."""
 
 
-class Rest:
-    """The rests of one driver."""
+class Quiescence:
+    """Tracks whether a driver is idle. ``has_work`` reports pending requests, writes and snapshots."""
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, raft: Raft, settings: Settings, has_work: Callable[[], bool]) -> None:
+        self._raft = raft
         self._settings = settings
-        self.scope: trio.CancelScope | None = None
-        """Cancelled to end the present rest; None without one."""
-        self.heard_at = -math.inf
-        """When the last rest began, or the leader last sent a message during it."""
-        self._ends_at = self._patience_s = 0.0
+        self._has_work = has_work
+        self.skips_sweep = False
+        """Whether this peer is a quiescent leader, whose last tick skipped the sweep."""
+        self.sleep_scope: trio.CancelScope | None = None
+        """Set while this peer is a quiescent follower. Cancelling it resumes ticking."""
+        self.last_heartbeat_at = -math.inf
+        """When the follower last quiesced, or last received a message from the leader while quiescent."""
+        # The tick of the last event that later ticks may have to act on, and the applied index at that time.
+        self._active_tick = 0
+        self._active_index = 0
+        self._wake_at = self._heartbeat_timeout_s = 0.0
 
-    def heard(self) -> None:
-        """The leader has sent a message during a rest."""
-        assert self.scope is not None
-        self.heard_at = now = trio.current_time()
-        self.scope.deadline = now if now >= self._ends_at else now + self._patience_s
+    def record_activity(self, tick: int, applied_index: int | None = None) -> None:
+        """Restart the idle period."""
+        self._active_tick = tick
+        if applied_index is not None:
+            self._active_index = applied_index
 
-    async def wait(self, *, votes: bool, silent_ticks: int) -> tuple[int, float]:
-        """Rest, just after a tick. Returns the number of ticks to make up for, and the time of the next one."""
-        settings, tick_s = self._settings, self._settings.heartbeat_interval_s
-        patience = (resting_voter_ticks if votes else resting_learner_ticks)(settings.election_ticks) + SLACK_TICKS
-        self.heard_at = now = trio.current_time()
-        if not silent_ticks < patience < settings.election_ticks:
+    def is_idle(self, tick: int) -> bool:
+        """Whether there is a leader, no pending work, and no activity for longer than any tick-driven timeout."""
+        return (
+            self._active_index == self._raft.log.last_index()
+            and tick - self._active_tick > 2 * self._settings.election_ticks
+            and self._raft.leader != NO_NODE
+            and not self._has_work()
+        )
+
+    def on_tick(self, tick: int, applied_index: int, contacts: Mapping[str, int]) -> None:
+        """Update :attr:`skips_sweep`. ``contacts`` maps each member to the tick of its last message."""
+        if self._active_index != applied_index:
+            self.record_activity(tick, applied_index)
+        election_ticks = self._settings.election_ticks
+        self.skips_sweep = (
+            self._raft.role is Role.LEADER
+            and tick % (QUIESCENT_TIMEOUTS_MAX * election_ticks) != 0
+            and self.is_idle(tick)
+            and len(contacts) >= len(self._raft.tracker.progress) - 1
+            and tick - min(contacts.values(), default=tick) < election_ticks
+        )
+
+    def on_leader_message(self) -> None:
+        """Extend a quiescent follower's sleep until the next heartbeat is due."""
+        assert self.sleep_scope is not None
+        self.last_heartbeat_at = now = trio.current_time()
+        self.sleep_scope.deadline = now if now >= self._wake_at else now + self._heartbeat_timeout_s
+
+    async def sleep(self) -> tuple[int, float]:
+        """Quiesce a follower right after a tick. Returns the number of ticks to replay and the time of the next one."""
+        raft, settings, tick_s = self._raft, self._settings, self._settings.heartbeat_interval_s
+        interval = resting_voter_ticks if raft.membership.is_voter(raft.id) else resting_learner_ticks
+        timeout_ticks, elapsed_ticks = interval(settings.election_ticks) + SLACK_TICKS, raft.leader_silence + 1
+        self.last_heartbeat_at = now = trio.current_time()
+        if not elapsed_ticks < timeout_ticks < settings.election_ticks:
             return 0, now + tick_s
-        self._patience_s, self._ends_at = patience * tick_s, now + REST_TIMEOUTS * settings.election_timeout_s
+        self._heartbeat_timeout_s = timeout_ticks * tick_s
+        self._wake_at = now + QUIESCENT_TIMEOUTS_MAX * settings.election_timeout_s
         try:
-            with trio.CancelScope(deadline=now + (patience - silent_ticks) * tick_s) as self.scope:
+            with trio.CancelScope(deadline=now + (timeout_ticks - elapsed_ticks) * tick_s) as self.sleep_scope:
                 await trio.sleep_forever()
         finally:
-            self.scope = None
-        ticks = math.floor((trio.current_time() - self.heard_at) / tick_s)
-        if ticks > patience:  # the process could not run: as in Driver.tick, that time does not count
-            return 0, self.heard_at + (patience - SLACK_TICKS) * tick_s
-        return ticks, self.heard_at + (ticks + 1) * tick_s
+            self.sleep_scope = None
+        ticks = math.floor((trio.current_time() - self.last_heartbeat_at) / tick_s)
+        if ticks > timeout_ticks:  # the process was paused; as in Driver.tick, that time does not count
+            return 0, self.last_heartbeat_at + (timeout_ticks - SLACK_TICKS) * tick_s
+        return ticks, self.last_heartbeat_at + (ticks + 1) * tick_s

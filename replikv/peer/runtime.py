@@ -19,12 +19,13 @@ from replikv.errors import AuthenticationError
 from replikv.machine.replica import Replica
 from replikv.peer.bootstrap.decisions import Decisions, Start
 from replikv.peer.bootstrap.static import Founding
-from replikv.peer.driver import Driver
+from replikv.peer.driver import Driver, DriverHooks
 from replikv.peer.membership.addresses import AddressBook
 from replikv.peer.membership.admission import REJOINS, Admission
 from replikv.peer.membership.changes import MembershipChanges
 from replikv.peer.monitoring.doctor import RECENT_S
 from replikv.peer.monitoring.restore_progress import Restoring
+from replikv.peer.monitoring.unavailability import why_unavailable
 from replikv.peer.network.sizes import entry_bytes_max
 from replikv.peer.requests.pending import Callers
 from replikv.peer.snapshots.receiving import SnapshotReceiver
@@ -102,27 +103,24 @@ class Runtime:
                 self.admission.note(entry)
         self.address_book = AddressBook(self.identity, self.admission, transport, settings)
         self._nursery: trio.Nursery | None = None
-        self.driver = Driver(
-            node_id=self.identity.node_id,
-            settings=settings,
-            node=system.node(core_config(self.identity.node_id, settings, snapshot.index), image, randomness),
-            storage=storage,
-            transport=transport,
-            replica=replica,
-            admission=self.admission,
+        self.driver: Driver = Driver(
+            system.node(core_config(self.identity.node_id, settings, snapshot.index), image, randomness),
+            storage,
+            transport,
+            replica,
+            self.admission,
+            settings,
             callers=callers,
             listeners=listeners,
-            send_snapshot=self._send_snapshot,
-            membership_applied=self._membership_applied,
-            moved=self.address_book.moved,
-            set_back=self._set_back,
+            hooks=DriverHooks(
+                send_snapshot=self._send_snapshot,
+                membership_applied=self._membership_applied,
+                moved=self.address_book.moved,
+                set_back=self._set_back,
+                why_unavailable=lambda: why_unavailable(self.driver),
+            ),
+            factories=system,
             randomness=randomness,
-            make_persister=system.persister,
-            make_applier=system.applier,
-            make_taker=system.taker,
-            clock=system.clock(settings.heartbeat_interval_s),
-            cpu_s=system.cpu_s,
-            make_observer=system.observer,
         )
         self.sender = SnapshotSender(
             storage, transport, settings, self._snapshot_sent, self.driver.sizes.frame_bytes_of
@@ -140,7 +138,8 @@ class Runtime:
         # Whether this peer holds the first election of a new cluster.
         self._campaigns_first = False
         self.decisions: Decisions = Decisions(self, start, transport, randomness)
-        self.receiver = SnapshotReceiver(storage, replica, settings, self.driver.snapshot_lock, self.driver.install)
+        snapshots = self.driver.snapshots
+        self.receiver = SnapshotReceiver(storage, replica, settings, snapshots.write_lock, snapshots.install)
         self.membership_changes = MembershipChanges(self.identity, self.driver, transport, settings)
         self._log = get_logger("peer", node=self.identity.node_id)
 
@@ -185,7 +184,7 @@ class Runtime:
             try:
                 await nursery.start(driver.persister.run)
                 nursery.start_soon(driver.run)
-                nursery.start_soon(driver.taker.run)
+                nursery.start_soon(driver.snapshots.taker.run)
                 nursery.start_soon(self.receiver.run)
                 nursery.start_soon(self._tick)
                 nursery.start_soon(self._end_when_removed)
@@ -310,15 +309,14 @@ class Runtime:
         while True:
             self.tick_due = trio.current_time() + settings.heartbeat_interval_s
             # With lease_reads, the count of ticks is a promise to the leader.
-            if raft.role is Role.FOLLOWER and driver.calm and not settings.lease_reads:
+            if raft.role is Role.FOLLOWER and driver.idle and not settings.lease_reads:
                 self.tick_due = math.inf
-                votes = raft.membership.is_voter(raft.id)
-                ticks, self.tick_due = await driver.rest.wait(votes=votes, silent_ticks=raft.leader_silence + 1)
-                driver.make_up(ticks)
+                ticks, self.tick_due = await driver.quiescence.sleep()
+                driver.replay_ticks(ticks)
             await trio.sleep_until(self.tick_due)
             driver.tick()
             self.decisions.tick()
-            if not driver.dozing or trio.current_time() > self.tick_due + settings.heartbeat_interval_s:
+            if not driver.quiescence.skips_sweep or trio.current_time() > self.tick_due + settings.heartbeat_interval_s:
                 self._look_around()
 
     def _look_around(self) -> None:
@@ -386,7 +384,7 @@ class Runtime:
         """Send a new member a snapshot at ``index`` or later; takes one if necessary. Raises trio's resource errors."""
         driver = self.driver
         await driver.barriers.wait_applied(index, driver.deadline())
-        await driver.take_snapshot(index)
+        await driver.snapshots.take(index)
         await self.sender.send_over(channel, driver.node.raft.term, index, node_id)
 
 

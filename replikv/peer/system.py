@@ -11,17 +11,11 @@ from typing import Final
 
 from replikv.machine.base import StateMachine
 from replikv.machine.replica import Replica
-from replikv.peer.applier import Applier
-from replikv.peer.driver import Driver
-from replikv.peer.observer import Observer
-from replikv.peer.persister import Persister
-from replikv.peer.placement import processor_time_s
-from replikv.peer.requests.lease_clock import LeaseClock
-from replikv.peer.snapshots.taking import SnapshotTaker
+from replikv.peer.driver import DriverFactories
 from replikv.raft.core import Config
 from replikv.raft.node import RawNode
 from replikv.raft.stable import MemoryStorage
-from replikv.storage.base import Storage, random_id
+from replikv.storage.base import random_id
 from replikv.storage.disk import DiskStorage
 from replikv.storage.filesystem import FileSystem, OsFileSystem
 from replikv.storage.lease_notes import LeaseNotes
@@ -30,25 +24,18 @@ __all__ = ["SYSTEM", "System"]
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class System:
+class System(DriverFactories):
     """Each field makes one part, from the arguments of its default."""
 
     random: Callable[[], Random] = Random
     """For timeouts and nonces, not for secrets."""
     new_id: Callable[[], str] = random_id
-    disk: Callable[..., DiskStorage] | None = None
-    """None: a directory of the operating system."""
+    disk: Callable[..., DiskStorage] = DiskStorage
     filesystem: Callable[[], FileSystem] = OsFileSystem
     """For the locks of workers."""
     lease_notes: Callable[[Path, str], LeaseNotes] = LeaseNotes
     replica: Callable[[StateMachine | None], Replica] = Replica
     node: Callable[[Config, MemoryStorage, Random], RawNode] = RawNode
-    persister: Callable[..., Persister] = Persister
-    applier: Callable[..., Applier] = Applier
-    taker: Callable[..., SnapshotTaker] = SnapshotTaker
-    clock: Callable[[float], LeaseClock] = LeaseClock
-    cpu_s: Callable[[], float] = processor_time_s
-    observer: Callable[[Driver, Storage], Observer] | None = None
 
 
 SYSTEM: Final = contextvars.ContextVar("the system of replikv's peers", default=System())  # noqa: B039  # frozen

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 import trio
+from support.disks import use_disk
 
 from replikv import Cluster, MemoryNetwork, MemoryTransport, Settings
 from replikv.peer import persister
@@ -59,10 +60,10 @@ class FileOnDisk(OsFile):
         super().fdatasync()
 
 
-async def test_a_leader_without_room_hands_over(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+async def test_a_leader_without_room_hands_over(tmp_path: Path) -> None:
     """Puts of others succeed. Its own wait until there is room, and its doctor gives the reason."""
     disks = Disks()
-    monkeypatch.setattr("replikv.cluster.startup.DiskStorage", functools.partial(DiskStorage, filesystem=disks))
+    use_disk(functools.partial(DiskStorage, filesystem=disks))
     network = MemoryNetwork()
     async with trio.open_nursery() as nursery:
         clusters = {}
@@ -99,7 +100,7 @@ async def test_a_leader_without_room_hands_over(monkeypatch: pytest.MonkeyPatch,
 async def test_a_leader_whose_disk_hangs_hands_over(monkeypatch, tmp_path):
     """Leases of healthy peers are renewed, puts continue, and the doctors report the disk, also that of a follower."""
     disks = Disks()
-    monkeypatch.setattr("replikv.cluster.startup.DiskStorage", functools.partial(DiskStorage, filesystem=disks))
+    use_disk(functools.partial(DiskStorage, filesystem=disks))
     network = MemoryNetwork()
     async with trio.open_nursery() as nursery:
         clusters = {

@@ -13,6 +13,7 @@ import pytest
 import trio
 import trio.testing
 from support.clusters import HEALED_S, id_of, peer_of, running
+from support.disks import use_disk
 from support.faults import disturb
 from support.tiers import slow
 
@@ -352,13 +353,11 @@ class HangingFile(OsFile):
         super().fdatasync()
 
 
-async def test_slow_disks_expire_no_lease(
-    mock_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+async def test_slow_disks_expire_no_lease(mock_clock: trio.testing.MockClock, tmp_path: Path) -> None:
     """No disk can write for three times the time to live. Leases stay, because renewals write nothing."""
     mock_clock.rate = 1.0  # the clock must not jump while threads work
     disk = HangingDisk()
-    monkeypatch.setattr("replikv.cluster.startup.DiskStorage", functools.partial(DiskStorage, filesystem=disk))
+    use_disk(functools.partial(DiskStorage, filesystem=disk))
     network = MemoryNetwork()
     members = {"a": "memory-a", "b": "memory-b", "c": "memory-c"}
     settings = Settings(heartbeat_interval_s=0.05, election_timeout_s=0.5)

@@ -16,6 +16,7 @@ import pytest
 import trio
 import trio.testing
 from support.clusters import addresses, id_of, peer_of, running
+from support.disks import use_disk, using_disk
 from support.faults import FailingDisk
 from support.steps import CancelAtStep
 
@@ -310,11 +311,11 @@ async def test_a_cancelled_body_can_use_the_cluster_to_clean_up(tmp_path: Path, 
 
 
 @pytest.fixture
-def disk(monkeypatch: pytest.MonkeyPatch) -> FailingDisk:
+def disk() -> Iterator[FailingDisk]:
     """The disk for every data directory that is opened from now on."""
     disk = FailingDisk()
-    monkeypatch.setattr("replikv.cluster.startup.DiskStorage", functools.partial(DiskStorage, filesystem=disk))
-    return disk
+    with using_disk(functools.partial(DiskStorage, filesystem=disk)):
+        yield disk
 
 
 class Alarm(logging.Handler):
@@ -339,7 +340,7 @@ async def test_a_start_on_a_hanging_disk_logs_a_warning(tmp_path: Path, monkeypa
         return DiskStorage(*args, **options)
 
     monkeypatch.setattr("replikv.cluster.startup.OPENING_PATIENCE_S", 0.0)
-    monkeypatch.setattr("replikv.cluster.startup.DiskStorage", hang)
+    use_disk(hang)
     logger = logging.getLogger("replikv.startup")
     logger.addHandler(alarm)
     try:

@@ -11,6 +11,7 @@ import pytest
 import structlog
 import trio
 from support.clusters import addresses, peer_of, running
+from support.disks import use_disk
 from support.steps import CancelAtStep
 
 from replikv import Change, Cluster, MemoryNetwork, MemoryTransport, Settings, StateMachine
@@ -170,10 +171,10 @@ class FileOnFullDisk(OsFile):
         super().pwrite(data, offset)
 
 
-async def test_a_cluster_of_one_starts_without_room(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+async def test_a_cluster_of_one_starts_without_room(tmp_path: Path) -> None:
     """It can be read, but cannot lead. Puts succeed as soon as there is room."""
     disk = FullDisk()
-    monkeypatch.setattr("replikv.cluster.startup.DiskStorage", functools.partial(DiskStorage, filesystem=disk))
+    use_disk(functools.partial(DiskStorage, filesystem=disk))
     async with Cluster("a", data_dir=tmp_path) as cluster:
         await cluster.store.put("key", 1)
         peer_of(cluster)._alive.running = False  # as if it was killed: the commit index is not written

@@ -142,7 +142,7 @@ async def test_an_obsolete_snapshot_transfer_is_abandoned(autojump_clock: trio.a
         runtime = peer_of(follower)._alive
         metadata = SnapshotMetadata(5, runtime.storage.image.term(5), runtime.admission.membership)
         received = ReceivedSnapshot(id_of(leader), leader.status().term, metadata, None, trio.Event())
-        runtime.driver.install(received)
+        runtime.driver.snapshots.install(received)
         with trio.fail_after(1.0):
             await received.done.wait()
         assert 1 == follower.status().first_index
@@ -273,7 +273,7 @@ async def test_a_snapshot_can_be_requested_while_one_is_received(autojump_clock:
         peers.network.set_faults(delay_s=(0.01, 0.01))
         peers.network.heal()
         with trio.fail_after(20.0):
-            while not peer_of(behind)._driver.snapshot_lock.locked():  # noqa: ASYNC110  # nothing to wait on
+            while not peer_of(behind)._driver.snapshots.write_lock.locked():  # noqa: ASYNC110  # nothing to wait on
                 await trio.sleep(0.01)
             assert behind.status().applied_index < 20
             await behind.snapshot()

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 import trio
 from support.clusters import QuickDisk, call_at_once
+from support.disks import use_disk
 
 from replikv import (
     Cluster,
@@ -30,7 +31,7 @@ Start = Callable[..., Awaitable[Cluster]]
 @pytest.fixture
 def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, nursery: trio.Nursery) -> Start:
     """Starts a worker on a machine. A machine whose name is not in MEMBERS has a cluster of its own."""
-    monkeypatch.setattr("replikv.cluster.startup.DiskStorage", QuickDisk)
+    use_disk(QuickDisk)
     monkeypatch.setattr(trio.to_thread, "run_sync", call_at_once)
     network = MemoryNetwork()
 

@@ -172,7 +172,7 @@ def tables_of(cluster: Cluster) -> dict[str, int]:
         "listeners": len(peer._listeners),
         "changes being made": runtime.membership_changes._making.locked()
         + runtime.membership_changes._change_requested,
-        "snapshots being taken": driver.taker.busy + driver.snapshot_lock.locked(),
+        "snapshots being taken": driver.snapshots.taker.busy + driver.snapshots.write_lock.locked(),
         "members": len(cluster.status().members),
     }
 

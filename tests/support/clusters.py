@@ -18,6 +18,7 @@ from replikv.peer.peer import Peer
 from replikv.raft.membership import MemberRecord, Membership
 from replikv.storage.disk import DiskStorage
 from replikv.storage.filesystem import File, OsFile, OsFileSystem
+from support.disks import using_disk
 
 HEALED_S = 10.0
 """Within this time after the last fault every peer follows one leader, and has everything: ten election timeouts."""
@@ -212,7 +213,7 @@ async def running(
     async with trio.open_nursery() as nursery, contextlib.AsyncExitStack() as stack:
         if disks is not None:
             patch = stack.enter_context(pytest.MonkeyPatch.context())
-            patch.setattr("replikv.cluster.startup.DiskStorage", QuickDisk)
+            stack.enter_context(using_disk(QuickDisk))
             patch.setattr(trio.to_thread, "run_sync", call_at_once)
         changed = dataclasses.replace(settings or Settings(), **changes)  # type: ignore[arg-type]  # by name
         peers = Peers(node_ids, changed, network, nursery, disks)

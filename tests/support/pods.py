@@ -6,11 +6,11 @@ import contextlib
 import dataclasses
 import shutil
 
-import pytest
 import trio
 
 from replikv import Cluster, MemoryNetwork, MemoryTransport, Settings
 from support.clusters import QuickDisk
+from support.disks import using_disk
 
 QUICK = Settings(founding_timeout_s=2.0, control_socket="")
 """Quorum recovery starts after 8 s instead of 36 s. Virtual time costs processor time, too."""
@@ -152,8 +152,7 @@ async def until(condition, within_s=RECOVERY_S):
 @contextlib.asynccontextmanager
 async def deployment(directory, seed=0, **arguments):
     """Pods with these arguments of ``Cluster``. Needs ``autojump_clock``."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("replikv.cluster.startup.DiskStorage", QuickDisk)
+    with using_disk(QuickDisk):
         async with trio.open_nursery() as nursery:
             yield Pods(nursery, directory, seed, arguments)
             nursery.cancel_scope.cancel()

@@ -118,7 +118,7 @@ class Decisions:
         if self._led_at is None:
             return 0.0
         driver = self._runtime.driver
-        return trio.current_time() - max(self._led_at, driver.leader_found_at, driver.rest.heard_at)
+        return trio.current_time() - max(self._led_at, driver.leader_found_at, driver.quiescence.last_heartbeat_at)
 
     def _out_of_touch_s(self) -> float:
         """As :attr:`leaderless_s`, but counts a pause, after which a peer briefly believes in its old leader."""

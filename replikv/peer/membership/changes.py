@@ -53,6 +53,7 @@ from replikv.peer.membership.messages import (
     encode_answer,
     encode_request,
 )
+from replikv.peer.monitoring.unavailability import why_unavailable
 from replikv.peer.network.protocol import MalformedFrameError
 from replikv.process.logs import get_logger
 from replikv.raft import changer
@@ -127,7 +128,8 @@ class MembershipChanges:
         except UnavailableError as exc:
             raise OutcomeUnknownError(
                 f"the membership was changed, but {self._identity.node_id} has not applied entry {index} within"
-                f" {self._settings.request_timeout_s} s: {self._driver.why()}; it will when it is connected again",
+                f" {self._settings.request_timeout_s} s: {why_unavailable(self._driver)};"
+                " it will when it is connected again",
                 (0, 0),
             ) from exc
 
@@ -169,7 +171,7 @@ class MembershipChanges:
         if leader == self._identity.node_id or isinstance(request, CompareRequest):
             return await self._make(request, deadline)
         if leader == NO_NODE:
-            return Denied(Denial.ELSEWHERE, self._driver.why())
+            return Denied(Denial.ELSEWHERE, why_unavailable(self._driver))
         answer = Denied(Denial.ELSEWHERE, f"{leader} leads, but cannot be asked in time")
         with trio.move_on_at(deadline):
             try:
@@ -177,7 +179,7 @@ class MembershipChanges:
             except OSError as exc:
                 return Denied(Denial.ELSEWHERE, f"{leader} leads, but cannot be asked: {exc}")
             # From here on the leader may have proposed the change.
-            answer = Denied(Denial.UNKNOWN, f"{leader} was asked, and gave no answer; {self._driver.why()}")
+            answer = Denied(Denial.UNKNOWN, f"{leader} was asked, and gave no answer; {why_unavailable(self._driver)}")
             try:
                 await channel.send(encode_request(request))
                 return decode_answer(await channel.receive())
@@ -332,7 +334,7 @@ class MembershipChanges:
         raft = self._driver.node.raft
         if raft.role is Role.LEADER:
             return None
-        return Denied(Denial.ELSEWHERE, f"{self._identity.node_id} does not lead; {self._driver.why()}")
+        return Denied(Denial.ELSEWHERE, f"{self._identity.node_id} does not lead; {why_unavailable(self._driver)}")
 
     def _accepted(self) -> Accepted:
         # The first members have no entry in the log, and no snapshot can be taken before entry 1.
@@ -351,7 +353,7 @@ class MembershipChanges:
         index, term = answer
         with trio.move_on_at(deadline):
             return await self._wait_final(index, term)
-        return Denied(Denial.UNKNOWN, f"the change was not seen committed in time: {self._driver.why()}")
+        return Denied(Denial.UNKNOWN, f"the change was not seen committed in time: {why_unavailable(self._driver)}")
 
     async def _propose(
         self, request: ChangeRequest, deadline: float, join: JoinRequest | None

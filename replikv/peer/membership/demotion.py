@@ -138,7 +138,7 @@ async def reclaim_vote(runtime: Runtime) -> None:
             attributes = admission.membership.members[node_id].attributes
             if LEARNER in admission.hello().attributes or is_permanent_learner(attributes):
                 return
-            if LEARNER not in attributes and runtime.driver.calm:
+            if LEARNER not in attributes and runtime.driver.idle:
                 return
             if LEARNER in attributes and len(admission.membership.voters - {node_id}) < settings.voters_max:
                 request = ChangeRequest((MemberChange(ChangeKind.ADD_VOTER, node_id),))

@@ -165,7 +165,8 @@ class HealthTracker:
         raft, settings, now = driver.node.raft, runtime.settings, trio.current_time()
         membership = raft.tracker.membership
         own = runtime.identity.node_id
-        free, needed = driver.disk_room()
+        # The disk needs room for two log segments and the next snapshot.
+        free, needed = runtime.storage.free_bytes(), 2 * settings.wal_segment_bytes + driver.snapshots.taker.last_bytes
         self._stall.note(max(0.0, now - runtime.tick_due), now)  # the tick after a stall may come later
         self._note_recovery(now)
         return Observations(
@@ -214,7 +215,7 @@ class HealthTracker:
             disk_waits_s=driver.disk_waits_ticks * settings.heartbeat_interval_s,
             disk_free_bytes=free,
             disk_needed_bytes=needed,
-            snapshot_failure=str(driver.taker.failure or ""),
+            snapshot_failure=str(driver.snapshots.taker.failure or ""),
             receiving_failure=runtime.receiver.failure_at(raft.log.committed),
         )
 

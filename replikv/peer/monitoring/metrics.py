@@ -11,6 +11,7 @@ from types import MappingProxyType
 
 from replikv.peer.driver import Driver
 from replikv.peer.monitoring.histograms import Histogram
+from replikv.peer.monitoring.unavailability import unreachable_voters
 from replikv.raft.roles import Role
 from replikv.storage.base import Storage
 
@@ -106,7 +107,7 @@ def metrics_of(storage: Storage, driver: Driver, *, watches: int, failing_backup
         failing_backups=failing_backups,
         voters=len(membership.voters),
         learners=len(membership.learners),
-        unreachable_voters=len(driver.missing()),
+        unreachable_voters=len(unreachable_voters(driver)),
         lags=MappingProxyType(
             {
                 node_id: max(0, last_index - progress.match)

@@ -8,6 +8,7 @@ from types import MappingProxyType
 
 from replikv.peer.driver import Driver
 from replikv.peer.membership.admission import ZONE
+from replikv.peer.monitoring.unavailability import unreachable_voters
 from replikv.raft.roles import Role
 from replikv.storage.base import Identity
 
@@ -80,7 +81,7 @@ def status_of(identity: Identity, driver: Driver, *, leader_for_s: float) -> Sta
     active = {
         node_id for node_id, each in progress.items() if each.recent_active or heard.get(node_id, lately) > lately
     }
-    unreachable = {*driver.missing(), *(progress.keys() - active)}
+    unreachable = {*unreachable_voters(driver), *(progress.keys() - active)}
     return Status(
         node_id=identity.node_id,
         cluster_id=identity.cluster_id,

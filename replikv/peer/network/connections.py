@@ -69,7 +69,7 @@ class Connections:
         if reason is None:
             runtime.address_book.admitted(hello, replaces=replaces)
             runtime.note_hello(hello)
-            runtime.driver.stir()
+            runtime.driver.record_activity()
         else:
             if reason.startswith(Refused.INCARNATION) and runtime.address_book.connected(hello.node_id):
                 reason = (

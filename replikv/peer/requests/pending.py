@@ -45,6 +45,10 @@ class Callers:
             now, error("no answer about a lease", "the lease may have been renewed, and it is safe to try again")
         )
 
+    def fail_proposals(self, reason: str) -> None:
+        """Fail every pending command, because this peer can no longer write to its disk."""
+        self.proposals.fail_all(lambda: UnavailableError(f"not applied: {reason}; nothing was changed"), reason)
+
     def fail_all(self, error: Callable[[], Exception]) -> None:
         """The peer ends: raise the error in all callers."""
         self.proposals.fail_all(error, "the cluster was closed before an answer came")

@@ -48,8 +48,8 @@ class Observer(Node):
         self._line = ""
         self._route, self._since = (0, ""), 0.0
         assert isinstance(driver.applier, ObservedApplier)
-        assert isinstance(driver.taker, ObservedTaker)
-        driver.applier.observer = driver.taker.observer = self
+        assert isinstance(driver.snapshots.taker, ObservedTaker)
+        driver.applier.observer = driver.snapshots.taker.observer = self
         self._began()
 
     @_check
@@ -133,7 +133,7 @@ class ObservedApplier(Applier):
         options, driver = self.observer.run.world.options, self.observer.driver
         done = super().apply(until, itertools.count(clock(), options.apply_look_s).__next__)
         if options.drills and not self.at_boundary:
-            driver.snapshot_wanted = True  # as if the application had asked for one just now
+            driver.snapshots.requested = True  # as if the application had asked for one just now
         return done
 
 

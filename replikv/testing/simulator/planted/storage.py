@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from replikv.peer.driver import Driver
+from replikv.peer.snapshots.coordinator import SnapshotCoordinator
 from replikv.raft.entries import HardState, SnapshotMetadata
 from replikv.raft.stable import Write
 from replikv.storage import disk as disk_module
@@ -62,13 +63,13 @@ def retry_a_failed_sync(right: Right, self: Wal, writes: Any) -> None:
 
 
 @bug()
-@replaces(Driver, "_begin_snapshot")
-def delete_segments_before_the_snapshot_is_durable(right: Right, self: Driver) -> None:
+@replaces(SnapshotCoordinator, "start_if_due")
+def delete_segments_before_the_snapshot_is_durable(right: Right, self: SnapshotCoordinator) -> None:
     """The log is compacted when a snapshot begins, not when it is durable (canonical/raft#199)."""
     busy = self.taker.busy
     right(self)
     if self.taker.busy and not busy and isinstance(self._storage, DiskStorage):
-        self._storage._wal.release(self.applier.index)  # type: ignore[union-attr]
+        self._storage._wal.release(self._applier.index)  # type: ignore[union-attr]
 
 
 @bug()

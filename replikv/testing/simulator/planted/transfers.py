@@ -9,9 +9,9 @@ from typing import Any
 from replikv.machine.replica import Restorer
 from replikv.peer.driver import Driver
 from replikv.peer.snapshots import sending
+from replikv.peer.snapshots.coordinator import SnapshotCoordinator
 from replikv.peer.snapshots.receiving import PartialSnapshot, SnapshotReceiver
 from replikv.peer.snapshots.sending import Turns
-from replikv.raft.entries import SnapshotMetadata
 from replikv.testing.simulator.patching import Patch
 from replikv.testing.simulator.planted.catalogue import LAGGING, Right, bug, replaces
 
@@ -41,12 +41,12 @@ def keep_the_turn_of_a_failed_transfer(patch: Patch) -> None:
 
 
 @bug()
-@replaces(Driver, "_finish_install")
-def install_a_snapshot_without_its_state(right: Right, self: Driver, metadata: SnapshotMetadata) -> None:
+@replaces(SnapshotCoordinator, "finish_install")
+def install_a_snapshot_without_its_state(right: Right, self: SnapshotCoordinator, *arguments: Any) -> None:
     """The log continues after a received snapshot, but the replica keeps its old state."""
     with Patch() as inner:
         inner.set(Restorer, "finish", lambda self: None)
-        right(self, metadata)
+        right(self, *arguments)
 
 
 @bug()

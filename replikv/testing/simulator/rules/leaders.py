@@ -6,6 +6,7 @@ from replikv.peer.driver import Driver
 from replikv.peer.leases.messages import LeaseMessages
 from replikv.peer.leases.server import LeaseServer
 from replikv.peer.network.protocol import LeaseAnswers, LeaseQuestions
+from replikv.peer.snapshots.coordinator import SnapshotCoordinator
 from replikv.raft import elections, leader
 from replikv.raft.core import Raft
 from replikv.raft.messages import AppendEntries, Heartbeat, Message, RequestVoteResponse
@@ -31,7 +32,7 @@ class LeaderChecks(Checks):
         self._heard_at: dict[Driver, float] = {}
         if not (self._options.drift or self._options.clock_jumps) and self._options.think_s >= 0.3:
             self._after(Driver, "_step", self._stepped)
-            self._after(Driver, "_take_received_snapshots", lambda _, driver, **__: self._heard_at.pop(driver, None))
+            self._after(SnapshotCoordinator, "step_received", self._received_snapshot)
             self._after(Driver, "_tick", self._ticked)
         self._after(Driver, "_apply_membership", self._changed)
         self._before(ReadQueue, "confirmed", self._confirms)
@@ -46,6 +47,9 @@ class LeaderChecks(Checks):
     def _stepped(self, _: Process, driver: Driver, message: Message, **__: object) -> None:
         if isinstance(message, AppendEntries | Heartbeat) and not driver.node.raft.leader_silence:
             self._heard_at[driver] = self._world.now
+
+    def _received_snapshot(self, _: Process, snapshots: SnapshotCoordinator, **__: object) -> None:
+        self._heard_at = {driver: at for driver, at in self._heard_at.items() if driver.snapshots is not snapshots}
 
     def _ticked(self, process: Process, driver: Driver, **_: object) -> None:
         """A follower counts the silence of its leader truly, also across a rest."""

@@ -8,7 +8,7 @@ from replikv.peer.bootstrap.disk_rollback import SetbackCheck
 from replikv.peer.bootstrap.rejoining import Decision, Rejoin
 from replikv.peer.driver import Driver
 from replikv.peer.lifetime import PeerLifetime
-from replikv.peer.quiescence import Rest
+from replikv.peer.quiescence import Quiescence
 from replikv.peer.shutdown import LeavingTime
 from replikv.raft.core import Raft
 from replikv.raft.messages import Heartbeat, Message
@@ -35,7 +35,7 @@ class LifecycleChecks(Checks):
         self._answered_at: dict[Process, float] = {}
         self._before(LeavingTime, "answered", self._answered)
         self._after(Decisions, "caught_up", self._caught_up)
-        self._after(Rest, "wait", self._rested)
+        self._after(Quiescence, "sleep", self._rested)
         self._after(Lease, "__init__", self._granted)
         if self._options.lease_reads:
             self._after(Driver, "_step", lambda process, *step, **_: process.oracle.read_leases.stepped(process, *step))
@@ -52,12 +52,12 @@ class LifecycleChecks(Checks):
         if node.driver.applier.index < node.committed_before:
             broken("ready means ready", f"{process.name} lacks writes from before its start, and counts as caught up")
 
-    def _rested(self, process: Process, rest: Rest, **_: object) -> None:
+    def _rested(self, process: Process, quiescence: Quiescence, **_: object) -> None:
         """A quiescent follower wakes before an election timeout has passed without a message from its leader."""
-        silent_s = process.current_time() - rest.heard_at
+        silent_s = process.current_time() - quiescence.last_heartbeat_at
         self._world.counts["followers that rest"] += silent_s > 0
         paused = process.stalled_until > self._world.now - silent_s - 1 or self._options.clock_jumps
-        if silent_s > rest._settings.election_timeout_s and not paused:
+        if silent_s > quiescence._settings.election_timeout_s and not paused:
             broken("failures are noticed", f"{process.name} has slept for {silent_s:.1f} s without a leader")
 
     def _granted(self, process: Process, lease: Lease, *_: object, **__: object) -> None:

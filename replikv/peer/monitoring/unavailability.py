@@ -1,0 +1,60 @@
+"""Explains why requests are not completing, for the messages of timeout errors."""
+
+from __future__ import annotations
+
+from replikv.peer.driver import Driver
+from replikv.process.stalls import recent_stall
+from replikv.raft.elections import lacks_log
+from replikv.raft.entries import NO_NODE
+
+__all__ = ["unreachable_voters", "why_unavailable"]
+
+
+def why_unavailable(driver: Driver) -> str:
+    """Return the most likely reason why requests are timing out, as far as this peer knows."""
+    causes = filter(None, (_obstacle(driver), recent_stall(driver.settings.request_timeout_s)))
+    leader = driver.node.raft.leader
+    return "; ".join(causes) or (
+        f"{leader} leads and every voter is connected: the cluster is slower than the load, or a link passes"
+        f" heartbeats but no large frames, which cluster.doctor() on {leader} would report"
+    )
+
+
+def _obstacle(driver: Driver) -> str:
+    node_id, raft, persister = driver.node_id, driver.node.raft, driver.persister
+    missing, voters = unreachable_voters(driver), driver.admission.membership.voters
+    absent = f"{len(missing)} of {len(voters)} voters cannot be reached from {node_id}: {', '.join(missing)}"
+    if persister.lost:
+        return persister.lost
+    if persister.full:
+        return f"the disk of {node_id} is full"
+    if driver.disk_waits_ticks >= driver.settings.election_ticks:
+        return f"the disk of {node_id} hangs"
+    if raft.leader == NO_NODE and missing:
+        return f"no leader; {absent}"
+    if raft.leader == NO_NODE:
+        why = "waiting for the backup location" if lacks_log(raft) else "an election is under way"
+        return f"no leader yet: {why}"
+    if missing:
+        return f"{raft.leader} leads, as far as {node_id} knows; {absent}"
+    if raft.leader != node_id and raft.leader_silence >= driver.settings.election_ticks:
+        return f"{raft.leader} leads and is connected, but sends nothing: its process may be stalled"
+    return ""
+
+
+def unreachable_voters(driver: Driver) -> list[str]:
+    """Return the voters that are disconnected from this peer, or are silent when they should be sending messages.
+
+    While there is no leader, every voter answers a vote request at least every two election timeouts, and a leader gets
+    responses to its heartbeats. A follower only hears from its leader, so it goes by the connection alone.
+    """
+    statistics = driver.transport.statistics()
+    following = driver.node.raft.leader not in (NO_NODE, driver.node_id)
+    silent_before = driver.ticks - 2 * driver.settings.election_ticks
+    absent = []
+    for node_id in sorted(driver.admission.membership.voters - {driver.node_id}):
+        connected = node_id in statistics and bool(statistics[node_id]["connected"])
+        silent = not following and driver.voter_manager.heard.get(node_id, 0) < silent_before
+        if silent or not connected:
+            absent.append(node_id)
+    return absent

@@ -1,0 +1,172 @@
+"""Decides when a peer takes a snapshot and compacts its log, and installs the snapshots that it receives."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+import trio
+
+from replikv.errors import ClusterClosedError, InternalError
+from replikv.machine.replica import Replica
+from replikv.peer.applier import Applier
+from replikv.peer.membership.admission import Admission
+from replikv.peer.persister import Persister
+from replikv.peer.snapshots.receiving import ReceivedSnapshot
+from replikv.peer.snapshots.taking import SnapshotTaker, compactable_index, keepable_index
+from replikv.process.logs import get_logger
+from replikv.raft.entries import Entry, SnapshotMetadata
+from replikv.raft.messages import InstallSnapshot
+from replikv.raft.node import RawNode
+from replikv.raft.roles import Role
+from replikv.settings import Settings
+from replikv.storage.base import Storage
+
+__all__ = ["SnapshotCoordinator"]
+
+
+class SnapshotCoordinator:
+    """The snapshot state of one driver.
+
+    Other tasks may call :meth:`install` and :meth:`take`, which only queue work and wake the driver. The methods that
+    change the replica or step the core run within a driver iteration.
+    """
+
+    def __init__(
+        self,
+        node: RawNode,
+        storage: Storage,
+        replica: Replica,
+        admission: Admission,
+        settings: Settings,
+        *,
+        applier: Applier,
+        persister: Persister,
+        make_taker: Callable[..., SnapshotTaker],
+        wake: Callable[[], None],
+        is_responsive: Callable[[str], bool],
+    ) -> None:
+        self._node = node
+        self._storage = storage
+        self._replica = replica
+        self._admission = admission
+        self._settings = settings
+        self._applier = applier
+        self._persister = persister
+        self._wake = wake
+        self._is_responsive = is_responsive
+        self.write_lock = trio.Lock()
+        """Held while a snapshot is being written, whether taken here or received."""
+        self.taker = make_taker(storage, settings, self.write_lock, self._compact, self._notify_finished)
+        self.requested = False
+        """Whether to take a snapshot as soon as possible, even if none is due."""
+        self.inbox: list[ReceivedSnapshot] = []
+        """Received snapshots that are durable and have not been offered to the core yet."""
+        # The received snapshot that the core has accepted and that is being written to the log.
+        self._installing: ReceivedSnapshot | None = None
+        # What has been applied since the last snapshot started.
+        self._log_bytes = 0
+        self._log_entries = 0
+        # Set and replaced whenever a snapshot is taken, is installed or fails.
+        self._finished = trio.Event()
+        self._closed = False
+        self._log = get_logger("driver", node=node.raft.id)
+
+    def close(self) -> None:
+        """Wake the callers of :meth:`take`, because the driver has stopped."""
+        self._closed = True
+        self._finished.set()
+
+    def _notify_finished(self) -> None:
+        finished, self._finished = self._finished, trio.Event()
+        finished.set()
+
+    # -- taking snapshots ----------------------------------------------------------------------------------------------
+
+    def count_applied(self, entries: Sequence[Entry]) -> None:
+        """Count newly applied entries towards the next snapshot."""
+        self._log_bytes += sum(entry.size for entry in entries)
+        self._log_entries += len(entries)
+
+    def start_if_due(self) -> None:
+        """Start a snapshot of the applied state if one is due or was requested."""
+        if not self._applier.at_boundary or self.taker.busy or self._installing is not None:
+            return
+        if self.requested or self._node.snapshot_wanted or self.taker.due(self._log_bytes, self._log_entries):
+            self.requested = False
+            self._log_bytes = self._log_entries = 0
+            metadata = SnapshotMetadata(self._applier.index, self._applier.term, self._admission.membership)
+            self.taker.begin(metadata, self._replica.snapshot(empty_chunks=True))
+
+    async def take(self, index: int) -> None:
+        """Wait for a durable snapshot at ``index`` or later, taking one if needed. Cancelling does not abort it.
+
+        Raises StorageError if the disk is full, and ClusterClosedError if the driver has stopped.
+        """
+        while self._storage.image.snapshot().index < index:
+            if self._closed:
+                raise ClusterClosedError(f"{self._node.raft.id} was closed before the snapshot was taken")
+            self.requested = True
+            self._wake()
+            await self._finished.wait()
+            if self.taker.failure is not None:
+                raise self.taker.failure
+
+    def _compact(self, metadata: SnapshotMetadata) -> None:
+        image = self._storage.image
+        if metadata.index <= image.snapshot().index:
+            return  # a newer snapshot was received in the meantime
+        image.record_snapshot(metadata)
+        index = self._spare_followers(compactable_index(image, self._settings))
+        if index >= image.first_index():
+            image.compact(index)
+            self._persister.release(index)
+
+    def _spare_followers(self, index: int) -> int:
+        """Lower the compaction index so that responsive followers can still catch up from the log.
+
+        A follower that is receiving a snapshot needs the entries after it. ``settings.catch_up_log_bytes`` limits how
+        much is kept.
+        """
+        raft = self._node.raft
+        if raft.role is not Role.LEADER:
+            return index
+        needed = [
+            max(progress.match, progress.pending_snapshot)
+            for node_id, progress in raft.tracker.progress.items()
+            if node_id != raft.id and self._is_responsive(node_id)
+        ]
+        return keepable_index(self._storage.image, min(needed, default=index), index, self._settings)
+
+    # -- installing received snapshots ---------------------------------------------------------------------------------
+
+    def install(self, received: ReceivedSnapshot) -> None:
+        """Queue a received, durable snapshot for installation."""
+        self.inbox.append(received)
+        self._wake()
+
+    def step_received(self) -> None:
+        """Offer the queued snapshots to the core."""
+        raft = self._node.raft
+        received, self.inbox = self.inbox, []
+        for snapshot in received:
+            metadata = snapshot.metadata
+            self._node.step(InstallSnapshot(to=raft.id, sender=snapshot.sender, term=snapshot.term, snapshot=metadata))
+            if raft.log.unstable.snapshot == metadata and self._installing is None:
+                self._installing = snapshot
+            else:
+                snapshot.done.set()  # the log has these entries by now
+
+    def finish_install(self, metadata: SnapshotMetadata, on_installed: Callable[[SnapshotMetadata], None]) -> None:
+        """Swap in the received state, now that the log durably refers to its snapshot."""
+        installing, self._installing = self._installing, None
+        if installing is None or installing.restorer is None or installing.metadata != metadata:
+            raise InternalError(f"the log has a snapshot at entry {metadata.index}, but its state was not received")
+        installing.restorer.finish()
+        self._applier.installed(metadata.index, metadata.term)
+        self._admission.applied_index = metadata.index
+        self._node.installed(metadata.index)
+        self._log_bytes = self._log_entries = 0
+        on_installed(metadata)
+        self._notify_finished()
+        installing.done.set()
+        self._log.info("snapshot installed", index=metadata.index, sender=installing.sender)
