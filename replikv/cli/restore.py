@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from replikv.cli.recover import listed, parse_members
-from replikv.cluster.startup import check_node_id
+from replikv.cluster.config import check_node_id
 from replikv.errors import ConfigurationError
 from replikv.offline.restore import Restored, check_backup, restore
 from replikv.storage.backups import Backup

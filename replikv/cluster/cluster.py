@@ -7,11 +7,15 @@ import os
 import socket
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
+import trio
+
+from replikv.cluster.config import ClusterConfig, check_address, check_node_id
 from replikv.cluster.environment import arguments_from_env, can_create, has_data_dir
 from replikv.cluster.runner import Runner
-from replikv.cluster.startup import check_address, check_node_id
+from replikv.control.server import serve_control
 from replikv.errors import (
     ConfigurationError,
     EncodingError,
@@ -132,21 +136,23 @@ class Cluster(Runner):
         if isinstance(join, bool):
             join = list(members.values()) if join and members else ()
         super().__init__(
-            node_id=node_id,
-            members=members,
-            address=address,
-            listen=listen,
-            join=[join] if isinstance(join, str) else join,
-            expect=expect,
-            learner=learner,
-            data_dir=data_dir,
-            ephemeral=ephemeral,
-            backup=backup if backup is None or isinstance(backup, BackupLocation) else BackupLocation(backup),
-            workers=workers,
-            transport=transport,
-            machine=machine,
-            settings=settings if settings is not None else Settings(),
-            secret=secret,
+            ClusterConfig(
+                node_id=node_id,
+                members=dict(members) if isinstance(members, Mapping) else members,
+                address=address,
+                listen=listen,
+                join=(join,) if isinstance(join, str) else tuple(join),
+                expect=expect,
+                learner=learner,
+                data_dir=data_dir,
+                ephemeral=ephemeral,
+                backup=backup if backup is None or isinstance(backup, BackupLocation) else BackupLocation(backup),
+                workers=workers,
+                transport=transport,
+                machine=machine,
+                settings=settings if settings is not None else Settings(),
+                secret=secret,
+            )
         )
 
     @classmethod
@@ -208,8 +214,13 @@ class Cluster(Runner):
         return cluster
 
     @staticmethod
-    def _another(**arguments: Any) -> Cluster:
-        return Cluster(**arguments)
+    def _from_config(config: ClusterConfig) -> Cluster:
+        cluster = Cluster.__new__(Cluster)
+        Runner.__init__(cluster, config)
+        return cluster
+
+    async def _serve_control(self, path: Path, *, task_status: trio.TaskStatus[None]) -> None:
+        await serve_control(self, path, task_status=task_status)
 
     @contextlib.asynccontextmanager
     async def lifespan(self, app: object = None) -> AsyncGenerator[None]:  # noqa: ARG002
@@ -260,13 +271,7 @@ class Cluster(Runner):
 
         With ``workers``, whether this process runs the leader. Works in any thread.
         """
-        if self._forked:
-            raise forked_error()
-        if self._thread is None or not self._thread.answers(self._settings.election_timeout_s):
-            return False  # the others have elected another leader by now
-        if self._machine_peer is not None and self._machine_peer.is_leader:
-            return True
-        return self._peer is not None and self._peer.is_leader
+        return self._leads()
 
     def status(self) -> Status:
         """What this peer knows about itself and the cluster at this moment. Raises ClusterClosedError.
@@ -307,7 +312,7 @@ class Cluster(Runner):
             raise forked_error()
         if self._peer is None or self._thread is None:
             return False
-        return self._thread.answers(self._settings.election_timeout_s) and self._peer.ready
+        return self._thread.answers(self._settings.election_timeout_s) and self._peer.monitor.ready
 
     def metrics(self) -> Metrics:
         """What this peer has counted and measured, for a monitoring system. Raises as :meth:`status`.
@@ -315,7 +320,7 @@ class Cluster(Runner):
         Works in any thread, as ``status`` does. docs/monitoring.md has a table, and what to watch.
         """
         peer = self._open_peer()
-        return peer.metrics(watches=0 if self._hub is None else self._hub.watches)
+        return peer.monitor.metrics(watches=0 if self._hub is None else self._hub.watches)
 
     def doctor(self) -> list[str]:
         """One sentence for each problem that this peer knows, the most important first; empty if there is none.
@@ -329,9 +334,9 @@ class Cluster(Runner):
         loop.
         """
         if self._begun is not None and not self._forked:
-            problems = self._begun.doctor()
+            problems = self._begun.monitor.doctor()
             if self._machine_peer is not None and self._machine_peer._begun is not None:
-                problems += self._machine_peer._begun.doctor()
+                problems += self._machine_peer._begun.monitor.doctor()
             return list(dict.fromkeys(problems + self._bindings.problems()))
         if self._running and not self._forked:
             return []  # the data directory is being opened
@@ -353,7 +358,7 @@ class Cluster(Runner):
             OutcomeUnknownError: the command may have been applied, or may be applied later.
         """
         peer = self._open_peer()
-        if self._machine is None:
+        if self._config.machine is None:
             raise ConfigurationError("this cluster has no StateMachine: open it with Cluster(..., machine=...)")
         if not isinstance(command, bytes):
             raise EncodingError(f"a command must be bytes, not {type(command).__name__}")

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote
 
-from replikv.cluster.startup import check_node_id
+from replikv.cluster.config import check_node_id
 from replikv.control.protocol import LOCAL, STATE
 from replikv.errors import ConfigurationError
 from replikv.storage.locations import BackupLocation

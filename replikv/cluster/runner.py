@@ -3,29 +3,36 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import math
 import os
 import signal
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Never, Self
+from typing import TYPE_CHECKING, Never, Self
 
 import trio
 
 from replikv.cluster.background import Companions
+from replikv.cluster.config import ClusterConfig
 from replikv.cluster.startup import Startup
-from replikv.cluster.workers.local import take_local_place
-from replikv.cluster.workers.slots import Workplace, another_machine, another_transport, is_taken_over, take_place
+from replikv.cluster.workers.local import LocalCluster, take_local_place
+from replikv.cluster.workers.slots import (
+    HostedPeer,
+    Workplace,
+    another_machine,
+    another_transport,
+    is_taken_over,
+    take_place,
+)
 from replikv.cluster.workers.waiting import start_worker
 from replikv.control.protocol import LOCAL, STATE, control_path
-from replikv.control.server import serve_control
 from replikv.errors import (
     ClusterClosedError,
     OutcomeUnknownError,
 )
-from replikv.machine.base import StateMachine
 from replikv.peer.peer import Peer
 from replikv.process.exception_groups import is_cancellation, sole_error
 from replikv.process.forked import forked_error, leave, unstarted_error
@@ -34,15 +41,11 @@ from replikv.process.logs import get_logger
 from replikv.process.loop_thread import LoopThread, check_trio
 from replikv.process.stalls import current_pulse
 from replikv.process.threads import run_in_thread
-from replikv.settings import Settings
 from replikv.store.bound.bindings import Bindings
 from replikv.store.orphaned_leases import revoke_former_leases
 from replikv.store.seqlock import check_interpreter_lock
 from replikv.store.store import Store
 from replikv.store.watches.hub import WatchHub
-
-if TYPE_CHECKING:
-    from replikv.cluster.cluster import Cluster
 
 __all__ = ["Runner", "block_error"]
 
@@ -50,15 +53,12 @@ __all__ = ["Runner", "block_error"]
 class Runner(ProcessLocal):
     """Has the arguments of a Cluster, and the state of its present or last run."""
 
-    def __init__(self, *, workers: bool, **arguments: Any) -> None:
-        self._startup = Startup(**arguments, local_dir=Path(STATE, LOCAL))
-        members = arguments["members"]
-        self._arguments = {**arguments, "members": members and dict(members), "join": list(arguments["join"])}
-        self._settings: Settings = arguments["settings"]
-        self._machine: StateMachine | None = arguments["machine"]
+    def __init__(self, config: ClusterConfig) -> None:
+        self._config = config
+        self._settings = config.settings
+        self._startup = Startup(config, local_dir=Path(STATE, LOCAL))
         self._bindings = Bindings()
         self._companions = Companions()
-        self._has_workers = workers
         # Whether it has workers, and its directory has its address.
         self._is_local = False
         # Whether this is the peer of a machine, which a worker runs beside its own.
@@ -66,13 +66,13 @@ class Runner(ProcessLocal):
         # Task -> its open blocks, the innermost last. None is a block that found the peer running.
         self._blocks: dict[trio.lowlevel.Task, list[RunningBlock | None]] = {}
         self._forget_run()
-        if workers:
-            self._for_workers({})  # checks the arguments
+        if config.workers:
+            self._for_workers()  # checks the arguments
 
     def _forget_run(self) -> None:
         """Be as before the first start."""
         # With ``workers``: the peer that the arguments describe, which this process may run beside its own.
-        self._machine_peer: Cluster | None = None
+        self._machine_peer: Runner | None = None
         # Whether a failure of the peer ends the server of this process.
         self._stops_server = False
         # The peer: set when it is made, and set again under the second name when it can be used.
@@ -91,25 +91,35 @@ class Runner(ProcessLocal):
         self._thread: LoopThread | None = None
 
     @staticmethod
-    def _another(**arguments: Any) -> Cluster:
-        """A second Cluster."""
+    def _from_config(config: ClusterConfig) -> Runner:
+        """Create the cluster object for the host's peer."""
         raise NotImplementedError
 
-    def _for_workers(self, defaults: Mapping[str, Any]) -> tuple[Workplace, Cluster]:
-        """The workplace and the peer of the machine for one run. ``defaults`` replace arguments that are None."""
-        given = {**self._arguments, "data_dir": self._startup.data_dir}
-        given |= {name: value for name, value in defaults.items() if given[name] is None}
-        if given["transport"] is not None:
-            given["secret"] = None
-        workplace = Workplace(
-            **{name: given[name] for name in ("node_id", "members", "address", "listen", "join", "data_dir")},
-            more={name: given[name] for name in ("transport", "machine", "settings", "secret")},
-        )
-        copies = {"transport": another_transport(given["transport"]), "machine": another_machine(given["machine"])}
-        machine_peer = self._another(**given | copies)
+    async def _serve_control(self, path: Path, *, task_status: trio.TaskStatus[None]) -> None:
+        """Serve the control socket until cancelled."""
+        raise NotImplementedError
+
+    def _for_workers(self, local: LocalCluster | None = None) -> tuple[Workplace, Runner]:
+        """Create the worker slots and the host's peer for one run. ``local`` supplies the missing arguments."""
+        config = dataclasses.replace(self._config, data_dir=self._startup.data_dir, workers=False)
+        if local is not None:
+            config = local.complete(config)
+        workplace = Workplace(config)
+        transport, machine = another_transport(config.transport), another_machine(config.machine)
+        machine_peer = self._from_config(dataclasses.replace(config, transport=transport, machine=machine))
         machine_peer._bindings = Bindings(of=self._bindings)
         machine_peer._is_hosted = True
         return workplace, machine_peer
+
+    def _leads(self) -> bool:
+        """Implement :attr:`Cluster.is_leader`."""
+        if self._forked:
+            raise forked_error()
+        if self._thread is None or not self._thread.answers(self._settings.election_timeout_s):
+            return False  # the other peers have elected a new leader by now
+        if self._machine_peer is not None and self._machine_peer._leads():
+            return True
+        return self._peer is not None and self._peer.monitor.is_leader
 
     def __repr__(self) -> str:
         peer = self._begun or self._ended_peer
@@ -146,13 +156,13 @@ class Runner(ProcessLocal):
     async def _run(self, task_status: trio.TaskStatus[None]) -> None:
         try:
             with self._scope, current_pulse().watched():
-                if self._has_workers or self._is_local:
+                if self._config.workers or self._is_local:
                     await self._run_worker(task_status)
                 else:
                     await self._open_and_run(self._startup, task_status)
         except Exception as exc:
             if self._ended_peer is not None:  # with ``workers``, the peer of the machine may have failed
-                self._ended_peer.ended_by(exc)
+                self._ended_peer.access.record_failure(exc)
             if self._stops_server:
                 _stop_server(exc)
             raise
@@ -167,7 +177,7 @@ class Runner(ProcessLocal):
     async def _depart(self) -> None:
         """Write the last backup after a graceful shutdown, or warn if the data is about to be lost."""
         peer, data_dir = (self._machine_peer or self)._ended_peer, self._startup.data_dir
-        if peer is None or (departure := peer.departure) is None:
+        if peer is None or (departure := peer.supervisor.departure) is None:
             return
         with trio.CancelScope(shield=True):
             await departure.back_up()
@@ -179,14 +189,15 @@ class Runner(ProcessLocal):
         assert data_dir is not None
         with contextlib.ExitStack() as held:
             if self._is_local:
-                place, defaults = await run_in_thread(take_local_place, data_dir, self._arguments["node_id"], held)
+                place, local = await run_in_thread(take_local_place, data_dir, self._config.node_id, held)
             else:
-                place, defaults = await run_in_thread(take_place, data_dir, held), {}
+                place, local = await run_in_thread(take_place, data_dir, held), None
             if data_dir.parent.name == STATE:
                 with contextlib.suppress(OSError):
                     await run_in_thread((data_dir.parent / ".gitignore").write_bytes, b"*\n")
-            workplace, self._machine_peer = self._for_workers(defaults)
-            async with workplace.work(place, self._machine_peer, self._wait_disconnected) as startup:
+            workplace, self._machine_peer = self._for_workers(local)
+            hosted = HostedPeer(self._machine_peer.run, self._machine_peer._open_peer, self._wait_disconnected)
+            async with workplace.work(place, hosted) as startup:
                 await self._open_and_run(startup, task_status)
 
     async def _wait_disconnected(self, node_id: str) -> None:
@@ -223,7 +234,7 @@ class Runner(ProcessLocal):
             async with trio.open_nursery() as nursery:
                 socket = control_path(self._startup.data_dir, self._settings.control_socket)
                 if self._machine_peer is None or socket is None:
-                    await nursery.start(peer.run)
+                    await nursery.start(peer.supervisor.run)
                 else:
                     peer = await start_worker(nursery, peer, socket)
                 self._peer = peer
@@ -233,7 +244,7 @@ class Runner(ProcessLocal):
                     revoke = partial(revoke_former_leases, self._store, peer, peer.confirm_former_leases)
                     peer.start_soon(revoke, "former leases")
                 if self._machine_peer is None and socket is not None:
-                    await nursery.start(serve_control, self, socket)
+                    await nursery.start(self._serve_control, socket)
                 nursery.start_soon(self._companions.run)
                 self._opened.set()
                 task_status.started()
@@ -312,7 +323,7 @@ class Runner(ProcessLocal):
         if self._forked:
             return forked_error()
         if self._ended_peer is not None:
-            return self._ended_peer.closed_error()
+            return self._ended_peer.access.closed_error()
         if self._ended.is_set():
             return ClusterClosedError("the cluster is not open: its start has failed, or was cancelled")
         return unstarted_error()

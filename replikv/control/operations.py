@@ -16,12 +16,13 @@ import os
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import trio
 
 from replikv.control.inspection import holders, search, shown
 from replikv.control.jobs import describe_jobs, steer_job
+from replikv.control.served import ServedCluster
 from replikv.errors import (
     ConfigurationError,
     LeaseExpiredError,
@@ -39,9 +40,6 @@ from replikv.store.entry import Entry
 from replikv.store.inspection import newest_changes, versions
 from replikv.store.leadership import candidates
 
-if TYPE_CHECKING:
-    from replikv.cluster.cluster import Cluster
-
 __all__ = ["Operations", "call"]
 
 PAGE_S: Final = 0.001
@@ -54,7 +52,7 @@ PROGRESS_S: Final = 0.2
 class Operations:
     """The calls of one request. ``send`` answers with one of several items."""
 
-    def __init__(self, cluster: Cluster, send: Callable[[object], Awaitable[None]]) -> None:
+    def __init__(self, cluster: ServedCluster, send: Callable[[object], Awaitable[None]]) -> None:
         self._cluster = cluster
         self._send = send
 

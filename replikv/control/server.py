@@ -11,21 +11,19 @@ import json
 import os
 import socket
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import trio
 
 from replikv.control.operations import Operations, call
 from replikv.control.protocol import LINE_BYTES_MAX, VERSION, short_path
+from replikv.control.served import ServedCluster
 from replikv.errors import ConfigurationError, ReplikvError, cli_message
 from replikv.process.forks import register_at_fork
 from replikv.process.logs import get_logger
 from replikv.process.threads import run_in_thread
 from replikv.storage.filesystem import TEMPORARY_SUFFIX
 from replikv.transport.connection import close_inherited
-
-if TYPE_CHECKING:
-    from replikv.cluster.cluster import Cluster
 from replikv.transport.sending import QuietStream
 
 __all__ = ["serve_control"]
@@ -52,7 +50,7 @@ GONE: Final = (trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowE
 
 @trio.lowlevel.enable_ki_protection
 async def serve_control(
-    cluster: Cluster, path: Path, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+    cluster: ServedCluster, path: Path, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
 ) -> None:
     """Serve clients until cancelled. It has started when they can connect.
 
@@ -155,7 +153,7 @@ class _Lines:
 class Client:
     """One connection: reads requests, and runs each of them in a task."""
 
-    def __init__(self, cluster: Cluster, stream: trio.SocketStream) -> None:
+    def __init__(self, cluster: ServedCluster, stream: trio.SocketStream) -> None:
         self._cluster = cluster
         self._stream = QuietStream(stream)
         self._requests = _Lines(stream)

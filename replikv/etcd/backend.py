@@ -114,7 +114,7 @@ class Backend:
 
     def count_work(self) -> None:
         """Count a turn as the peer's own work. As work of the application, it would make a leader hand over."""
-        self.peer._driver.placement.operations += TURN_OPERATIONS
+        self.peer.supervisor.driver.placement.operations += TURN_OPERATIONS
 
     # -- responses -----------------------------------------------------------------------------------------------------
 
@@ -262,7 +262,9 @@ class Backend:
             for node_id in status.progress
             if node_id in status.members and status.members[node_id].role == "voter"
         ]
-        return status.leader is not None and (not others or any(map(self.peer._alive.address_book.connected, others)))
+        return status.leader is not None and (
+            not others or any(map(self.peer.supervisor.runtime.address_book.connected, others))
+        )
 
     async def _call(self, context: Context, handler: Callable[..., Awaitable[T]], request: Any, *arguments: Any) -> T:
         """Call the handler, if the user may. An error of replikv becomes one of etcd's."""

@@ -1,8 +1,7 @@
-"""One peer, as the layers above call it."""
+"""The interface that the store and the Cluster use to call a peer."""
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, TypeVar
 
@@ -16,32 +15,57 @@ from replikv.errors import (
     with_cli_message,
 )
 from replikv.machine.cluster_settings import Versions
-from replikv.peer.lifetime import PeerLifetime
-from replikv.peer.membership.announcements import backup_failures
-from replikv.peer.membership.readiness import why_unready
-from replikv.peer.monitoring.metrics import Metrics, metrics_of
-from replikv.peer.monitoring.status import Status, status_of
-from replikv.peer.monitoring.unavailability import unreachable_voters, why_unavailable
+from replikv.peer.monitoring.monitor import Monitor
+from replikv.peer.monitoring.unavailability import why_unavailable
 from replikv.peer.network.sizes import ALWAYS_TAKEN_BYTES
 from replikv.peer.requests.outcomes import Outcome, outcome_of
 from replikv.peer.requests.proposals import Proposal
+from replikv.peer.supervisor import Supervisor
 from replikv.raft.membership import MemberChange
 from replikv.raft.roles import Role
+from replikv.storage.base import Identity
 
 __all__ = ["Peer"]
 
 P = TypeVar("P", bound=Proposal)
 
 
-class Peer(PeerLifetime):
-    """A peer of the cluster: implements the store's Replicator."""
+class Peer:
+    """Turns calls from the layers above into work for the current driver. Implements the store's ``Replicator``."""
+
+    def __init__(self, supervisor: Supervisor) -> None:
+        self.supervisor = supervisor
+        self.access = access = supervisor.access
+        self.monitor = Monitor(supervisor)
+        self.node_id = supervisor.node_id
+        self.settings = supervisor.config.settings
+        self.replica = supervisor.replica
+        self.lease_blocks = supervisor.lease_blocks
+        self.leaving = supervisor.leaving
+        self.announcements = supervisor.announcements
+        self.needs_check: Callable[[bytes], bool] = lambda _: False
+        """Whether the store has to validate a command before it is proposed."""
+        # Bound methods rather than wrappers, because local reads call check_open and would pay for the extra call.
+        self.check_open = access.check_open
+        self.check_thread = access.check_thread
+        self.call_soon = access.call_soon
+        self.start_soon = supervisor.start_soon
+        self.barrier = supervisor.barrier
+        self.wait_leader = supervisor.wait_leader
+        self.wait_ready = self.monitor.wait_ready
+        self.status = self.monitor.status
+
+    @property
+    def identity(self) -> Identity:
+        """The identity of this peer. Raises ClusterClosedError until it is a member of a cluster."""
+        return self.supervisor.runtime.identity
 
     # -- the store's replicator ----------------------------------------------------------------------------------------
 
     def propose(self, kind: int, payload: bytes, deadline: float | None = None) -> Coroutine[Any, Any, bytes]:
         """As :meth:`Replicator.propose`."""
-        self._check_caller()
-        runtime = self._alive
+        self.access.check()
+        runtime = self.supervisor.runtime
         driver = runtime.driver
         if len(payload) > ALWAYS_TAKEN_BYTES:
             driver.sizes.check(len(payload))
@@ -55,8 +79,8 @@ class Peer(PeerLifetime):
 
     def propose_as(self, make: type[P], kind: int, payload: bytes, caller: Any) -> P | None:
         """Queue a proposal of this class, for a caller that is no task. None if this is not the ordinary case."""
-        runtime = self._runtime
-        if not self._open or runtime is None or runtime.removed.is_set() or self.needs_check(payload):
+        runtime = self.supervisor.current
+        if not self.access.is_open or runtime is None or runtime.removed.is_set() or self.needs_check(payload):
             return None
         driver = runtime.driver
         if len(payload) > ALWAYS_TAKEN_BYTES:
@@ -70,7 +94,7 @@ class Peer(PeerLifetime):
         deadline = trio.current_time() + 2 * self.settings.heartbeat_interval_s
         removed = f"{self.node_id} was removed from the cluster"
         try:
-            return await self._driver.proposals.submit_with_early_deadline(kind, payload, deadline)
+            return await self.supervisor.driver.proposals.submit_with_early_deadline(kind, payload, deadline)
         except UnavailableError as exc:
             raise UnavailableError(f"not applied: {removed}; nothing was changed, so use another member") from exc
         except OutcomeUnknownError as exc:
@@ -96,13 +120,13 @@ class Peer(PeerLifetime):
         )
 
     async def _wait_versions(self, wanted: Versions, rule: str) -> None:
-        deadline = self._driver.deadline()
+        deadline = self.supervisor.driver.deadline()
         while not self.replica.governance.versions.covers(wanted):
             self.check_open()
             if trio.current_time() >= deadline:
-                without = self._driver.settings_keeper.blocking_members()
+                without = self.supervisor.driver.settings_keeper.blocking_members()
                 why = "; ".join(f"{node_id} {reason}" for node_id, reason in without.items()) or why_unavailable(
-                    self._driver
+                    self.supervisor.driver
                 )
                 raise UnavailableError(
                     f"not applied within {self.settings.request_timeout_s} s: {rule}, and {why}; nothing was changed,"
@@ -112,91 +136,59 @@ class Peer(PeerLifetime):
 
     async def outcome(self, token: tuple[int, int]) -> Outcome:
         """As :meth:`Cluster.outcome`."""
-        self._check_caller()
-        driver = self._driver
+        self.access.check()
+        driver = self.supervisor.driver
         driver.wake()
         return outcome_of(token, await driver.proposals.settle(token, driver.deadline()))
 
     async def ask_of_lease(self, lease: int, *, renew: bool) -> tuple[float, int, int]:
         """As :meth:`Replicator.ask_of_lease`."""
-        self._check_caller()
-        driver = self._driver
+        self.access.check()
+        driver = self.supervisor.driver
         driver.wake()
         return await driver.lease_messages.lease_client.ask(lease, renew=renew, deadline=driver.deadline())
 
     async def hold_lease(self, lease: int) -> None:
         """As :meth:`Replicator.hold_lease`."""
-        await self._notes.add(lease, self.replica.map.leases.table)
+        await self.supervisor.notes.add(lease, self.replica.map.leases.table)
 
     def lease_revoked(self, lease: int) -> None:
         """As :meth:`Replicator.lease_revoked`."""
-        self._notes.discard(lease)
+        self.supervisor.notes.discard(lease)
 
     @property
     def former_leases(self) -> tuple[int, ...]:
         """The leases that the previous process on this data directory has not revoked."""
-        return self._notes.former
+        return self.supervisor.notes.former
 
     async def confirm_former_leases(self) -> tuple[int, ...]:
         """As :attr:`former_leases`, without those of an earlier cluster. Call it once this peer has caught up."""
-        await self._notes.claim()
+        await self.supervisor.notes.claim()
         return self.former_leases
 
     def add_listener(self, listener: Callable[[], None]) -> None:
         """As :meth:`Replicator.add_listener`."""
-        self._listeners.append(listener)
+        self.supervisor.listeners.append(listener)
 
     def remove_listener(self, listener: Callable[[], None]) -> None:
         """As :meth:`Replicator.remove_listener`."""
-        self._listeners.remove(listener)
+        self.supervisor.listeners.remove(listener)
 
-    # -- what is known -------------------------------------------------------------------------------------------------
-
-    @property
-    def is_leader(self) -> bool:
-        """Whether this peer is the leader, as far as it knows: a newer one may have been elected. From any thread."""
-        if self._thread is not None:
-            self._thread.check_process()
-        return self._open and self._driver.node.raft.role is Role.LEADER
-
-    @property
-    def ready(self) -> bool:
-        """As :meth:`Cluster.ready`, for a loop that runs. From any thread."""
-        if not self._open or not self._caught_up or self.leaving.ends_peer:
-            return False
-        return not self._why_unready(())
-
-    def _why_unready(self, missing: Sequence[str]) -> str:
-        membership = self._alive.admission.membership
-        of_host = "" if self._host_peer is None else self._host_peer.why_unready(membership, self.settings)
-        return of_host or why_unready(self.node_id, membership, missing, self.settings)
+    # -- operations on the cluster -------------------------------------------------------------------------------------
 
     async def wait_disconnected(self, node_id: str) -> None:
         """Return when this peer has no connection to the member."""
-        while (runtime := self._runtime) is not None and runtime.running and runtime.address_book.connected(node_id):
+        while (
+            (runtime := self.supervisor.current) is not None
+            and runtime.running
+            and runtime.address_book.connected(node_id)
+        ):
             await runtime.driver.connection_lost.wait()
-
-    async def wait_ready(self) -> None:
-        """As :meth:`Cluster.wait_ready`."""
-        self._check_caller()
-        patient_until, logged = trio.current_time() + self.settings.request_timeout_s, ""
-        while True:
-            with contextlib.suppress(UnavailableError):
-                await self.barrier()
-                reason = self._why_unready(unreachable_voters(self._driver))
-                if not reason:
-                    if logged:
-                        self._log.warning("ready")
-                    return
-                if reason != logged and trio.current_time() >= patient_until:
-                    self._log.warning("waiting to be ready", reason=reason)
-                    logged = reason
-            await trio.sleep(self.settings.heartbeat_interval_s / 2)
 
     async def transfer_leadership(self, to: str | None) -> None:
         """As :meth:`Cluster.transfer_leadership`."""
-        self._check_caller()
-        driver = self._driver
+        self.access.check()
+        driver = self.supervisor.driver
         node = driver.node
         if to is not None and to not in node.raft.membership.voters:
             voters = ", ".join(sorted(node.raft.membership.voters))
@@ -229,33 +221,14 @@ class Peer(PeerLifetime):
 
         Raises StorageError if the disk is full.
         """
-        self._check_caller()
-        driver = self._driver
+        self.access.check()
+        driver = self.supervisor.driver
         driver.snapshots.requested = True
         driver.wake()
         await driver.snapshots.take(driver.applier.index)
         await trio.lowlevel.checkpoint()
 
-    def status(self) -> Status:
-        """What this peer knows about itself and the cluster. From any thread."""
-        self.check_open()
-
-        def look() -> Status:
-            health = self._health_tracker
-            return status_of(self.identity, self._driver, leader_for_s=0.0 if health is None else health.leader_for_s)
-
-        return self._ask(look)
-
-    def metrics(self, *, watches: int) -> Metrics:
-        """What this peer has counted and measured. From any thread."""
-        self.check_open()
-        return self._ask(
-            lambda: metrics_of(
-                self._storage, self._driver, watches=watches, failing_backups=len(backup_failures(self._alive))
-            )
-        )
-
     async def change_membership(self, changes: Sequence[MemberChange], *, forced: bool) -> None:
         """As :meth:`Cluster.change_members`."""
-        self._check_caller()
-        await self._alive.membership_changes.change(changes, forced=forced)
+        self.access.check()
+        await self.supervisor.runtime.membership_changes.change(changes, forced=forced)

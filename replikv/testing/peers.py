@@ -20,17 +20,19 @@ import string
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from random import Random, SystemRandom
 from types import TracebackType
-from typing import Any, Final, Self
+from typing import Final, Self
 
 import trio
 
 from replikv.cluster.cluster import Cluster
+from replikv.cluster.config import ClusterConfig
 from replikv.cluster.startup import Startup
 from replikv.errors import ClusterClosedError
 from replikv.machine.base import StateMachine
-from replikv.peer.lifetime import own_identity
+from replikv.peer.config import PeerConfig
 from replikv.peer.peer import Peer
 from replikv.peer.persister import Persister
+from replikv.peer.supervisor import Supervisor, own_identity
 from replikv.peer.system import System
 from replikv.process.exception_groups import is_cancellation, sole_error
 from replikv.raft.stable import Write
@@ -38,9 +40,7 @@ from replikv.settings import Settings
 from replikv.storage.base import Storage
 from replikv.storage.disk import DiskStorage
 from replikv.testing.simulated_disk import SimulatedDisk
-from replikv.transport.base import Transport
 from replikv.transport.memory import MemoryNetwork, MemoryTransport
-from replikv.version import __version__
 
 __all__ = ["Peers"]
 
@@ -196,14 +196,14 @@ class Peers(Mapping[str, Cluster]):
         assert self._nursery is not None, "use the peers inside their 'async with' block"
         host = self._hosts[node_id]
         if not host.is_running:
-            startup = _Startup(
-                host,
+            config = ClusterConfig(
+                node_id=node_id,
                 members={member: member for member in self},
                 transport=MemoryTransport(self.network),
                 machine=None if self._machine is None else self._machine(),
                 settings=self._settings,
             )
-            host.process = _Process(host, startup, self._settings)
+            host.process = _Process(host, config)
             await self._nursery.start(host.process.run)
         return self[node_id]
 
@@ -282,11 +282,11 @@ class _Host:
 class _Process(Cluster):
     """One process of a peer. It can be killed."""
 
-    def __init__(self, host: _Host, startup: _Startup, settings: Settings) -> None:
-        super().__init__(host.node_id, machine=startup.machine, settings=settings)
+    def __init__(self, host: _Host, config: ClusterConfig) -> None:
+        super().__init__(host.node_id, machine=config.machine, settings=config.settings)
         self.host = host
         self.killed = False
-        self._startup = startup
+        self._startup = _Startup(host, config)
         # The tasks of the application, each with the event of its end.
         self._tasks: dict[trio.CancelScope, trio.Event] = {}
 
@@ -329,28 +329,8 @@ class _Process(Cluster):
 class _Startup(Startup):
     """Opens the disk of the host instead of a directory."""
 
-    def __init__(
-        self,
-        host: _Host,
-        members: Mapping[str, str],
-        transport: Transport,
-        machine: StateMachine | None,
-        settings: Settings,
-    ) -> None:
-        super().__init__(
-            node_id=host.node_id,
-            members=members,
-            address=None,
-            listen=None,
-            join=(),
-            learner=False,
-            data_dir=None,
-            transport=transport,
-            machine=machine,
-            settings=settings,
-            secret=None,
-        )
-        self.machine = machine
+    def __init__(self, host: _Host, config: ClusterConfig) -> None:
+        super().__init__(config)
         self._host = host
 
     async def open_storage(self) -> Storage:
@@ -363,19 +343,15 @@ class _Startup(Startup):
     def make_peer(self, storage: Storage) -> Peer:
         """The peer with this storage."""
         assert isinstance(storage, _Storage)
-        return _Peer(
-            storage,
-            self._transport,
-            self._settings,
-            listen=own_identity(storage).listen,
-            machine=self._machine,
-            version=__version__,
-            system=System(
-                random=lambda: Random(self._host.random.getrandbits(64)),  # noqa: S311  # a function of the seed
-                persister=_Persister,
-            ),
-            addresses=self._others(),
+        assert self._transport is not None
+        config = PeerConfig(
+            settings=self._config.settings, listen=own_identity(storage).listen, addresses=self._config.other_addresses
         )
+        system = System(
+            random=lambda: Random(self._host.random.getrandbits(64)),  # noqa: S311  # a function of the seed
+            persister=_Persister,
+        )
+        return _Peer(_Supervisor(storage, self._transport, config, machine=self._config.machine, system=system))
 
 
 class _Storage(DiskStorage):
@@ -388,23 +364,28 @@ class _Storage(DiskStorage):
         super().__init__("/data", segment_bytes=SEGMENT_BYTES, filesystem=host.disk, prepare_ahead=False)
 
 
-class _Peer(Peer):
-    """A peer that does nothing more when its process is killed."""
+class _Supervisor(Supervisor):
+    """Skips the graceful shutdown if the process was killed."""
 
-    _storage: _Storage
-
-    def __init__(self, storage: _Storage, *arguments: Any, **options: Any) -> None:
-        super().__init__(storage, *arguments, **options)
-        self._host = storage.host
-        self._former_leases = tuple(storage.host.leases)
+    storage: _Storage
 
     async def _leave(self) -> None:
-        if self._host.current_process().killed:
+        host = self.storage.host
+        if host.current_process().killed:
             self.lease_blocks.cut_off()
             await self.lease_blocks.end(-math.inf)
             return
         await super()._leave()
-        self._host.leases.clear()
+        host.leases.clear()
+
+
+class _Peer(Peer):
+    """Keeps its lease notes in the simulated host instead of a file."""
+
+    def __init__(self, supervisor: _Supervisor) -> None:
+        super().__init__(supervisor)
+        self._host = supervisor.storage.host
+        self._former_leases = tuple(self._host.leases)
 
     async def hold_lease(self, lease: int) -> None:
         """As :meth:`Replicator.hold_lease`."""

@@ -18,8 +18,10 @@ from typing import Any
 
 import pytest
 import trio
+from support.disks import use_disk
 from support.faults import FailingDisk
 
+import replikv
 from replikv.blocking import (
     Cluster,
     ClusterClosedError,
@@ -45,11 +47,8 @@ def cluster() -> Iterator[Cluster]:
 
 
 @pytest.fixture
-def disk(monkeypatch: pytest.MonkeyPatch) -> FailingDisk:
-    """The disk for every data directory that is opened from now on."""
-    disk = FailingDisk()
-    monkeypatch.setattr("replikv.cluster.startup.DiskStorage", functools.partial(DiskStorage, filesystem=disk))
-    return disk
+def disk() -> FailingDisk:
+    return FailingDisk()
 
 
 def test_fifty_threads_use_one_cluster(cluster: Cluster) -> None:
@@ -202,7 +201,13 @@ def test_a_failed_peer_is_named_by_every_call(workers: bool, disk: FailingDisk, 
     Threads that use no call can wait for the event ``lost``. With ``workers``, the disk is that of the machine's peer.
     """
     network = MemoryTransport(MemoryNetwork())
-    cluster = Cluster("b", address="b:1", data_dir=tmp_path, transport=network, workers=workers)
+
+    class OnFailingDisk(replikv.Cluster):
+        async def run(self, *, task_status):  # runs in the peer's thread, which has its own context
+            use_disk(functools.partial(DiskStorage, filesystem=disk))
+            await super().run(task_status=task_status)
+
+    cluster = Cluster._of(OnFailingDisk("b", address="b:1", data_dir=tmp_path, transport=network, workers=workers))
     cluster.start()
     store = cluster.store
     store["a"] = 1

@@ -110,7 +110,7 @@ async def test_cancelled_waiters_are_forgotten(autojump_clock: trio.abc.Clock) -
                         nursery.start_soon(leader.store.put, "key", 2)
                         nursery.start_soon(leader.store.get, "key")
         await trio.sleep(peers.settings.request_timeout_s)
-        driver = peer_of(leader)._driver
+        driver = peer_of(leader).supervisor.driver
         assert 0 == driver.proposals.in_flight == len(driver.proposals._queue)
         assert len(driver.proposals._again) <= peers.settings.proposals_max
         assert len(driver.proposals._unsettled) <= 2048

@@ -309,7 +309,7 @@ async def test_recovery_keeps_a_log_that_goes_beyond_the_backup(autojump_clock, 
         for command in (b"20", b"300"):
             with trio.move_on_after(0.01):
                 await pods["c"].propose(command)
-        runtime, state = pods["c"]._peer._alive, Replica(Total())
+        runtime, state = pods["c"]._peer.supervisor.runtime, Replica(Total())
         state.restore(runtime.replica.snapshot())
         log = runtime.driver.node.raft.log
         state.apply_some(unpack_commands(log.slice(log.last_index() - 1, log.last_index())[0].data))

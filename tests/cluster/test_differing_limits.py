@@ -13,7 +13,7 @@ from support.clusters import HEALED_S, Peers, id_of, peer_of, running
 
 from replikv import Cluster, Settings, ValueTooLargeError
 from replikv.demo.ports import HOST, free_ports
-from replikv.peer import lifetime
+from replikv.peer import supervisor
 from replikv.settings import KIB, MIB
 
 LARGE = Settings(value_bytes_max=6 * MIB, command_bytes_max=8 * MIB, entry_bytes_max=12 * MIB, snapshot_log_entries=20)
@@ -136,7 +136,7 @@ async def test_earlier_versions_are_assumed_to_have_default_limits(
         await peers.start("a", settings)
         await peers.start("b", settings)
         with monkeypatch.context() as patch:
-            patch.setattr(lifetime, "announced", lambda _: {})
+            patch.setattr(supervisor, "announced", lambda _: {})
             await peers.start("c")
         await peers.leader()
         await lead(peers, "a")
@@ -158,7 +158,7 @@ async def test_entries_fit_the_limits_of_all_members(autojump_clock: trio.abc.Cl
                 for number in range(100):
                     nursery.start_soon(peers["a"].store.put, f"{leader}{number}", bytes(10 * KIB))
         for cluster in peers.all:
-            log = peer_of(cluster)._driver.node.raft.log
+            log = peer_of(cluster).supervisor.driver.node.raft.log
             assert max(len(entry.data) for entry in log.entries(log.first_index())) <= 64 * KIB, id_of(cluster)
 
 

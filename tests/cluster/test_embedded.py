@@ -20,7 +20,7 @@ def compute(cluster, when=lambda cluster: True):
         looked_at = trio.current_time()
         return used_s
 
-    peer_of(cluster)._driver.placement.cpu_s = cpu_s
+    peer_of(cluster).supervisor.driver.placement.cpu_s = cpu_s
 
 
 async def test_a_put_waits_for_no_timeout_after_a_kill_of_the_leader(autojump_clock):
@@ -45,7 +45,7 @@ async def test_followers_at_rest_count_the_whole_silence_of_their_leader(autojum
         await trio.sleep(rested_s)
         peers.network.set_faults(loss=1.0)
         await trio.sleep(0.95)
-        assert 9 <= peer_of(follower)._driver.node.raft.leader_silence <= 11
+        assert 9 <= peer_of(follower).supervisor.driver.node.raft.leader_silence <= 11
         await trio.sleep(1.05)
         assert follower.status().leader is None
         with trio.fail_after(10.01), pytest.raises(UnavailableError):
@@ -59,7 +59,7 @@ async def test_a_quiet_cluster_has_few_turns_and_wakes_at_once(autojump_clock):
         follower = peers.without(leader)[0]
         learner = await peers.join("d", learner=True)
         await trio.sleep(10)
-        counters = [peer_of(cluster)._driver.placement for cluster in (follower, learner)]
+        counters = [peer_of(cluster).supervisor.driver.placement for cluster in (follower, learner)]
         before = [counter.turns for counter in counters]
         for _ in range(30):
             await trio.sleep(1)

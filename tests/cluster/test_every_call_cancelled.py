@@ -73,7 +73,7 @@ async def told_afterwards(made: Scene, step: int, own: bool) -> tuple[bool, bool
     """Cancel an increment at this step, and ask for its outcome at once. Returns whether it was cancelled, and whether
     it was sent."""
     await made.clear()
-    proposals = peer_of(made.cluster)._callers.proposals
+    proposals = peer_of(made.cluster).supervisor._callers.proposals
     token = (proposals.session, proposals._next_sequence)
     cancelling = CancelAtStep(step, own=own)
     with cancelling.counting():

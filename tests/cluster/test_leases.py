@@ -411,7 +411,7 @@ async def test_mass_expiry_respects_entry_and_frame_limits(autojump_clock: trio.
     )
     async with running(settings=settings) as peers:
         leader = await peers.leader()
-        entries = peer_of(leader)._driver.node.raft.log
+        entries = peer_of(leader).supervisor.driver.node.raft.log
         async with trio.open_nursery() as nursery:
             for number in range(40):
                 nursery.start_soon(grant_with_keys, leader, f"{number}/", 40)

@@ -83,7 +83,7 @@ async def test_a_stopped_driver_takes_no_further_turn(autojump_clock: trio.abc.C
     """The transport has ended, too, so a later turn could neither send nor start anything."""
     async with running() as peers:
         follower = (await peers.followers())[0]
-        driver = peer_of(follower)._driver
+        driver = peer_of(follower).supervisor.driver
         driver.tick()
         await peers.shutdown(id_of(follower))
         ticks = driver.ticks

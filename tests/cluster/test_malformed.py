@@ -65,8 +65,8 @@ async def test_a_malformed_frame_is_dropped(autojump_clock: trio.abc.Clock, fram
         term = leader.status().term
         mad, other = peers.without(leader)
         for _ in range(3):
-            assert peer_of(mad)._transport.send(id_of(leader), frame)
-            assert peer_of(mad)._transport.send(id_of(other), frame)
+            assert peer_of(mad).supervisor._transport.send(id_of(leader), frame)
+            assert peer_of(mad).supervisor._transport.send(id_of(other), frame)
             await trio.sleep(0.1)
         for value, cluster in enumerate(peers.all):
             await cluster.store.put("key", value)
@@ -91,7 +91,7 @@ async def test_a_malformed_command_changes_nothing(autojump_clock: trio.abc.Cloc
         leader = await peers.leader()
         mad = peers.without(leader)[0]
         await mad.store.put("key", "before")
-        peer_of(mad)._transport.send(id_of(leader), encode_forwarded(999, pack_commands([command])))
+        peer_of(mad).supervisor._transport.send(id_of(leader), encode_forwarded(999, pack_commands([command])))
         position = peer_of(leader).replica.position
         await trio.sleep(0.5)
         assert position + 1 == peer_of(leader).replica.position
@@ -106,7 +106,7 @@ async def test_garbage_on_a_channel_stops_no_peer(autojump_clock: trio.abc.Clock
     async with running() as peers:
         leader = await peers.leader()
         mad, other = peers.without(leader)
-        channel = await peer_of(mad)._transport.open_channel(id_of(other))
+        channel = await peer_of(mad).supervisor._transport.open_channel(id_of(other))
         for frame in frames:
             await channel.send(frame)
         await trio.sleep(1.0)

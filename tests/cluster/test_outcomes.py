@@ -59,7 +59,7 @@ async def propose_late(leader: Cluster, token: tuple[int, int], value: bytes) ->
     """Propose the put once more, like an attempt that arrives very late."""
     session, sequence = token
     command = Envelope(CommandKind.MAP, session, sequence, 0, encode_put(b"key", value)).encode()
-    driver = peer_of(leader)._driver
+    driver = peer_of(leader).supervisor.driver
     index = driver.node.propose(pack_commands([command]))
     driver.wake()
     while driver.applier.index < index:  # noqa: ASYNC110  # nothing to wait on

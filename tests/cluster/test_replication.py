@@ -76,7 +76,7 @@ async def test_puts_beyond_the_in_flight_limit_all_complete(autojump_clock: trio
                 keys = [f"{id_of(cluster)}/{number}" for number in range(200)]
                 nursery.start_soon(put_many, cluster, keys)
             await trio.testing.wait_all_tasks_blocked()
-            assert all(peer_of(cluster)._driver.proposals.in_flight <= 8 for cluster in peers.all)
+            assert all(peer_of(cluster).supervisor.driver.proposals.in_flight <= 8 for cluster in peers.all)
         await peers.converge()
         assert 600 == len(peers["a"].store) == peers["a"].store.revision
 
@@ -112,7 +112,7 @@ async def test_the_log_of_a_leader_cut_off_is_bounded(autojump_clock: trio.abc.C
                 await trio.testing.wait_all_tasks_blocked()
         assert 50 == len(ends)
         assert 30 < ends.count(UnavailableError) < 50
-        assert peer_of(leader)._driver.node.raft.uncommitted_bytes <= 10_000
+        assert peer_of(leader).supervisor.driver.node.raft.uncommitted_bytes <= 10_000
 
 
 # -- sessions ----------------------------------------------------------------------------------------------------------
@@ -123,7 +123,7 @@ async def test_an_evicted_session_is_opened_again(autojump_clock: trio.abc.Clock
     async with running() as peers:
         for cluster in peers.all:
             await cluster.store.increment("count")
-        before = [peer_of(cluster)._driver.proposals.session for cluster in peers.all]
+        before = [peer_of(cluster).supervisor.driver.proposals.session for cluster in peers.all]
         await open_sessions(await peers.leader(), SESSIONS_MAX)
         await peers.converge()
         async with trio.open_nursery() as nursery:
@@ -132,7 +132,7 @@ async def test_an_evicted_session_is_opened_again(autojump_clock: trio.abc.Clock
         await peers.converge()
         assert 63 == peers["a"].store["count"]
         assert all(
-            peer_of(cluster)._driver.proposals.session > session
+            peer_of(cluster).supervisor.driver.proposals.session > session
             for cluster, session in zip(peers.all, before, strict=True)
         )
         assert SESSIONS_MAX == len(peer_of(peers["a"]).replica.sessions.table)

@@ -177,7 +177,7 @@ async def test_a_cluster_of_one_starts_without_room(tmp_path: Path) -> None:
     use_disk(functools.partial(DiskStorage, filesystem=disk))
     async with Cluster("a", data_dir=tmp_path) as cluster:
         await cluster.store.put("key", 1)
-        peer_of(cluster)._alive.running = False  # as if it was killed: the commit index is not written
+        peer_of(cluster).supervisor.runtime.running = False  # as if it was killed: the commit index is not written
     with trio.fail_after(20):
         disk.full = True
         async with Cluster("a", data_dir=tmp_path) as cluster:

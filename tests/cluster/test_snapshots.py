@@ -71,7 +71,7 @@ async def test_a_broken_snapshot_transfer_resumes(autojump_clock: trio.abc.Clock
         await put_numbers(peers["a"], 10)
         behind = await leave_behind(peers, size=50_000)
         leader = await peers.leader(among=[id_of(cluster) for cluster in peers.without(behind)])
-        runtime = peer_of(leader)._alive
+        runtime = peer_of(leader).supervisor.runtime
         with runtime.storage.open_snapshot(1) as (_, chunks):
             size = sum(map(len, chunks))
         attempts: list[Transfer] = []
@@ -130,7 +130,7 @@ async def test_an_installed_snapshot_notifies_watches_and_waiters_at_once(autoju
             status = behind.status()
             assert (index + 1, index) == (status.first_index, status.applied_index)
             assert "d" in membership_of(behind).members
-            assert index == peer_of(behind)._alive.admission.applied_index
+            assert index == peer_of(behind).supervisor.runtime.admission.applied_index
 
 
 async def test_an_obsolete_snapshot_transfer_is_abandoned(autojump_clock: trio.abc.Clock) -> None:
@@ -139,7 +139,7 @@ async def test_an_obsolete_snapshot_transfer_is_abandoned(autojump_clock: trio.a
         await put_numbers(peers["a"], 10)
         leader, follower = await peers.leader(), (await peers.followers())[0]
         await follower.store.barrier()
-        runtime = peer_of(follower)._alive
+        runtime = peer_of(follower).supervisor.runtime
         metadata = SnapshotMetadata(5, runtime.storage.image.term(5), runtime.admission.membership)
         received = ReceivedSnapshot(id_of(leader), leader.status().term, metadata, None, trio.Event())
         runtime.driver.snapshots.install(received)
@@ -273,11 +273,11 @@ async def test_a_snapshot_can_be_requested_while_one_is_received(autojump_clock:
         peers.network.set_faults(delay_s=(0.01, 0.01))
         peers.network.heal()
         with trio.fail_after(20.0):
-            while not peer_of(behind)._driver.snapshots.write_lock.locked():  # noqa: ASYNC110  # nothing to wait on
+            while not peer_of(behind).supervisor.driver.snapshots.write_lock.locked():  # noqa: ASYNC110  # nothing to wait on
                 await trio.sleep(0.01)
             assert behind.status().applied_index < 20
             await behind.snapshot()
-        assert peer_of(behind)._storage.image.snapshot().index >= 100
+        assert peer_of(behind).supervisor.storage.image.snapshot().index >= 100
         peers.network.set_faults()
         await peers.leader()
         await peers.converge()

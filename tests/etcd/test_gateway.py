@@ -271,7 +271,7 @@ async def test_the_application_adds_host_names():
 async def test_clients_do_not_make_the_leader_hand_over(autojump_clock):
     """The same processor time does, when it is the application's."""
     async with running() as peers, connected(leader := await peers.leader()) as client:
-        peer_of(leader)._driver.placement.cpu_s = trio.current_time
+        peer_of(leader).supervisor.driver.placement.cpu_s = trio.current_time
         for _ in range(250):
             await client.get(b"a", range_end=b"b")
             await trio.sleep(0.02)

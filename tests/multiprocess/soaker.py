@@ -89,7 +89,7 @@ class Soaker(Child):
     async def do_sample(self) -> dict[str, int]:
         """Return the resources of this process after the end of a round."""
         peer = self.cluster._open_peer()
-        driver, replica = peer._driver, peer.replica
+        driver, replica = peer.supervisor.driver, peer.replica
         with trio.move_on_after(5.0):
             while driver.proposals.in_flight + len(driver.proposals._queue):  # noqa: ASYNC110  # nothing to wait on
                 await trio.sleep(0.02)

@@ -240,7 +240,7 @@ async def test_a_call_from_another_event_loop_is_refused_and_leaves_no_trace(run
             assert {} == wrong
             assert all("trio.from_thread.run(" in str(answer) for answer in told.values())
             assert before == held.store.revision
-            assert 0 == peer_of(held.cluster)._callers.proposals.in_flight
+            assert 0 == peer_of(held.cluster).supervisor._callers.proposals.in_flight
             await held.store.put("key", 3)
             assert held.lease.remaining_s > 0
 

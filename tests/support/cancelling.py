@@ -152,7 +152,7 @@ class Scene:
 def tables_of(cluster: Cluster) -> dict[str, int]:
     """The numbers of waiting tasks, watches and locks that a peer keeps."""
     peer = peer_of(cluster)
-    driver, runtime, replica = peer._driver, peer._alive, peer.replica
+    driver, runtime, replica = peer.supervisor.driver, peer.supervisor.runtime, peer.replica
     proposals, barriers, lease_client = driver.proposals, driver.barriers, driver.lease_messages.lease_client
     keyspace = replica.keyspace
     return {
@@ -169,7 +169,7 @@ def tables_of(cluster: Cluster) -> dict[str, int]:
         "questions sent": len(lease_client._sent),
         "watches": cluster.store._hub._open,
         "pins": len(keyspace._firm_pins) + len(keyspace._breakable_pins),
-        "listeners": len(peer._listeners),
+        "listeners": len(peer.supervisor.listeners),
         "changes being made": runtime.membership_changes._making.locked()
         + runtime.membership_changes._change_requested,
         "snapshots being taken": driver.snapshots.taker.busy + driver.snapshots.write_lock.locked(),

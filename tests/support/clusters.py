@@ -164,7 +164,7 @@ class Peers:
 
     async def kill(self, node_id: str) -> None:
         """End a peer as ``kill -9`` does: without a transfer of leadership, and without revoking leases."""
-        peer_of(self._clusters[node_id])._alive.running = False
+        peer_of(self._clusters[node_id]).supervisor.runtime.running = False
         self.network.isolate(node_id)
         await self.shutdown(node_id)
         self.network._isolated.discard(node_id)
@@ -237,7 +237,7 @@ def id_of(cluster: Cluster) -> str:
 
 def membership_of(cluster: Cluster) -> Membership:
     """The membership that the peer has applied."""
-    return peer_of(cluster)._alive.admission.membership
+    return peer_of(cluster).supervisor.runtime.admission.membership
 
 
 def record_of(cluster: Cluster, node_id: str) -> MemberRecord:
@@ -247,7 +247,7 @@ def record_of(cluster: Cluster, node_id: str) -> MemberRecord:
 
 async def open_sessions(leader: Cluster, count: int) -> None:
     """Register so many sessions, as if other peers had started."""
-    driver = peer_of(leader)._driver
+    driver = peer_of(leader).supervisor.driver
     commands = [Envelope(CommandKind.REGISTER, 0, nonce, 0, b"other").encode() for nonce in range(1, count + 1)]
     index = driver.node.propose(pack_commands(commands))
     driver.wake()

@@ -123,8 +123,8 @@ class Pods:
             self.network.isolate(node_id)
         for worker in [worker for name in names for worker in self.workers[name]]:
             for cluster in filter(None, (worker, worker._machine_peer)):
-                if cluster._begun is not None and cluster._begun._runtime is not None:
-                    cluster._begun._runtime.running = False
+                if cluster._begun is not None and cluster._begun.supervisor.current is not None:
+                    cluster._begun.supervisor.current.running = False
         await self.stop(names)
         self.network._isolated.difference_update(self.peers_of(names))
 

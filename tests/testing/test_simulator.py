@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from replikv.peer.lifetime import PeerLifetime
+from replikv.peer.supervisor import Supervisor
 from replikv.testing.__main__ import command_of, main
 from replikv.testing.linearizability import Operation, check, read_history
 from replikv.testing.simulator import Options, Report, Simulation, run
@@ -219,12 +219,12 @@ def test_a_drill_reports_a_wrong_outcome() -> None:
             cluster.start(host)
             cluster.settle()
 
-    async def forget(_: PeerLifetime) -> None:
+    async def forget(_: Supervisor) -> None:
         pass
 
     replace_leader()
     with Patch() as patch:
-        patch.set(PeerLifetime, "_abandon_storage", forget)
+        patch.set(Supervisor, "_abandon_storage", forget)
         with pytest.raises(BrokenInvariantError, match=r"drills: after 12 s, n\d is not ready"):
             replace_leader()
 

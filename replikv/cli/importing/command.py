@@ -16,7 +16,7 @@ from replikv.cli.escapes import printable
 from replikv.cli.importing.files import FORMATS, Reading, read_file
 from replikv.cli.importing.running import Difference, compare, fit_to_settings, write
 from replikv.cli.restore import checked_address, left_out, report
-from replikv.cluster.startup import check_node_id
+from replikv.cluster.config import check_node_id
 from replikv.control.client import ControlClient, socket_of
 from replikv.control.protocol import default_data_dir
 from replikv.errors import ConfigurationError, EncodingError, ReplikvError, StorageError, UnavailableError

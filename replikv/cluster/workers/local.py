@@ -6,6 +6,7 @@ The process that starts while no other one runs chooses a range of free ports. L
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import json
 import os
 import secrets
@@ -15,12 +16,13 @@ import zlib
 from pathlib import Path
 from typing import Any, Final
 
+from replikv.cluster.config import ClusterConfig
 from replikv.cluster.workers.slots import is_deserted, open_lock, take_place
 from replikv.errors import ConfigurationError, StorageError
 from replikv.storage.filesystem import OsFileSystem
 from replikv.storage.meta import read_meta
 
-__all__ = ["take_local_place"]
+__all__ = ["LocalCluster", "take_local_place"]
 
 HOST: Final = "127.0.0.1"
 
@@ -30,7 +32,23 @@ RANGES: Final = range(10240, 19968, 128)
 FORMAT: Final = 1
 
 
-def take_local_place(data_dir: Path, node_id: str | None, held: contextlib.ExitStack) -> tuple[int, dict[str, Any]]:
+@dataclasses.dataclass(frozen=True, slots=True)
+class LocalCluster:
+    """What the processes of a single-host cluster have agreed on."""
+
+    node_id: str
+    address: str
+    secret: str = dataclasses.field(repr=False)
+
+    def complete(self, config: ClusterConfig) -> ClusterConfig:
+        """Fill in the arguments that the application left out. A custom transport brings its own secret."""
+        secret = self.secret if config.secret is None and config.transport is None else config.secret
+        return dataclasses.replace(
+            config, node_id=config.node_id or self.node_id, address=config.address or self.address, secret=secret
+        )
+
+
+def take_local_place(data_dir: Path, node_id: str | None, held: contextlib.ExitStack) -> tuple[int, LocalCluster]:
     """A place, and the node id, address and secret of the cluster. Blocks. ``held`` gets what the run must close."""
     path = data_dir / "workers" / "local.json"
     try:
@@ -45,7 +63,7 @@ def take_local_place(data_dir: Path, node_id: str | None, held: contextlib.ExitS
                 address = f"{HOST}:{_reserve_range(data_dir, held) + 1}"
                 _write(path, {"format": FORMAT, "node_id": name, "address": address, "secret": secrets.token_hex(32)})
             found = json.loads(path.read_bytes())
-            return take_place(data_dir, held), {name: found[name] for name in ("node_id", "address", "secret")}
+            return take_place(data_dir, held), LocalCluster(found["node_id"], found["address"], found["secret"])
     except StorageError:
         raise
     except (OSError, ValueError, KeyError) as exc:

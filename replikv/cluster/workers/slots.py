@@ -22,27 +22,29 @@ import contextlib
 import copy
 import dataclasses
 import itertools
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from pathlib import Path
-from typing import Any, Final, Protocol
+from typing import Final
 
 import trio
 
+from replikv.cluster.config import ClusterConfig
 from replikv.cluster.startup import Startup
 from replikv.errors import ClusterClosedError, ConfigurationError, ReplikvError
 from replikv.machine.base import StateMachine
 from replikv.peer.membership.readiness import HostPeer
-from replikv.peer.monitoring.status import Status
+from replikv.peer.peer import Peer
 from replikv.peer.system import SYSTEM
 from replikv.process.exception_groups import sole_error
 from replikv.process.threads import run_in_thread
+from replikv.raft.membership import ChangeKind, MemberChange
 from replikv.storage.filesystem import File
 from replikv.storage.lease_notes import LeaseNotes
 from replikv.transport.addresses import Address, parse_address
 from replikv.transport.base import Transport
 
 __all__ = [
-    "MachinePeer",
+    "HostedPeer",
     "Workplace",
     "another_machine",
     "another_transport",
@@ -63,95 +65,75 @@ SPARE_PORTS: Final = 200
 """Ports for the workers of each member whose next ports belong to another member on the same host."""
 
 
-class MachinePeer(Protocol):
-    """The cluster object of the machine's peer."""
-
-    async def run(self) -> None:
-        """Run it until cancelled."""
-
-    def status(self) -> Status:
-        """Its status."""
-        ...
-
-    async def remove_member(self, node_id: str) -> None:
-        """Remove a member."""
-
-
 @dataclasses.dataclass(frozen=True, slots=True)
+class HostedPeer:
+    """How a worker runs and observes the host's peer."""
+
+    run: Callable[[], Awaitable[None]]
+    """Run the host's peer in this process until cancelled."""
+    open_peer: Callable[[], Peer]
+    """Return the host's peer. Raises ClusterClosedError unless it is running in this process."""
+    wait_disconnected: Callable[[str], Awaitable[None]]
+    """Wait until the worker's own peer has no connection to the given node."""
+
+
 class Workplace:
-    """Where the workers of a machine find their places: the arguments of a Cluster with ``workers=True``.
+    """The worker slots of one host. Raises ConfigurationError if the host's configuration is incomplete."""
 
-    Raises ConfigurationError if an argument is missing.
-    """
-
-    node_id: str | None
-    members: Mapping[str, str] | None
-    address: str | None
-    listen: str | None
-    join: Sequence[str]
-    data_dir: Path | None
-    more: Mapping[str, Any]
-    """The other arguments of the Startup."""
-
-    def __post_init__(self) -> None:
-        if self.node_id is None or self.data_dir is None or not self._address:
+    def __init__(self, config: ClusterConfig) -> None:
+        address = config.address or (config.members or {}).get(config.node_id or "", "")
+        if config.node_id is None or config.data_dir is None or not address:
             raise ConfigurationError(
                 "workers=True needs a node_id, an address and a data_dir, which all workers of this machine share"
             )
-        parse_address(self._address)
-
-    @property
-    def _address(self) -> str:
-        """The address of the machine's peer."""
-        return self.address or (self.members or {}).get(self.node_id or "", "")
+        parse_address(address)
+        self._config = config
+        self._node_id = config.node_id
+        self._address = address
+        self._directory = Path(config.data_dir).absolute() / "workers"
 
     @contextlib.asynccontextmanager
-    async def work(
-        self, number: int, machine_peer: MachinePeer, wait_disconnected: Callable[[str], Awaitable[None]]
-    ) -> AsyncGenerator[Startup]:
+    async def work(self, number: int, hosted: HostedPeer) -> AsyncGenerator[Startup]:
         """Work at a place, and run the peer of the machine whenever no other process does.
 
         The value is for the peer of this worker. The peer of the machine runs until the block has ended, although the
         block is cancelled: it may be the leader that the other one needs for its last steps. If it fails, the block is
         cancelled, and raises its error.
         """
-        directory = self._directory()
         try:
             async with trio.open_nursery() as nursery:
                 hosting = trio.CancelScope(shield=True)
-                nursery.start_soon(self._host, machine_peer, wait_disconnected, hosting)
+                nursery.start_soon(self._host, hosted, hosting)
                 try:
-                    notes = await run_in_thread(SYSTEM.get().lease_notes, directory / str(number), "")
+                    notes = await run_in_thread(SYSTEM.get().lease_notes, self._directory / str(number), "")
                     yield self._startup(number, notes)
                 finally:
                     hosting.cancel()
         except BaseExceptionGroup as group:
             raise sole_error(group) from None
 
-    def _directory(self) -> Path:
-        assert self.data_dir is not None
-        return self.data_dir.absolute() / "workers"
-
     def _startup(self, number: int, notes: LeaseNotes) -> Startup:
         """The arguments of the worker with this place."""
-        shift = self._shift(number)
-        return Startup(
-            node_id=f"{self.node_id}.{number}",
-            members=None,
+        host, shift = self._config, self._shift(number)
+        config = ClusterConfig(
+            node_id=f"{self._node_id}.{number}",
             address=_shifted(self._address, shift),
-            listen=None if self.listen is None else _shifted(self.listen, shift),
-            join=[*dict.fromkeys([self._address, *(self.members or {}).values(), *self.join])],
+            listen=None if host.listen is None else _shifted(host.listen, shift),
+            join=tuple(dict.fromkeys([self._address, *(host.members or {}).values(), *host.join])),
             learner=True,
-            data_dir=None,
-            lease_notes=notes,
-            host=HostPeer(self.node_id or "", self._address),
-            **{**self.more, "transport": another_transport(self.more["transport"])},
+            transport=another_transport(host.transport),
+            machine=host.machine,
+            settings=host.settings,
+            secret=host.secret,
         )
+        return Startup(config, lease_notes=notes, host=HostPeer(self._node_id, self._address))
 
     def _shift(self, number: int) -> int:
         """By how much the port of a place is higher than that of the machine: by its number, where there is room."""
         host, own = parse_address(self._address)
-        ports = sorted({own, *(port for at, port in map(parse_address, (self.members or {}).values()) if at == host)})
+        ports = sorted(
+            {own, *(port for at, port in map(parse_address, (self._config.members or {}).values()) if at == host)}
+        )
         if not any(own < port <= own + number for port in ports):
             return number
         return ports[-1] + SPARE_PORTS * (ports.index(own) + 1) + number - own
@@ -159,48 +141,47 @@ class Workplace:
     # -- the peer of the machine ---------------------------------------------------------------------------------------
 
     @trio.lowlevel.enable_ki_protection
-    async def _host(
-        self, machine_peer: MachinePeer, wait_disconnected: Callable[[str], Awaitable[None]], hosting: trio.CancelScope
-    ) -> None:
+    async def _host(self, hosted: HostedPeer, hosting: trio.CancelScope) -> None:
         with hosting:
-            place = await run_in_thread(open_lock, self._directory() / "0")
+            place = await run_in_thread(open_lock, self._directory / "0")
             try:
                 while not place.try_lock():
                     await trio.sleep(TAKEOVER_S)
-                    await wait_disconnected(self.node_id or "")
+                    await hosted.wait_disconnected(self._node_id)
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(self._remove_vacant, machine_peer)
-                    await machine_peer.run()
+                    nursery.start_soon(self._remove_vacant, hosted)
+                    await hosted.run()
             finally:
                 place.close()
 
-    async def _remove_vacant(self, machine_peer: MachinePeer) -> None:
+    async def _remove_vacant(self, hosted: HostedPeer) -> None:
         """Remove the members whose places stay free."""
         vacant: set[int] = set()
         while True:
             await trio.sleep(VACANT_S)
             still_vacant = set()
-            for number in self._members(machine_peer):
-                place = await run_in_thread(open_lock, self._directory() / str(number))
+            for number in self._members(hosted):
+                place = await run_in_thread(open_lock, self._directory / str(number))
                 try:
                     if not place.try_lock():
                         continue
                     still_vacant.add(number)
                     if number in vacant:
                         with contextlib.suppress(ReplikvError):  # the next round tries again
-                            await machine_peer.remove_member(f"{self.node_id}.{number}")
+                            removal = MemberChange(ChangeKind.REMOVE, f"{self._node_id}.{number}")
+                            await hosted.open_peer().change_membership([removal], forced=False)
                 finally:
                     place.close()
             vacant = still_vacant
 
-    def _members(self, machine_peer: MachinePeer) -> list[int]:
+    def _members(self, hosted: HostedPeer) -> list[int]:
         """The numbers of the workers of this machine that are members."""
         try:
-            members = machine_peer.status().members
+            members = hosted.open_peer().status().members
         except ClusterClosedError:  # not open yet
             return []
         found = [node_id.rpartition(".") for node_id, member in members.items() if member.role == "learner"]
-        return [int(number) for machine, _, number in found if machine == self.node_id and number.isdecimal()]
+        return [int(number) for machine, _, number in found if machine == self._node_id and number.isdecimal()]
 
 
 def another_transport(transport: Transport | None) -> Transport | None:

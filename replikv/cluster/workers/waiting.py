@@ -47,7 +47,7 @@ class WaitingPeer:
         """Run the peer."""
         try:
             async with trio.open_nursery() as nursery:
-                await nursery.start(self._peer.run)
+                await nursery.start(self._peer.supervisor.run)
                 self._settled.set()
                 self.copying.cancel()
         finally:
@@ -56,7 +56,7 @@ class WaitingPeer:
 
     @property
     def _waits(self) -> bool:
-        return not self._settled.is_set() and not (self._peer._thread is not None and self._peer._thread.forked)
+        return not self._settled.is_set() and not self._peer.access.forked
 
     def __getattr__(self, name: str) -> Any:
         member = getattr(self._peer, name)
@@ -96,7 +96,7 @@ class WaitingPeer:
             await self._settled.wait()
         if self._waits:
             raise UnavailableError(
-                "; ".join([f"{self._peer.node_id} has found no majority since its start", *self._peer.doctor()])
+                "; ".join([f"{self._peer.node_id} has found no majority since its start", *self._peer.monitor.doctor()])
                 + "; nothing was changed, so it is safe to try again"
             )
         return await function(*args, **more)

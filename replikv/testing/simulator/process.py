@@ -70,12 +70,12 @@ class Process(Run):
     def ready(self) -> bool:
         """What a readiness probe would say, which is also checked. A paused process does not answer."""
         peer = self.cluster._peer
-        if self.is_open and peer is not None and peer.leaving.ends_peer and peer.ready:
+        if self.is_open and peer is not None and peer.leaving.ends_peer and peer.monitor.ready:
             broken("ready means ready", f"{self.name} is ready while it shuts down")
-        if not self.is_open or self.stalled or self.stopping or peer is None or not peer.ready:
+        if not self.is_open or self.stalled or self.stopping or peer is None or not peer.monitor.ready:
             return False
-        membership = peer._alive.admission.membership
-        node_id = peer._host_peer.node_id if peer._host_peer else peer.node_id
+        membership = peer.supervisor.runtime.admission.membership
+        node_id = peer.supervisor.config.host.node_id if peer.supervisor.config.host else peer.node_id
         record = membership.members.get(node_id)
         waits = node_id in membership.learners and len(membership.voters) < peer.settings.voters_max
         if record is None or membership.joint or (waits and not is_permanent_learner(record.attributes)):

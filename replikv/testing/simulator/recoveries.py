@@ -229,8 +229,13 @@ class Recoveries(Disasters):
         """Only the leader cannot reach the location, so another voter has to step in."""
         for process in self._site.processes():
             for cluster in filter(None, (process.cluster, process.cluster._machine_peer)):
-                if (peer := cluster._peer) and peer.is_leader and peer._backup and len(self._hosts) > 1:
-                    peer._backup.location = Backups(Mount(Volume(SimulatedDisk(self._random)), process))
+                if (
+                    (peer := cluster._peer)
+                    and peer.monitor.is_leader
+                    and peer.supervisor._backup
+                    and len(self._hosts) > 1
+                ):
+                    peer.supervisor._backup.location = Backups(Mount(Volume(SimulatedDisk(self._random)), process))
                     self._intervals_behind = 2.5
 
     def _start_staging(self) -> None:
@@ -313,7 +318,12 @@ class Recoveries(Disasters):
         """The keys that must be in the backup location by now."""
         backups = [process.cluster._machine_peer or process.cluster for process in self._site.processes()]
         interval_s = max(
-            (one._peer._backup._interval_s() for one in backups if one._peer and one._peer._backup), default=0
+            (
+                one._peer.supervisor._backup._interval_s()
+                for one in backups
+                if one._peer and one._peer.supervisor._backup
+            ),
+            default=0,
         )
         lag_s = self._intervals_behind * interval_s + 0.5 + 40 * self._options.write_s
         return {key for key, (at, _) in self._acknowledged.items() if self._options.backup and at < now - lag_s}

@@ -269,7 +269,7 @@ async def test_a_lost_disk_is_replaced_where_the_start_allows_it(autojump_clock,
             with pytest.raises(WrongClusterError, match="bring its disk back, or remove 'c'"):
                 async with peers.make("c"):
                     await trio.sleep_forever()
-        incarnation = peer_of(peers["a"])._alive.admission.known_incarnation("c")
+        incarnation = peer_of(peers["a"]).supervisor.runtime.admission.known_incarnation("c")
         cluster = await peers.start("c", **everywhere(peers))
         await cluster.wait_ready()
         assert 1 == cluster.store["k"]

@@ -125,7 +125,7 @@ async def test_the_refusal_of_a_stranger_ends_no_peer(autojump_clock: trio.abc.C
         await peers["a"].store.put("key", 1)
         identities = [peer_of(cluster).identity for cluster in peers.all]
         for cluster, identity in zip(peers.all, identities, strict=True):
-            peer_of(cluster).connections.refused("x", f"{word}: not {identity.incarnation[:8]}")
+            peer_of(cluster).supervisor.connections.refused("x", f"{word}: not {identity.incarnation[:8]}")
         await trio.sleep(1)
         assert identities == [peer_of(cluster).identity for cluster in peers.all]
 

@@ -42,4 +42,4 @@ async def test_a_returning_peer_finds_a_cluster_of_only_new_members(
         assert {"c", "d", "e"} == set(third.status().members)
         await peers.converge()
         await trio.sleep(1)
-        assert {} == peer_of(third)._alive.address_book._newer
+        assert {} == peer_of(third).supervisor.runtime.address_book._newer

@@ -88,12 +88,12 @@ async def test_the_doctor_names_a_link_that_loses_large_frames(
     """The leader's doctor names it, whether such a frame is dropped or ends the connection."""
     async with running("a") as peers:
         await (await peers.join("b", learner=True)).wait_ready()
-        transport = peer_of(peers["a"])._transport
+        transport = peer_of(peers["a"]).supervisor._transport
         send = transport.send
 
         def send_small(node_id: str, frame: bytes) -> bool:
             if len(frame) > 1400 and breaks:
-                peer_of(peers["b"])._transport._hang_up("a")
+                peer_of(peers["b"]).supervisor._transport._hang_up("a")
             return len(frame) > 1400 or send(node_id, frame)
 
         monkeypatch.setattr(transport, "send", send_small)

@@ -17,7 +17,7 @@ SETTINGS = Settings(voters_max=3)
 
 def connections(peers: Peers, node_id: str) -> str:
     """The members to which the peer has an open connection for sending."""
-    statistics = peer_of(peers[node_id])._transport.statistics()
+    statistics = peer_of(peers[node_id]).supervisor._transport.statistics()
     return "".join(sorted(other for other, counters in statistics.items() if counters["connected"]))
 
 

@@ -26,7 +26,7 @@ from replikv.transport.base import Hello
 
 def records(cluster: Cluster) -> dict[str, tuple[str, bool]]:
     """Node id -> the bound incarnation, and whether the log has its index."""
-    members = peer_of(cluster)._alive.admission.membership.members
+    members = peer_of(cluster).supervisor.runtime.admission.membership.members
     return {node_id: (record.incarnation, record.bound_index > 0) for node_id, record in members.items()}
 
 
@@ -116,13 +116,13 @@ async def test_a_binding_counts_on_a_follower_from_the_append_on(autojump_clock:
         await leader.store.put("key", 1)
         await trio.sleep(2.0)
         peers.network.cut(id_of(follower), id_of(leader))  # so it is never committed
-        driver = peer_of(leader)._driver
+        driver = peer_of(leader).supervisor.driver
         driver.node.propose_membership(MembershipChange((MemberChange(ChangeKind.UPDATE, "c", incarnation="c1"),)))
         driver.wake()
         await trio.sleep(0.01)
         assert ("", False) == records(follower)["c"]
         claim = Hello(cluster_id=follower.status().cluster_id, node_id="c", incarnation="c2")
-        assert "known with another data directory" in str(peer_of(follower).connections.admit(claim))
+        assert "known with another data directory" in str(peer_of(follower).supervisor.connections.admit(claim))
 
 
 async def test_a_peer_bound_to_another_disk_is_ignored(autojump_clock: trio.abc.Clock) -> None:
@@ -131,7 +131,7 @@ async def test_a_peer_bound_to_another_disk_is_ignored(autojump_clock: trio.abc.
         await bound(peers)
         leader = await peers.leader()
         await leader.store.put("key", 1)
-        admission = peer_of(leader)._alive.admission
+        admission = peer_of(leader).supervisor.runtime.admission
         replaced = {
             name: dataclasses.replace(admission.membership.members[name], incarnation="elsewhere", bound_index=1000)
             for name in map(id_of, peers.without(leader))
@@ -227,14 +227,14 @@ async def test_an_answer_to_the_previous_process_confirms_no_read(
     async with running(absent="c", heartbeat_interval_s=0.02, election_timeout_s=0.3) as peers:
         await peers.leader()
         async with with_disk("c", peers, tmp_path) as before:
-            receive = peer_of(before).connections.receive
+            receive = peer_of(before).supervisor.connections.receive
 
             def keep(sender: str, frame: bytes) -> None:
                 if isinstance(decode(frame, sender, "c"), ReadIndexResponse):
                     answers.append((sender, frame))
                 receive(sender, frame)
 
-            monkeypatch.setattr(peer_of(before).connections, "receive", keep)
+            monkeypatch.setattr(peer_of(before).supervisor.connections, "receive", keep)
             await before.store.put("key", "old")
             for _ in range(20):
                 await before.store.barrier()
@@ -252,7 +252,7 @@ async def test_an_answer_to_the_previous_process_confirms_no_read(
                 nursery.start_soon(get)
                 await trio.testing.wait_all_tasks_blocked()
                 for sender, frame in answers:
-                    peer_of(after).connections.receive(sender, frame)
+                    peer_of(after).supervisor.connections.receive(sender, frame)
                 await trio.testing.wait_all_tasks_blocked()
                 peers.network.heal()
             assert ["new"] == found
@@ -267,7 +267,7 @@ async def test_a_refusal_to_the_previous_process_fails_no_new_command(
     async with running(absent="c", heartbeat_interval_s=0.05, election_timeout_s=0.3) as peers:
         await peers.leader()
         async with with_disk("c", peers, tmp_path) as before:
-            transport = peer_of(before)._transport
+            transport = peer_of(before).supervisor._transport
             send = transport.send
 
             def keep(node_id: str, frame: bytes) -> bool:
@@ -293,6 +293,6 @@ async def test_a_refusal_to_the_previous_process_fails_no_new_command(
             nursery.start_soon(increment)
             await trio.testing.wait_all_tasks_blocked()
             for batch in batches:
-                peer_of(after).connections.receive("a", encode_refusal(batch, "a"))
+                peer_of(after).supervisor.connections.receive("a", encode_refusal(batch, "a"))
             await trio.testing.wait_all_tasks_blocked()
         assert 29 == await peers["a"].store.get("n")

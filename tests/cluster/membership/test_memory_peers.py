@@ -246,7 +246,7 @@ async def test_all_peers_admit_the_new_incarnation(autojump_clock: trio.abc.Cloc
         peers.network.heal()
         await rejoined(peers, "b")
         await trio.sleep(5)
-        assert not peer_of(peers["e"])._alive.admission.contradicted("b")
+        assert not peer_of(peers["e"]).supervisor.runtime.admission.contradicted("b")
         await (await peers.leader()).transfer_leadership("e")
         await peers["b"].store.put("k", 2)
         await trio.sleep(2)
@@ -267,6 +267,6 @@ async def test_a_late_refusal_of_the_former_incarnation_ends_nothing(autojump_cl
         reason = other.connections.admit(former)
         assert reason is not None
         assert incarnation[:8] in reason
-        peer.connections.refused("c", reason)
+        peer.supervisor.connections.refused("c", reason)
         await trio.sleep(15)
         assert incarnation == peer_of(peers["b"]).identity.incarnation

@@ -212,5 +212,5 @@ async def test_the_variables_decide_whether_a_pod_is_ephemeral(
     """Either way it has a directory, and brackets work with both kinds of IP address."""
     for name, value in {"ADDRESS": given, "JOIN": "shop:7001", "EXPECT": "3", **variables}.items():
         monkeypatch.setenv(f"REPLIKV_{name}", value)
-    startup = Cluster.from_env()._startup
-    assert (ephemeral, address, True) == (startup._ephemeral, startup._address, startup.data_dir is not None)
+    config = Cluster.from_env()._config
+    assert (ephemeral, address, True) == (config.is_ephemeral, config.address, config.data_dir is not None)

@@ -139,7 +139,7 @@ async def test_a_put_on_a_removed_peer_fails_with_the_reason(autojump_clock: tri
         joined = await peers.join("d")
         await peers.roles("abcd")
         await peers["a"].remove_member("d")
-        await peer_of(joined)._alive.removed.wait()
+        await peer_of(joined).supervisor.runtime.removed.wait()
         with pytest.raises((OutcomeUnknownError, UnavailableError), match="d was removed from the cluster") as caught:
             await joined.store.put("k", 1)
         if isinstance(caught.value, OutcomeUnknownError):
@@ -308,7 +308,7 @@ async def test_a_change_can_be_repeated_after_a_lost_answer(
         await peers.roles("abc", "x")
         leader = await peers.leader()
         follower = (await peers.followers())[0]
-        membership_changes = peer_of(leader)._alive.membership_changes
+        membership_changes = peer_of(leader).supervisor.runtime.membership_changes
         serve = membership_changes.serve
         served = 0
 
@@ -348,7 +348,7 @@ async def test_a_change_that_may_still_commit_is_not_reported_as_failed(
             if served > 1:
                 await channel.send(encode_answer(Denied(Denial.LATER, "another change is under way")))
 
-        monkeypatch.setattr(peer_of(leader)._alive.membership_changes, "serve", say_nothing_and_then_no)
+        monkeypatch.setattr(peer_of(leader).supervisor.runtime.membership_changes, "serve", say_nothing_and_then_no)
         with pytest.raises(OutcomeUnknownError, match="it may change yet"):
             await peers.without(leader)[0].remove_member(id_of(peers.without(leader)[1]))
         assert served > 1
@@ -362,7 +362,7 @@ async def test_a_lagging_caller_does_not_report_its_change_as_failed(autojump_cl
         await peers.roles("abc", "x")
         leader = await peers.leader()
         follower = (await peers.followers())[0]
-        driver = peer_of(follower)._alive.driver
+        driver = peer_of(follower).supervisor.runtime.driver
         take, driver._take_frames = driver._take_frames, lambda: None  # type: ignore[method-assign]  # deaf to the log
         with pytest.raises(OutcomeUnknownError, match=r"the membership was changed, but .* has not applied entry"):
             await follower.remove_member("x")
@@ -401,7 +401,7 @@ async def test_reusing_an_id_closes_the_connections_of_the_removed_process(
             peers.network.cut(node_id, "d")  # as if d were stopped: its connections stay up
         await leader.remove_member("d", force=True)
         await leader.add_member("d", "memory-d2", learner=True)
-        incoming = peer_of(leader)._transport._incoming  # type: ignore[attr-defined]  # a MemoryTransport
+        incoming = peer_of(leader).supervisor._transport._incoming  # type: ignore[attr-defined]  # a MemoryTransport
         assert [] == [session for session in incoming if session.sender == "d" and session.open]
 
 

@@ -23,7 +23,7 @@ def has_heard(host, other):
 
 def is_stranded(host):
     process, hellos = host.processes[0], []
-    process.do(lambda: hellos.append(process.cluster._peer.connections.hello()))
+    process.do(lambda: hellos.append(process.cluster._peer.supervisor.connections.hello()))
     return STRANDED in hellos[0].attributes
 
 
@@ -288,7 +288,7 @@ def test_a_survivor_answers_hellos_while_it_recovers_the_quorum():
 
         async def greet(process):
             while True:
-                process.cluster._peer.connections.hello()
+                process.cluster._peer.supervisor.connections.hello()
                 await trio.sleep(0.002)
 
         survivor.processes[0].spawn(greet)

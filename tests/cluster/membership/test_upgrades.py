@@ -84,7 +84,7 @@ async def all_told(peers: Peers) -> None:
         while not all(  # noqa: ASYNC110  # nothing to wait on
             COMMANDS in member.attributes
             for cluster in peers.all
-            for member in peer_of(cluster)._alive.admission.membership.members.values()
+            for member in peer_of(cluster).supervisor.runtime.admission.membership.members.values()
         ):
             await trio.sleep(0.05)
 

@@ -7,8 +7,10 @@ from typing import Any
 
 import pytest
 
+from replikv.peer.config import PeerConfig
 from replikv.peer.membership.admission import LEARNER, LEASE, OTHERS_MAX, Admission, cluster_id_of
 from replikv.peer.peer import Peer
+from replikv.peer.supervisor import Supervisor
 from replikv.raft.entries import Entry, EntryKind, SnapshotMetadata
 from replikv.raft.membership import ChangeKind, MemberChange, MemberRecord, Membership, MembershipChange
 from replikv.settings import Settings
@@ -163,8 +165,8 @@ async def test_a_peer_that_starts_knows_the_bindings_in_its_log(incarnation: str
     storage = VolatileStorage()
     storage.initialize(US, SnapshotMetadata(0, 0, membership()))
     storage.image.append([Entry(1, 1, b""), binding(2, "b1"), Entry(3, 1, b"")])
-    peer = Peer(storage, MemoryTransport(), Settings(), listen="memory-a")
-    assert refused == word(peer.connections.admit(hello(incarnation=incarnation)))
+    peer = Peer(Supervisor(storage, MemoryTransport(), PeerConfig(settings=Settings(), listen="memory-a")))
+    assert refused == word(peer.supervisor.connections.admit(hello(incarnation=incarnation)))
 
 
 @pytest.mark.parametrize(

@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 import trio
 
+from replikv.peer.config import PeerConfig
 from replikv.peer.network.connections import Connections
-from replikv.peer.peer import Peer
+from replikv.peer.supervisor import Supervisor
 from replikv.raft.entries import SnapshotMetadata
 from replikv.raft.membership import Membership
 from replikv.settings import Settings
@@ -43,7 +44,7 @@ def connections() -> Connections:
     members = Membership.of_voters({"a": "127.0.0.1:7001", "b": "127.0.0.1:7002"})
     identity = Identity("cluster", "a", "a1", "127.0.0.1:7001", "127.0.0.1:7001")
     storage.initialize(identity, SnapshotMetadata(0, 0, members))
-    return Peer(storage, TcpTransport(), SETTINGS, listen="127.0.0.1:7001").connections
+    return Supervisor(storage, TcpTransport(), PeerConfig(settings=SETTINGS, listen="127.0.0.1:7001")).connections
 
 
 @pytest.mark.parametrize(("address", "admitted"), [("127.0.0.1:7002", True), ("", True), ("no port", False)])

@@ -26,7 +26,7 @@ LIMIT_S: Final = 12.0
 
 def runtime_of(host: Host) -> Runtime:
     """Return the runtime of the process on a machine."""
-    return host.processes[0].cluster._open_peer()._alive
+    return host.processes[0].cluster._open_peer().supervisor.runtime
 
 
 class DrillCluster:

@@ -7,9 +7,9 @@ from replikv.peer.bootstrap.decisions import Decisions
 from replikv.peer.bootstrap.disk_rollback import SetbackCheck
 from replikv.peer.bootstrap.rejoining import Decision, Rejoin
 from replikv.peer.driver import Driver
-from replikv.peer.lifetime import PeerLifetime
 from replikv.peer.quiescence import Quiescence
 from replikv.peer.shutdown import LeavingTime
+from replikv.peer.supervisor import Supervisor
 from replikv.raft.core import Raft
 from replikv.raft.messages import Heartbeat, Message
 from replikv.raft.roles import Role
@@ -43,9 +43,9 @@ class LifecycleChecks(Checks):
         self._before(Decisions, "_decide", self._decided)
         self._after(SetbackCheck, "inspect", self._inspected)
         self._after(Decisions, "set_back", self._rolled_back)
-        self._before(PeerLifetime, "_rejoin", self._rejoining)
-        self._after(PeerLifetime, "_leave", self._left)
-        self._before(PeerLifetime, "_leave", self._leaves)
+        self._before(Supervisor, "_rejoin", self._rejoining)
+        self._after(Supervisor, "_leave", self._left)
+        self._before(Supervisor, "_leave", self._leaves)
 
     def _caught_up(self, process: Process, decisions: Decisions, **_: object) -> None:
         node = node_of(decisions._runtime.driver)
@@ -99,8 +99,8 @@ class LifecycleChecks(Checks):
         if len(sender.raft.membership.voters) != 2 and len(process.oracle.membership.voters) != 2:
             broken("old disks do not vote", f"{node.node_id} has noticed a disk rollback, and continues")
 
-    def _rejoining(self, process: Process, lifetime: PeerLifetime, rejoin: Rejoin) -> None:
-        node = node_of(lifetime._driver)
+    def _rejoining(self, process: Process, supervisor: Supervisor, rejoin: Rejoin) -> None:
+        node = node_of(supervisor.driver)
         if rejoin.outdated and node.volume is not None:
             if not any(path.name == "outdated" for path in node.volume.disk.files()):
                 broken("old disks do not vote", f"{process.name} has not marked its disk, so it would after a restart")
@@ -116,12 +116,12 @@ class LifecycleChecks(Checks):
         if not leaving.ends_peer:
             self._answered_at[process] = self._world.now
 
-    def _leaves(self, process: Process, lifetime: PeerLifetime) -> None:
-        if lifetime._caught_up and process.stopping:
-            self._leaving[node_of(lifetime._driver)] = self._is_steady(process)
+    def _leaves(self, process: Process, supervisor: Supervisor) -> None:
+        if supervisor.caught_up and process.stopping:
+            self._leaving[node_of(supervisor.driver)] = self._is_steady(process)
 
-    def _left(self, process: Process, lifetime: PeerLifetime, **_: object) -> None:
-        node, membership = node_of(lifetime._driver), process.oracle.membership
+    def _left(self, process: Process, supervisor: Supervisor, **_: object) -> None:
+        node, membership = node_of(supervisor.driver), process.oracle.membership
         limit_s = node.driver.settings.shutdown_timeout_s / (1 - self._options.drift) + 0.3
         since = max(process.stopped_at, process.stalled_until, self._answered_at.get(process, 0.0))
         if len(process.nodes) == 1 and self._world.now > since + limit_s:
@@ -134,5 +134,5 @@ class LifecycleChecks(Checks):
         if self._leaving[node] and self._is_steady(process):
             if node.raft.role is Role.LEADER:
                 broken("graceful shutdown", f"{node.node_id} stops without transferring leadership")
-            if held := lifetime.lease_blocks.running:
+            if held := supervisor.lease_blocks.running:
                 broken("graceful shutdown", f"{node.node_id} stops without releasing the leases {sorted(held)}")

@@ -1,0 +1,150 @@
+"""The arguments of a Cluster, as one immutable and validated value."""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+from collections.abc import Mapping, Sequence
+
+from replikv.errors import ConfigurationError
+from replikv.machine.base import StateMachine
+from replikv.peer.membership.messages import NODE_ID_BYTES_MAX
+from replikv.settings import Settings
+from replikv.storage.locations import BackupLocation
+from replikv.transport.base import Transport
+
+__all__ = ["ClusterConfig", "check_address", "check_node_id"]
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class ClusterConfig:
+    """The arguments of :class:`~replikv.Cluster`, which documents them.
+
+    Raises ConfigurationError if an argument is invalid or conflicts with another. Conflicts with the contents of the
+    data directory are detected later, by ``Startup``.
+    """
+
+    settings: Settings
+    node_id: str | None = None
+    members: Mapping[str, str] | None = None
+    address: str | None = None
+    listen: str | None = None
+    join: tuple[str, ...] = ()
+    expect: int | None = None
+    learner: bool = False
+    data_dir: str | os.PathLike[str] | None = None
+    ephemeral: bool | None = None
+    backup: BackupLocation | None = None
+    workers: bool = False
+    transport: Transport | None = None
+    machine: StateMachine | None = None
+    secret: str | bytes | Sequence[str | bytes] | None = dataclasses.field(default=None, repr=False)
+
+    def __post_init__(self) -> None:
+        self._check_types(self.ephemeral, self.settings, self.members, self.data_dir, self.machine)
+        if self.secret is not None and self.transport is not None:
+            raise ConfigurationError(
+                "secret= and transport= contradict each other: give it to the transport, as in"
+                " transport=TcpTransport(secret=...)"
+            )
+        self._check_addresses()
+
+    @property
+    def is_ephemeral(self) -> bool:
+        """The value of ``ephemeral``, with its default applied."""
+        return self.expect is not None and self.data_dir is None if self.ephemeral is None else self.ephemeral
+
+    @staticmethod
+    def _check_types(ephemeral: object, settings: object, members: object, data_dir: object, machine: object) -> None:
+        if ephemeral is not None and not isinstance(ephemeral, bool):
+            raise ConfigurationError(f"ephemeral must be True or False, not {ephemeral!r:.100}")
+        if not isinstance(settings, Settings):
+            raise ConfigurationError(f"settings must be a Settings, such as Settings(zone='b'), not {settings!r:.100}")
+        if members is not None and not isinstance(members, Mapping):
+            raise ConfigurationError(f"members must be a dict, node id -> address, not {members!r:.100}")
+        if data_dir is not None and not isinstance(data_dir, str | os.PathLike):
+            raise ConfigurationError(f"data_dir must be a path, not {data_dir!r:.100}")
+        if machine is not None and not isinstance(machine, StateMachine):
+            raise ConfigurationError(f"machine must be an instance of a subclass of StateMachine, not {machine!r:.100}")
+        if machine is not None and (type(machine.version) is not int or machine.version < 1):
+            raise ConfigurationError(
+                f"a StateMachine has a version of at least 1, an int, not {machine.version!r:.100}"
+            )
+
+    def _check_addresses(self) -> None:
+        node_id, members = self.node_id, self.members
+        if node_id is None and self.data_dir is None:
+            raise ConfigurationError("node_id is missing: a peer without a data_dir to read it from needs a name")
+        if node_id is not None:
+            check_node_id(node_id)
+        if self.expect is not None:
+            self._check_expect(self.expect)
+        for joined in self.join:
+            check_address("join", joined)
+        if self.learner and (not self.join or self.may_bootstrap):
+            raise ConfigurationError("learner=True needs join=: the first members of a cluster vote")
+        if self.join and not self.may_bootstrap and self.address is None and self.data_dir is None:
+            raise ConfigurationError("address is missing: the members have to dial a peer that joins")
+        if self.address is not None:
+            check_address(str(node_id or "this peer"), self.address)
+        if members is None:
+            return
+        if not members:
+            raise ConfigurationError("members is empty: name at least this peer, or leave members out")
+        for name, address in members.items():
+            check_node_id(name)
+            check_address(name, address)
+        if node_id is not None and node_id not in members and not self.join:
+            raise ConfigurationError(
+                f"node_id {node_id!r} is not among the members {sorted(members)}: a peer that joins later needs"
+                " join=, too"
+            )
+        if node_id is not None and node_id in members and self.address not in (None, members[node_id]):
+            raise ConfigurationError(
+                f"address={self.address!r} contradicts members[{node_id!r}]={members[node_id]!r}:"
+                " others dial what members says; use listen= for what to bind"
+            )
+        addresses = list(members.values())
+        if len(set(addresses)) < len(addresses):
+            raise ConfigurationError(f"two members have the same address: {members}")
+
+    def _check_expect(self, expect: object) -> None:
+        if type(expect) is not int or expect < 1:
+            raise ConfigurationError(f"expect must be a number of processes, 1 or more, not {expect!r:.100}")
+        if self.members is not None or self.learner:
+            raise ConfigurationError("expect= finds the first voters itself: leave out members= and learner=")
+        if not self.join:
+            raise ConfigurationError("expect= needs join=: a host name with the addresses of all processes, or a list")
+        if self.transport is not None and not hasattr(self.transport, "__copy__"):
+            raise ConfigurationError(
+                f"expect= needs a second transport until there is a cluster: give {type(self.transport).__name__} a"
+                " method __copy__, which returns a new one with the same configuration"
+            )
+
+    @property
+    def may_bootstrap(self) -> bool:
+        """Whether this peer is a founding member, if there is no cluster yet."""
+        return self.members is not None and self.node_id in self.members if self.join else True
+
+    @property
+    def other_addresses(self) -> list[str]:
+        """The given addresses without that of this peer."""
+        members = self.members or {}
+        own = {self.address, members.get(self.node_id or "")}
+        return [address for address in dict.fromkeys([*members.values(), *self.join]) if address not in own]
+
+
+def check_node_id(node_id: object) -> None:
+    """Raise ConfigurationError unless this is a valid node id."""
+    if not isinstance(node_id, str) or not node_id.isprintable() or not 1 <= len(node_id.encode()) <= NODE_ID_BYTES_MAX:
+        raise ConfigurationError(
+            f"a node id must be a str of 1 to {NODE_ID_BYTES_MAX} bytes of printable characters, not {node_id!r}"
+        )
+
+
+def check_address(node_id: str, address: object) -> None:
+    """Raise ConfigurationError unless this is a printable str. The transport checks the format of the address."""
+    if not isinstance(address, str) or not address or not address.isprintable():
+        raise ConfigurationError(
+            f"the address of {node_id!r} must be a str, as in '10.0.0.1:7001', not {address!r:.100}"
+        )

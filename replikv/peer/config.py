@@ -1,0 +1,58 @@
+"""The configuration of one peer, resolved from the arguments of a Cluster and the contents of its data directory."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Sequence
+from pathlib import Path
+
+from replikv.peer.membership.readiness import HostPeer
+from replikv.settings import Settings
+from replikv.storage.locations import BackupLocation
+
+__all__ = ["Joining", "PeerConfig"]
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Joining:
+    """How a new peer joins a running cluster. A peer with a stored identity has already joined."""
+
+    node_id: str
+    address: str
+    listen: str
+    members: Sequence[str] = ()
+    """The addresses of the members to contact."""
+    learner: bool = False
+    """Whether the peer stays a learner permanently."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class PeerConfig:
+    """Everything about a peer that stays the same from its start to its shutdown."""
+
+    settings: Settings
+    listen: str
+    """The address to bind."""
+    joining: Joining | None = None
+    addresses: Sequence[str] = ()
+    """The addresses of other members, as given in ``members=`` and ``join=``."""
+    listed: Sequence[str] = ()
+    """The node ids in ``members=``."""
+    may_replace: bool = False
+    """Whether a peer that has lost its disk replaces its old membership. If so, bootstrapping needs every member."""
+    expect: int = 0
+    """The number of processes that bootstrap a cluster together, or 0 without ``expect=``."""
+    ephemeral: bool = False
+    """Whether the peer is gone for good once its host is."""
+    backup: BackupLocation | None = None
+    directory: Path | None = None
+    """The data directory, or None for an in-memory peer."""
+    host: HostPeer | None = None
+    """For the peer of a worker process, the peer of its host."""
+    empty_warning: str = ""
+    """The warning to log if this peer helps bootstrap a cluster that has no data."""
+
+    @property
+    def recovers_quorum(self) -> bool:
+        """Whether the peer takes part in automatic quorum recovery."""
+        return self.ephemeral and bool(self.expect) and self.settings.recover_quorum

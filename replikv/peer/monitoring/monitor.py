@@ -1,0 +1,94 @@
+"""Answers the application's questions about a peer: its status, metrics, readiness and problems."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Sequence
+
+import trio
+
+from replikv.errors import UnavailableError
+from replikv.peer.membership.announcements import backup_failures
+from replikv.peer.membership.readiness import why_unready
+from replikv.peer.monitoring.metrics import Metrics, metrics_of
+from replikv.peer.monitoring.status import Status, status_of
+from replikv.peer.monitoring.unavailability import unreachable_voters
+from replikv.peer.supervisor import Supervisor
+from replikv.process.logs import get_logger
+from replikv.raft.roles import Role
+
+__all__ = ["Monitor"]
+
+
+class Monitor:
+    """A read-only view of a peer. Everything except :meth:`wait_ready` works from any thread."""
+
+    def __init__(self, supervisor: Supervisor) -> None:
+        self._supervisor = supervisor
+        self._access = supervisor.access
+        self._settings = supervisor.config.settings
+        self._log = get_logger("peer", node=supervisor.node_id)
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this peer believes that it is the leader. A newer leader may already have been elected."""
+        if self._access.thread is not None:
+            self._access.thread.check_process()
+        return self._access.is_open and self._supervisor.driver.node.raft.role is Role.LEADER
+
+    @property
+    def ready(self) -> bool:
+        """Implement :meth:`Cluster.ready`, except for its check that the event loop is responsive."""
+        if not self._access.is_open or not self._supervisor.caught_up or self._supervisor.leaving.ends_peer:
+            return False
+        return not self._why_unready(())
+
+    async def wait_ready(self) -> None:
+        """Implement :meth:`Cluster.wait_ready`."""
+        self._access.check()
+        warn_at, logged = trio.current_time() + self._settings.request_timeout_s, ""
+        while True:
+            with contextlib.suppress(UnavailableError):
+                await self._supervisor.barrier()
+                reason = self._why_unready(unreachable_voters(self._supervisor.driver))
+                if not reason:
+                    if logged:
+                        self._log.warning("ready")
+                    return
+                if reason != logged and trio.current_time() >= warn_at:
+                    self._log.warning("waiting to be ready", reason=reason)
+                    logged = reason
+            await trio.sleep(self._settings.heartbeat_interval_s / 2)
+
+    def _why_unready(self, missing: Sequence[str]) -> str:
+        membership, host = self._supervisor.runtime.admission.membership, self._supervisor.config.host
+        of_host = "" if host is None else host.why_unready(membership, self._settings)
+        return of_host or why_unready(self._supervisor.node_id, membership, missing, self._settings)
+
+    def status(self) -> Status:
+        """Implement :meth:`Cluster.status`."""
+        self._access.check_open()
+
+        def read() -> Status:
+            runtime, health = self._supervisor.runtime, self._supervisor.health
+            leader_for_s = 0.0 if health is None else health.leader_for_s
+            return status_of(runtime.identity, runtime.driver, leader_for_s=leader_for_s)
+
+        return self._access.call(read, self._settings.election_timeout_s)
+
+    def metrics(self, *, watches: int) -> Metrics:
+        """Implement :meth:`Cluster.metrics`."""
+        self._access.check_open()
+
+        def read() -> Metrics:
+            storage, runtime = self._supervisor.storage, self._supervisor.runtime
+            return metrics_of(storage, runtime.driver, watches=watches, failing_backups=len(backup_failures(runtime)))
+
+        return self._access.call(read, self._settings.election_timeout_s)
+
+    def doctor(self) -> list[str]:
+        """Implement :meth:`Cluster.doctor`."""
+        try:
+            return self._access.call(self._supervisor.diagnose, self._settings.election_timeout_s)
+        except UnavailableError as exc:
+            return [str(exc)]
