@@ -164,7 +164,7 @@ class Backend:
 
         Gateways without announcements compact the map to the revision that the client names, which must stay readable.
         """
-        if 0 < revision < min(self.compacted, self.store.revision) and self.peer.announcements.are_read_by_all():
+        if 0 < revision < min(self.compacted, self.store.revision) and self.peer.announcements.supported_by_all():
             raise GrpcError(Status.OUT_OF_RANGE, COMPACTED)
 
     # -- access --------------------------------------------------------------------------------------------------------

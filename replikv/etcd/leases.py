@@ -74,12 +74,12 @@ class Leases:
     async def _grant_negative(self, lease: int, ttl_s: int) -> int:
         """As ``store.grant_lease``. The first such lease of a cluster brings a version of the commands into effect."""
         peer = self._backend.peer
-        if not peer.announcements.are_read_by_all():
+        if not peer.announcements.supported_by_all():
             raise GrpcError(
                 Status.FAILED_PRECONDITION,
                 "replikv: a member's version has no negative ids of leases: upgrade all members",
             )
-        with peer.announcements.saying(NEEDS_COMMANDS):
+        with peer.announcements.announcing(NEEDS_COMMANDS):
             await peer.wait_commands(NEGATIVE_IDS_VERSION)
         result = await self._store._run(commands.encode_grant_chosen(decode_lease(lease), ttl_s * 1000))
         if not commands.decode_grant_chosen_result(result):

@@ -37,11 +37,11 @@ def urls_of(backend: Backend, node_id: str) -> list[str]:
 async def publish_url(backend: Backend, url: str, *, task_status: trio.TaskStatus[None]) -> None:
     """Have the URL in the member lists, until cancelled."""
     announcements = backend.peer.announcements
-    with announcements.saying(_kind(backend) + url), contextlib.suppress(ClusterClosedError):
+    with announcements.announcing(_kind(backend) + url), contextlib.suppress(ClusterClosedError):
         task_status.started()
         while True:
             backend.peer.check_open()
-            if not announcements.are_read_by_all():
+            if not announcements.supported_by_all():
                 with contextlib.suppress(ReplikvError):
                     await _keep_in_map(backend, url)
             await trio.sleep(LOOK_S)
@@ -50,7 +50,7 @@ async def publish_url(backend: Backend, url: str, *, task_status: trio.TaskStatu
 async def _keep_in_map(backend: Backend, url: str) -> None:
     async with backend.store.lease(URL_TTL_S) as lease:
         await backend.store.put(_prefix(backend, backend.member_id) + url, url, lease=lease)
-        while not backend.peer.announcements.are_read_by_all():  # noqa: ASYNC110  # there is no event
+        while not backend.peer.announcements.supported_by_all():  # noqa: ASYNC110  # there is no event
             await trio.sleep(LOOK_S)
 
 

@@ -25,7 +25,7 @@ from typing import Final
 from replikv.machine.cluster_settings import USUAL_VERSION, Limits, Versions, encode_set_limits, encode_upgrade
 from replikv.machine.envelope import CommandKind, Envelope, pack_commands
 from replikv.machine.replica import Replica
-from replikv.peer.membership.admission import COMMANDS, GRANTED, MACHINE, SAYS, Admission
+from replikv.peer.membership.admission import ANNOUNCEMENT_PREFIX, COMMANDS, GRANTED, MACHINE, Admission
 from replikv.process.logs import get_logger
 from replikv.raft.errors import ProposalDroppedError
 from replikv.raft.node import RawNode
@@ -118,7 +118,10 @@ class ClusterSettingsKeeper:
     def _wanted(self) -> Versions:
         """The versions that are to take effect if all members know them."""
         known = self._replica.known
-        if any(SAYS + NEEDS_COMMANDS in record.attributes for record in self._admission.membership.members.values()):
+        if any(
+            ANNOUNCEMENT_PREFIX + NEEDS_COMMANDS in record.attributes
+            for record in self._admission.membership.members.values()
+        ):
             return known
         return known.capped(Versions(USUAL_VERSION, known.machine))
 

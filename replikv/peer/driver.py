@@ -21,7 +21,7 @@ import trio
 
 from replikv.machine.replica import Replica
 from replikv.peer.applier import Applier
-from replikv.peer.bootstrap.disk_rollback import SetbackCheck
+from replikv.peer.bootstrap.disk_rollback import RollbackCheck
 from replikv.peer.cluster_settings import ClusterSettingsKeeper
 from replikv.peer.divergence import DivergenceCheck
 from replikv.peer.leases.messages import LeaseMessages
@@ -94,7 +94,7 @@ class DriverHooks:
     membership_applied: Callable[[Membership], None]
     moved: Callable[[Moved], None]
     """A member has reported a new address."""
-    set_back: Callable[[Message, str], None]
+    on_disk_rollback: Callable[[Message, str], None]
     """A message shows that this peer's disk was rolled back. Takes the message and a description of the evidence."""
     why_unavailable: Callable[[], str]
     """Return the reason to give to callers that time out."""
@@ -170,10 +170,10 @@ class Driver:
         """Whether the driver has ended: there are no more turns."""
         self.leader_found_at = -math.inf
         """When this peer last learned of a new leader, which may be gone again by the next tick."""
-        self.founding = False
+        self.bootstrapping = False
         """Whether this peer has no data and waits for the start of a new cluster, without elections (bootstrap.py)."""
         self.accepts: Callable[[Message], bool] = lambda _: True
-        """While ``founding``, whether a message may be handled."""
+        """While ``bootstrapping``, whether a message may be handled."""
         self.outdated = False
         """Whether the disk went back in time: then this peer takes no part in consensus (disk_rollback.py)."""
         self.leader_changes = 0
@@ -185,7 +185,7 @@ class Driver:
         self._image = storage.image
         self.transport = transport
         self._hooks = hooks
-        self._setback_check = SetbackCheck(node.raft)
+        self._rollback_check = RollbackCheck(node.raft)
         self._clock = factories.clock(settings.heartbeat_interval_s)
         self._woken = Wakeup()
         # -- the inbox --
@@ -267,7 +267,7 @@ class Driver:
         return self.quiescence.is_idle(self.ticks)
 
     def _is_responsive(self, node_id: str) -> bool:
-        return self.voter_manager.heard.get(node_id, 0) >= self.ticks - self.settings.election_ticks
+        return self.voter_manager.last_contact.get(node_id, 0) >= self.ticks - self.settings.election_ticks
 
     def replay_ticks(self, ticks: int) -> None:
         """A rest has left out so many ticks since the last message of the leader: fewer than an election timeout."""
@@ -404,7 +404,7 @@ class Driver:
 
         Most acknowledgements need no more than this: a majority is still missing, or was complete before.
         """
-        if self.settings.lease_reads and self.admission.promises_alike:
+        if self.settings.lease_reads and self.admission.vote_leases_match:
             # All input has arrived before this reading of the clock.
             self.node.tell_time(self._clock.now())
         others = self._take_frames() if self._frames else False
@@ -416,7 +416,7 @@ class Driver:
         """Handle the frames; whether there was any other than the messages of consensus."""
         others = False
         frames, self._frames = self._frames, []
-        heard = self.voter_manager.heard
+        heard = self.voter_manager.last_contact
         for sender, frame in frames:
             heard[sender] = self.ticks
             try:
@@ -452,16 +452,16 @@ class Driver:
     def _step(self, message: Message) -> None:
         if self.outdated:
             return
-        if self.founding:
+        if self.bootstrapping:
             if not self.accepts(message):
                 return
-            self.founding = isinstance(message, RequestVote) and message.pre_vote
+            self.bootstrapping = isinstance(message, RequestVote) and message.pre_vote
         if self.quiescence.sleep_scope is not None and message.sender == self.node.raft.leader:
             self.quiescence.on_leader_message()
-        if (evidence := self._setback_check.inspect(message)) is None:
+        if (evidence := self._rollback_check.inspect(message)) is None:
             self.node.step(message)
         else:
-            self._hooks.set_back(message, evidence)
+            self._hooks.on_disk_rollback(message, evidence)
 
     def successor(self, among: Collection[str] | None = None) -> str:
         """The best voter to transfer leadership to; NO_NODE if none is connected, or if this peer does not lead."""
@@ -480,7 +480,7 @@ class Driver:
         self.ticks += 1
         if not self.persister.outstanding:
             self._written_ticks = self.ticks
-        if self.founding:
+        if self.bootstrapping:
             self.node.raft.leader_silence += 1  # with lease_reads, it grants no vote for an election timeout
         elif not self.outdated:
             self.node.tick(quiet=self.quiescence.skips_sweep)
@@ -490,7 +490,7 @@ class Driver:
             self.lease_messages.lease_server.tick(now, may_end=self.applier.term == self.node.raft.term)
             if self.ticks % (election_ticks // 2) == 0 and not self.snapshots.taker.busy:
                 self.placement.look(self.successor)
-        self.quiescence.on_tick(self.ticks, self.applier.index, self.voter_manager.heard)
+        self.quiescence.on_tick(self.ticks, self.applier.index, self.voter_manager.last_contact)
         if not self.quiescence.skips_sweep:
             self._sweep(now)
 
@@ -654,11 +654,11 @@ class Driver:
     def _note_bindings(self, entries: Sequence[Entry]) -> None:
         for entry in entries:
             if entry.kind == EntryKind.MEMBERSHIP:
-                self.admission.note(entry)
+                self.admission.record_entry(entry)
 
     def _set_membership(self, membership: Membership) -> None:
         self.admission.membership = membership
-        heard = self.voter_manager.heard
+        heard = self.voter_manager.last_contact
         for node_id in heard.keys() - membership.ids:
             del heard[node_id]
         self._hooks.membership_applied(membership)

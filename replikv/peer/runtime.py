@@ -17,14 +17,14 @@ import trio
 
 from replikv.errors import AuthenticationError
 from replikv.machine.replica import Replica
-from replikv.peer.bootstrap.decisions import Decisions, Start
-from replikv.peer.bootstrap.static import Founding
+from replikv.peer.bootstrap.decisions import Decisions, StartOptions
+from replikv.peer.bootstrap.static import StaticBootstrap
 from replikv.peer.driver import Driver, DriverHooks
 from replikv.peer.membership.addresses import AddressBook
 from replikv.peer.membership.admission import REJOINS, Admission
 from replikv.peer.membership.changes import MembershipChanges
 from replikv.peer.monitoring.doctor import RECENT_S
-from replikv.peer.monitoring.restore_progress import Restoring
+from replikv.peer.monitoring.restore_progress import RestoreProgress
 from replikv.peer.monitoring.unavailability import why_unavailable
 from replikv.peer.network.sizes import entry_bytes_max
 from replikv.peer.requests.pending import Callers
@@ -65,7 +65,7 @@ class Runtime:
         listeners: list[Callable[[], None]],
         release_leases: Callable[[], Awaitable[None]],
         randomness: random.Random,
-        start: Start,
+        start: StartOptions,
     ) -> None:
         assert storage.identity is not None
         self.identity: Identity = storage.identity
@@ -85,7 +85,7 @@ class Runtime:
         """Set when they have ended."""
         self.last_commit = "yes"
         """The value of ``REJOINS``. A removed peer may be the only one that knows that its removal is committed."""
-        self.restoring: Restoring | None = None
+        self.restoring: RestoreProgress | None = None
         """The progress of the restore; None before and after it."""
         self.refusals: dict[str, str] = {}
         """Node id -> the reason of its last refusal of this peer."""
@@ -96,11 +96,13 @@ class Runtime:
         self._transport = transport
         self._release_leases = release_leases
         image = storage.image
-        snapshot, asks = image.snapshot(), start.replaces and not start.expect
-        self.admission = Admission(self.identity, snapshot.membership, snapshot.index, attributes, waits_for_all=asks)
+        snapshot, waits_for_all = image.snapshot(), start.replaces and not start.expect
+        self.admission = Admission(
+            self.identity, snapshot.membership, snapshot.index, attributes, waits_for_all=waits_for_all
+        )
         for entry in image.entries(image.first_index(), image.last_index() + 1):
             if entry.kind == EntryKind.MEMBERSHIP:
-                self.admission.note(entry)
+                self.admission.record_entry(entry)
         self.address_book = AddressBook(self.identity, self.admission, transport, settings)
         self._nursery: trio.Nursery | None = None
         self.driver: Driver = Driver(
@@ -116,7 +118,7 @@ class Runtime:
                 send_snapshot=self._send_snapshot,
                 membership_applied=self._membership_applied,
                 moved=self.address_book.moved,
-                set_back=self._set_back,
+                on_disk_rollback=self._on_disk_rollback,
                 why_unavailable=lambda: why_unavailable(self.driver),
             ),
             factories=system,
@@ -125,15 +127,17 @@ class Runtime:
         self.sender = SnapshotSender(
             storage, transport, settings, self._snapshot_sent, self.driver.sizes.frame_bytes_of
         )
-        self.founding: Founding | None = None
+        self.bootstrap: StaticBootstrap | None = None
         """What this peer knows of the other members while it waits for the start of a new cluster; otherwise None."""
         self.driver.node.raft.awaits_log = start.restores and image.hard_state.vote == NO_NODE
         if storage.unused and (
             start.replaces or start.restores or snapshot.membership.voters != {self.identity.node_id}
         ):
-            self.founding = Founding(self.identity.node_id, snapshot.membership, settings.founding_timeout_s, asks=asks)
-            self.driver.founding = True
-            self.driver.accepts = partial(self.founding.accepts, admitted_by=self.address_book.connected)
+            self.bootstrap = StaticBootstrap(
+                self.identity.node_id, snapshot.membership, settings.founding_timeout_s, waits_for_all=waits_for_all
+            )
+            self.driver.bootstrapping = True
+            self.driver.accepts = partial(self.bootstrap.accepts, admitted_by=self.address_book.connected)
         self.admission.is_empty = self._is_empty
         # Whether this peer holds the first election of a new cluster.
         self._campaigns_first = False
@@ -150,7 +154,7 @@ class Runtime:
 
         Waits for no other peer and for no write. Does not change the disk, also when cancelled.
         """
-        self.restoring = Restoring(self.identity.node_id)
+        self.restoring = RestoreProgress(self.identity.node_id)
         await self._restore_snapshot()
         image, driver = self.storage.image, self.driver
         while driver.replay():
@@ -190,7 +194,7 @@ class Runtime:
                 nursery.start_soon(self._end_when_removed)
                 self._follow_membership(self.admission.membership)
                 alone = self.admission.membership.voters == {self.identity.node_id}
-                if alone and not (driver.founding or driver.outdated):
+                if alone and not (driver.bootstrapping or driver.outdated):
                     driver.node.campaign()  # the only voter need not wait for another leader
                 driver.wake()
                 self.running = True
@@ -220,7 +224,7 @@ class Runtime:
             while node.raft.leader in (NO_NODE, self.identity.node_id) and self.running:
                 await driver.leader_changed.wait()
 
-    def objections(self) -> dict[str, str]:
+    def rejections(self) -> dict[str, str]:
         """Node id of a member -> why this peer refuses it, or the peer that answers at its address."""
         recent_since = trio.current_time() - RECENT_S
         return {
@@ -262,29 +266,29 @@ class Runtime:
         """Whether no leader was known for an election timeout, or the cluster has not started."""
         raft = self.driver.node.raft
         silent = raft.leader == NO_NODE and raft.leader_silence >= self.settings.election_ticks
-        return self.driver.founding or silent
+        return self.driver.bootstrapping or silent
 
-    def note_hello(self, hello: Hello) -> None:
+    def record_hello(self, hello: Hello) -> None:
         """A member has sent its hello."""
-        if self.founding is not None:
-            self.founding.note_hello(hello)
-            self.found()
+        if self.bootstrap is not None:
+            self.bootstrap.record_hello(hello)
+            self.try_bootstrap()
         commit = re.fullmatch(r"([0-9]{1,19}) ([0-9]{1,19})", hello.attributes.get(REJOINS, ""))
         if commit and self.running and not self.driver.outdated and self.admission.recognizes(hello):
             self.driver.node.report_commit(int(commit[1]), int(commit[2]))
 
-    def found(self) -> None:
+    def try_bootstrap(self) -> None:
         """Start the new cluster, if the conditions are met."""
-        if self.running and self.driver.founding and self.founding is not None and self.founding.possible:
-            self.driver.founding = False
-            self._campaigns_first = self.founding.first
+        if self.running and self.driver.bootstrapping and self.bootstrap is not None and self.bootstrap.can_start:
+            self.driver.bootstrapping = False
+            self._campaigns_first = self.bootstrap.campaigns_first
 
     def _campaign_first(self) -> None:
         """Begin the first election of a new cluster once all members are connected: they wait for this peer."""
         raft = self.driver.node.raft
         if raft.leader != NO_NODE or raft.term > 0:
             self._campaigns_first = False
-        elif self.founding is not None and all(map(self.address_book.connected, self.founding.others)):
+        elif self.bootstrap is not None and all(map(self.address_book.connected, self.bootstrap.others)):
             self.driver.node.campaign()
             self.driver.wake()
 
@@ -322,14 +326,14 @@ class Runtime:
     def _look_around(self) -> None:
         driver, raft = self.driver, self.driver.node.raft
         self.address_book.tick(driver.ticks, raft.leader, 0 if raft.role is Role.LEADER else raft.leader_silence)
-        self.address_book.dial_senders(driver.voter_manager.heard)
-        self.found()
+        self.address_book.dial_senders(driver.voter_manager.last_contact)
+        self.try_bootstrap()
         if self._campaigns_first:
             self._campaign_first()
-        if driver.founding:
+        if driver.bootstrapping:
             # Peers send no messages before the cluster starts, so each connected voter counts as alive.
             connected = filter(self.address_book.connected, self.admission.membership.voters)
-            driver.voter_manager.heard.update(dict.fromkeys(connected, driver.ticks))
+            driver.voter_manager.last_contact.update(dict.fromkeys(connected, driver.ticks))
         if self.lost:
             self._awaiting_loss.unpark_all()
         self.observe()
@@ -355,12 +359,12 @@ class Runtime:
             await trio.sleep(2 * self.settings.heartbeat_interval_s)
             if self.identity.node_id in self.admission.membership.ids:
                 self.removed = trio.Event()  # removed and added again before this peer knew of either
-        if self.decisions.ends_by_removal:  # a peer that joins again keeps its leases
+        if self.decisions.stops_if_removed:  # a peer that joins again keeps its leases
             await self._release_leases()
         self.decisions.removed()
 
-    def _set_back(self, message: Message, evidence: str) -> None:
-        self.decisions.set_back(message, evidence)
+    def _on_disk_rollback(self, message: Message, evidence: str) -> None:
+        self.decisions.on_disk_rollback(message, evidence)
 
     def _membership_applied(self, membership: Membership) -> None:
         if self.running:  # before that, entries of the past are applied

@@ -20,10 +20,10 @@ from replikv.errors import (
 from replikv.machine.base import StateMachine
 from replikv.machine.replica import NUMBERS_LEFT_OUT
 from replikv.peer.access import Access
-from replikv.peer.bootstrap.cloned_directory import ask_original
-from replikv.peer.bootstrap.decisions import Start
+from replikv.peer.bootstrap.cloned_directory import check_for_original
+from replikv.peer.bootstrap.decisions import StartOptions
 from replikv.peer.bootstrap.enrollment import Enrollment
-from replikv.peer.bootstrap.expect import name_age_max_s
+from replikv.peer.bootstrap.expect import dns_staleness_max_s
 from replikv.peer.bootstrap.quorum_recovery import QuorumRecovery
 from replikv.peer.bootstrap.rejoining import Rejoin
 from replikv.peer.bootstrap.seeding import Seeder
@@ -108,7 +108,7 @@ class Supervisor:
         self.replica = system.replica(machine)
         self._empty_warning = config.empty_warning
         self.notes = NoteKeeper(lease_notes, lambda: self.runtime.admission, config.host.node_id if config.host else "")
-        self._start = Start(
+        self._start = StartOptions(
             config.addresses,
             expect=config.expect,
             replaces=config.may_replace,
@@ -181,7 +181,7 @@ class Supervisor:
             MACHINE: str(self.replica.known.machine) if has_machine else "",
             EPHEMERAL: "yes" if config.ephemeral else "",
             RUN: f"{self._random.getrandbits(64):x}" if config.ephemeral and config.directory else "",
-            RECOVERS: f"{name_age_max_s(settings):.3f}" if config.recovers_quorum else "",
+            RECOVERS: f"{dns_staleness_max_s(settings):.3f}" if config.recovers_quorum else "",
             BACKUP: "yes" if config.backup else "",
             **announced(settings),
         }
@@ -230,7 +230,7 @@ class Supervisor:
             runtime = self.runtime
             await runtime.restore()
             with trio.move_on_after(self._settings.election_timeout_s):
-                await ask_original(self._transport, self._settings, runtime.identity, runtime.admission)
+                await check_for_original(self._transport, self._settings, runtime.identity, runtime.admission)
             await self._run_open(task_status)
         except BaseExceptionGroup as group:
             error = sole_error(group)
@@ -402,7 +402,7 @@ class Supervisor:
                     runtime.observe = self.health.tick
                     nursery.start_soon(self._catch_up, runtime.driver)
                     nursery.start_soon(self.notes.pass_to, runtime.identity.incarnation)
-                    nursery.start_soon(runtime.decisions.look_around)
+                    nursery.start_soon(runtime.decisions.run_discovery)
                     if self.config.host is not None:
                         nursery.start_soon(self.config.host.watch, runtime, self._transport)
                     if RUN in self._attributes:
@@ -430,7 +430,7 @@ class Supervisor:
                     self.caught_up = True
                     self.runtime.decisions.caught_up()
                     warning, self._empty_warning = self._empty_warning, ""
-                    if warning and self.runtime.founding and self.replica.position < NUMBERS_LEFT_OUT:  # not restored
+                    if warning and self.runtime.bootstrap and self.replica.position < NUMBERS_LEFT_OUT:  # not restored
                         self._log.warning("cluster bootstrapped empty", reason=warning)
                     while driver.node.raft.leader != NO_NODE and not driver.ended:
                         await driver.leader_changed.wait()
@@ -531,7 +531,7 @@ class Supervisor:
         """Return the findings of :meth:`Cluster.doctor`. Must be called in the event loop."""
         starting = self._enrollment.step or (self.current and self.current.restoring)
         if starting:
-            return [starting.diagnosis()] if starting.takes_long else []
+            return [starting.diagnosis()] if starting.is_slow else []
         if self.health is None:
             return []  # it is about to restore its state, or to join
         told = self._transport.doctor()

@@ -170,7 +170,7 @@ def tables_of(cluster: Cluster) -> dict[str, int]:
         "watches": cluster.store._hub._open,
         "pins": len(keyspace._firm_pins) + len(keyspace._breakable_pins),
         "listeners": len(peer.supervisor.listeners),
-        "changes being made": runtime.membership_changes._making.locked()
+        "changes being made": runtime.membership_changes._change_lock.locked()
         + runtime.membership_changes._change_requested,
         "snapshots being taken": driver.snapshots.taker.busy + driver.snapshots.write_lock.locked(),
         "members": len(cluster.status().members),

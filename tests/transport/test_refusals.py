@@ -45,7 +45,7 @@ def hello(node_id, **attributes):
 
 def remove_for_silence(peer, node_id):
     change = MemberChange(ChangeKind.REMOVE, node_id, attributes={SILENT: "yes"})
-    peer.note(Entry(index=5, term=1, kind=EntryKind.MEMBERSHIP, data=MembershipChange((change,)).encode()))
+    peer.record_entry(Entry(index=5, term=1, kind=EntryKind.MEMBERSHIP, data=MembershipChange((change,)).encode()))
 
 
 def test_the_codes_and_phrases_never_change():

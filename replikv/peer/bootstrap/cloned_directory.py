@@ -30,7 +30,7 @@ from replikv.storage.base import Identity
 from replikv.transport.base import Channel, Hello, Transport
 from replikv.transport.refusals import Refused
 
-__all__ = ["ask_original", "deny_copy", "is_copy", "watch_for_original"]
+__all__ = ["check_for_original", "deny_copy", "is_copy", "watch_for_original"]
 
 
 def recorded_address(identity: Identity, admission: Admission) -> str:
@@ -60,13 +60,15 @@ async def deny_copy(hello: Hello, identity: Identity, channel: Channel) -> None:
     await channel.send(encode_answer(Denied(Denial.IDENTITY, reason)))
 
 
-async def ask_original(transport: Transport, settings: Settings, identity: Identity, admission: Admission) -> None:
+async def check_for_original(
+    transport: Transport, settings: Settings, identity: Identity, admission: Admission
+) -> None:
     """Call the recorded address, if this peer has another one. Raises WrongClusterError when this peer is the copy."""
     address = recorded_address(identity, admission)
     if address in ("", identity.address):
         return
     with contextlib.suppress(OSError, ConfigurationError):
-        answer = await _ask(transport, settings, admission.hello(), address)
+        answer = await _send_compare_request(transport, settings, admission.hello(), address)
         if isinstance(answer, Denied) and answer.reason.startswith(Refused.NODE_ID):
             raise WrongClusterError(answer.reason)
 
@@ -87,10 +89,10 @@ async def watch_for_original(
         if recorded_address(identity, admission) in ("", identity.address):
             await changed().wait()
         await trio.sleep(settings.election_timeout_s)
-        await ask_original(transport, settings, identity, admission)
+        await check_for_original(transport, settings, identity, admission)
 
 
-async def _ask(transport: Transport, settings: Settings, hello: Hello, address: str) -> object:
+async def _send_compare_request(transport: Transport, settings: Settings, hello: Hello, address: str) -> object:
     """The answer of the peer at the address; None without an answer. Raises OSError, ConfigurationError."""
     channel = await transport.call(address, hello, settings)
     try:

@@ -15,8 +15,8 @@ from replikv.peer.bootstrap import rejoining
 from replikv.peer.bootstrap.cloned_directory import watch_for_original
 from replikv.peer.bootstrap.discovery import Discovery
 from replikv.peer.bootstrap.rejoining import Decision, Rejoin, Situation
-from replikv.peer.bootstrap.static import Founding
-from replikv.peer.membership.admission import NAME, PARTNER, other_name
+from replikv.peer.bootstrap.static import StaticBootstrap
+from replikv.peer.membership.admission import NAME, PARTNER, name_mismatch_reason
 from replikv.peer.membership.voters import removal_after_s
 from replikv.process.logs import get_logger
 from replikv.raft.entries import NO_NODE
@@ -29,14 +29,14 @@ from replikv.transport.refusals import FORGOTTEN, Refused, not_incarnation
 if TYPE_CHECKING:
     from replikv.peer.runtime import Runtime
 
-__all__ = ["Decisions", "Start"]
+__all__ = ["Decisions", "StartOptions"]
 
 LEADERLESS_TIMEOUTS: Final = 2.5
 """Election timeouts after which a peer counts as leaderless: an election begins within two."""
 
 
 @dataclass(frozen=True, slots=True)
-class Start:
+class StartOptions:
     """What the arguments of a peer say about its cluster."""
 
     addresses: Sequence[str] = ()
@@ -58,7 +58,7 @@ class Start:
 class Decisions:
     """Decides when a runtime ends, and what follows it."""
 
-    def __init__(self, runtime: Runtime, start: Start, transport: Transport, randomness: random.Random) -> None:
+    def __init__(self, runtime: Runtime, start: StartOptions, transport: Transport, randomness: random.Random) -> None:
         self._runtime = runtime
         self._start = start
         self._listed = set(start.listed)
@@ -76,7 +76,7 @@ class Decisions:
         self._decided = trio.Event()
         self._log = get_logger("peer", node=self._node_id)
         if runtime.storage.outdated:
-            self._decide(rejoining.judge_setback("an earlier run has noticed that", one_of_two=False))
+            self._decide(rejoining.decide_on_rollback("an earlier run has noticed that", one_of_two=False))
 
     async def wait(self) -> Rejoin:
         """Wait until the peer has to join again. Raises the error with which it ends."""
@@ -104,13 +104,13 @@ class Decisions:
             if self._led_at is not None and now > self._led_at + settings.election_timeout_s:
                 self._gap = self._led_at, now
             self._led_at = now
-        self._note_binding()
+        self._record_binding()
 
-    def _note_binding(self) -> None:
+    def _record_binding(self) -> None:
         runtime = self._runtime
         record = None if self._bound_at is not None else runtime.admission.membership.members.get(self._node_id)
         if record is not None and record.incarnation == runtime.identity.incarnation:
-            self._bound_at = trio.current_time() if runtime.founding else -math.inf
+            self._bound_at = trio.current_time() if runtime.bootstrap else -math.inf
 
     @property
     def leaderless_s(self) -> float:
@@ -142,7 +142,7 @@ class Decisions:
             unused=runtime.unused,
             has_origin=bool(runtime.admission.origin),
             alone=runtime.admission.membership.ids == {self._node_id},
-            founding=runtime.driver.founding,
+            bootstrapping=runtime.driver.bootstrapping,
             has_followed=runtime.driver.has_followed,
             unbound=runtime.driver.has_followed and self._bound_at is None,
             leaderless=leaderless_s >= election_s,
@@ -166,15 +166,15 @@ class Decisions:
         if not runtime.running or (other_data and not_incarnation(runtime.identity.incarnation) not in reason):
             return
         # Or it may be about a hello from before this peer was bound. A valid refusal is repeated at the next dial.
-        self._note_binding()
+        self._record_binding()
         late = self._bound_at is not None and trio.current_time() < self._bound_at + runtime.settings.connect_timeout_s
         if late and reason.startswith((Refused.INCARNATION, Refused.REMOVED)):
             return
         hello = runtime.admission.hello_of(node_id)  # a dialer admits the other side before it can be refused
         recognized = hello is not None and runtime.admission.recognizes(hello)
-        sentence = f"{node_id} refused {self._node_id}: {reason}"
+        message = f"{node_id} refused {self._node_id}: {reason}"
         situation = self._situation(cause_forgotten=FORGOTTEN in reason)
-        self._decide(rejoining.judge_refusal(situation, reason, sentence, recognized=recognized))
+        self._decide(rejoining.decide_on_refusal(situation, reason, message, recognized=recognized))
 
     def turned_away(self, hello: Hello, reason: str) -> None:
         """A peer that has dialed this one refuses it."""
@@ -183,26 +183,26 @@ class Decisions:
             reason.startswith((Refused.INCARNATION, Refused.REMOVED))
             and runtime.running
             and admission.other_cluster(hello) is None
-            and rejoining.believes_caller(self._situation(), recognized=admission.recognizes(hello))
+            and rejoining.should_dial_back(self._situation(), recognized=admission.recognizes(hello))
         ):
-            runtime.address_book.found(hello)
+            runtime.address_book.dial_discovered(hello)
 
     @property
-    def ends_by_removal(self) -> bool:
+    def stops_if_removed(self) -> bool:
         """Whether this peer ends if it is removed now."""
-        return isinstance(rejoining.judge_removal(self._situation(), ""), ReplikvError)
+        return isinstance(rejoining.decide_on_removal(self._situation(), ""), ReplikvError)
 
     def removed(self) -> None:
         """This peer has applied its own removal."""
-        sentence = f"{self._node_id} was removed from the cluster: to add it again, start it with join= or members="
-        self._decide(rejoining.judge_removal(self._situation(), sentence))
+        message = f"{self._node_id} was removed from the cluster: to add it again, start it with join= or members="
+        self._decide(rejoining.decide_on_removal(self._situation(), message))
 
-    def set_back(self, message: Message, evidence: str) -> None:
+    def on_disk_rollback(self, message: Message, evidence: str) -> None:
         """The message shows that this peer has lost entries. Called within a turn of the driver."""
         runtime = self._runtime
         one_of_two = runtime.admission.attributes_of(message.sender).get(PARTNER) == runtime.identity.incarnation
         self._log.warning("disk went back in time", reason=evidence)
-        self._decide(rejoining.judge_setback(evidence, one_of_two=one_of_two))
+        self._decide(rejoining.decide_on_rollback(evidence, one_of_two=one_of_two))
         # In a later term, no leader relies on what this peer has acknowledged before.
         runtime.driver.node.raft.become_follower(message.term + 1, NO_NODE)
 
@@ -219,7 +219,7 @@ class Decisions:
     # -- what this peer finds out itself -------------------------------------------------------------------------------
 
     @trio.lowlevel.enable_ki_protection
-    async def look_around(self) -> None:
+    async def run_discovery(self) -> None:
         """Call the given addresses when that is needed, until cancelled. Raises WrongClusterError on a copy."""
         runtime = self._runtime
         discovery = Discovery(
@@ -227,16 +227,16 @@ class Decisions:
             runtime.settings,
             self._start.addresses,
             hello=runtime.admission.hello,
-            wait_wanted=runtime.wait_lost,
-            met=self._met,
+            wait_needed=runtime.wait_lost,
+            on_hello=self._on_hello,
             randomness=self._random,
         )
         async with trio.open_nursery() as nursery:
             nursery.start_soon(discovery.run)
-            if runtime.founding is not None and not runtime.founding.asked:
-                nursery.start_soon(self._ask_before_founding, discovery, runtime.founding)
+            if runtime.bootstrap is not None and not runtime.bootstrap.join_checked:
+                nursery.start_soon(self._check_for_existing_cluster, discovery, runtime.bootstrap)
             if self._start.joins:
-                nursery.start_soon(self._compare, discovery)
+                nursery.start_soon(self._check_join_target, discovery)
             await watch_for_original(
                 self._transport,
                 runtime.settings,
@@ -245,51 +245,53 @@ class Decisions:
                 lambda: runtime.driver.membership_changed,
             )
 
-    def _met(self, address: str, hello: Hello) -> None:
+    def _on_hello(self, address: str, hello: Hello) -> None:
         runtime, name = self._runtime, self._runtime.settings.cluster_name
         if hello.node_id == self._node_id:
             return
         if runtime.admission.other_cluster(hello) is None:
-            runtime.note_hello(hello)
-            runtime.address_book.found(hello)
-        elif self._has_begun(hello):
-            self._decide(rejoining.judge_meeting(self._situation(), f"{hello.node_id} at {address}"))
-        elif runtime.driver.founding and (theirs := hello.attributes.get(NAME, "")) != name:
-            self._log.warning("another cluster answers", reason=f"{address}: {other_name(self._node_id, name, theirs)}")
+            runtime.record_hello(hello)
+            runtime.address_book.dial_discovered(hello)
+        elif self._is_running_cluster(hello):
+            self._decide(rejoining.decide_on_existing_cluster(self._situation(), f"{hello.node_id} at {address}"))
+        elif runtime.driver.bootstrapping and (theirs := hello.attributes.get(NAME, "")) != name:
+            self._log.warning(
+                "another cluster answers", reason=f"{address}: {name_mismatch_reason(self._node_id, name, theirs)}"
+            )
 
-    def _has_begun(self, hello: Hello) -> bool:
-        return rejoining.has_begun(hello, self._node_id, self._runtime.settings.cluster_name)
+    def _is_running_cluster(self, hello: Hello) -> bool:
+        return rejoining.is_running_cluster(hello, self._node_id, self._runtime.settings.cluster_name)
 
     @trio.lowlevel.enable_ki_protection
-    async def _ask_before_founding(self, discovery: Discovery, founding: Founding) -> None:
+    async def _check_for_existing_cluster(self, discovery: Discovery, bootstrap: StaticBootstrap) -> None:
         """Look for a cluster that exists already, perhaps without any of its founding members."""
         runtime = self._runtime
-        await founding.complete.wait()
+        await bootstrap.complete.wait()
         while True:
-            hellos = await discovery.ask(runtime.identity.address)
-            founding.can_ask = hellos is not None
-            if hellos is not None and not any(map(self._has_begun, hellos)):
+            hellos = await discovery.probe(runtime.identity.address)
+            bootstrap.can_resolve = hellos is not None
+            if hellos is not None and not any(map(self._is_running_cluster, hellos)):
                 break
             await trio.sleep(runtime.settings.election_timeout_s)  # then this peer rejoins
-        founding.asked = True
-        runtime.found()
+        bootstrap.join_checked = True
+        runtime.try_bootstrap()
 
     @trio.lowlevel.enable_ki_protection
-    async def _compare(self, discovery: Discovery) -> None:
+    async def _check_join_target(self, discovery: Discovery) -> None:
         """Check once whether ``join=`` leads to the cluster that the data belongs to."""
         runtime = self._runtime
-        answers = await discovery.ask(runtime.identity.address) or ()
+        answers = await discovery.probe(runtime.identity.address) or ()
         hellos = [hello for hello in answers if hello.cluster_id and hello.incarnation != runtime.identity.incarnation]
         reasons = [runtime.admission.other_cluster(hello) for hello in hellos]
         if not reasons or not all(reasons):
             return
-        sentence = (
+        message = (
             f"{hellos[0].address} refused {self._node_id}: it belongs to cluster {runtime.identity.cluster_id}, and"
             f" join= leads to another; check join= and data_dir ({reasons[0]})"
         )
-        self._log.warning("another cluster answers", reason=sentence)
+        self._log.warning("another cluster answers", reason=message)
         while True:
-            self._decide(rejoining.judge_other_cluster(self._situation(), sentence))
+            self._decide(rejoining.decide_on_other_cluster(self._situation(), message))
             if self.decision is not None or runtime.driver.has_followed:
                 return
             await trio.sleep(runtime.settings.heartbeat_interval_s)

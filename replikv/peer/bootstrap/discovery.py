@@ -20,9 +20,9 @@ __all__ = ["Discovery"]
 
 
 class Discovery:
-    """Calls the addresses when that is wanted, and passes each address and the hello of its peer to ``met``.
+    """Calls the addresses when that is wanted, and passes each address and the hello of its peer to ``on_hello``.
 
-    ``wait_wanted`` waits until it is wanted, and returns whether it was so at once.
+    ``wait_needed`` waits until it is wanted, and returns whether it was so at once.
     """
 
     def __init__(
@@ -32,16 +32,16 @@ class Discovery:
         addresses: Iterable[str],
         *,
         hello: Callable[[], Hello],
-        wait_wanted: Callable[[], Awaitable[bool]],
-        met: Callable[[str, Hello], None],
+        wait_needed: Callable[[], Awaitable[bool]],
+        on_hello: Callable[[str, Hello], None],
         randomness: random.Random,
     ) -> None:
         self._transport = transport
         self._settings = settings
         self._addresses = tuple(addresses)
         self._hello = hello
-        self._wait_wanted = wait_wanted
-        self._met = met
+        self._wait_needed = wait_needed
+        self._on_hello = on_hello
         self._random = randomness
 
     @trio.lowlevel.enable_ki_protection
@@ -51,7 +51,7 @@ class Discovery:
             for address in self._addresses:
                 nursery.start_soon(self._watch, address)
 
-    async def ask(self, own_address: str) -> list[Hello] | None:
+    async def probe(self, own_address: str) -> list[Hello] | None:
         """Call all addresses once, wanted or not; return the hellos of the peers that answer in time.
 
         None if no name can be resolved, that of ``own_address`` neither: then the name service does not work yet, and
@@ -61,7 +61,7 @@ class Discovery:
         is_resolved = False
 
         @trio.lowlevel.enable_ki_protection
-        async def ask(address: str) -> None:
+        async def probe(address: str) -> None:
             nonlocal is_resolved
             with trio.move_on_after(self._settings.connect_timeout_s):
                 resolved = await self._transport.resolve(address)
@@ -77,14 +77,14 @@ class Discovery:
 
         async with trio.open_nursery() as nursery:
             for address in (own_address, *self._addresses):
-                nursery.start_soon(ask, address)
+                nursery.start_soon(probe, address)
         return found if is_resolved else None
 
     @trio.lowlevel.enable_ki_protection
     async def _watch(self, address: str) -> None:
         backoff = Backoff(self._settings, self._random)
         while True:
-            if not await self._wait_wanted():
+            if not await self._wait_needed():
                 backoff.reset()
             async with trio.open_nursery() as nursery:
                 for resolved in await self._transport.resolve(address):
@@ -100,5 +100,5 @@ class Discovery:
         hello = channel.hello
         await channel.aclose()
         if hello is not None:
-            self._met(address, hello)
+            self._on_hello(address, hello)
         return hello

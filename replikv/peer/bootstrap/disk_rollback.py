@@ -28,10 +28,10 @@ from replikv.raft.core import TERMS_AHEAD_MAX, Raft
 from replikv.raft.messages import AppendEntries, AppendEntriesResponse, Heartbeat, Message
 from replikv.raft.roles import Role
 
-__all__ = ["SetbackCheck"]
+__all__ = ["RollbackCheck"]
 
 
-class SetbackCheck:
+class RollbackCheck:
     """Compares messages with the log, before the core handles them."""
 
     def __init__(self, raft: Raft) -> None:

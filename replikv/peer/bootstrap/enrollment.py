@@ -8,12 +8,12 @@ from random import Random
 
 import trio
 
-from replikv.peer.bootstrap.expect import Gathering
+from replikv.peer.bootstrap.expect import ExpectBootstrap
 from replikv.peer.bootstrap.joining import Joiner
 from replikv.peer.bootstrap.rejoining import Rejoin
 from replikv.peer.config import Joining, PeerConfig
 from replikv.peer.membership.admission import LEARNER, REPLACES
-from replikv.peer.membership.initial_members import id_of_founders
+from replikv.peer.membership.initial_members import initial_cluster_id
 from replikv.peer.runtime import Runtime
 from replikv.peer.snapshots.taking import blocking
 from replikv.raft.entries import SnapshotMetadata
@@ -31,7 +31,7 @@ class Enrollment:
         self._transport = transport
         self._attributes = attributes
         self._random = random
-        self.step: Joiner | Gathering | None = None
+        self.step: Joiner | ExpectBootstrap | None = None
         """The step in progress, which can explain what the peer is waiting for."""
 
     async def join(self, storage: Storage, joining: Joining) -> None:
@@ -39,16 +39,18 @@ class Enrollment:
         joiner = self._joiner(joining)
         if self._config.expect:
             answered: dict[str, float] = {}
-            while storage.identity is None and (gathering := await self._discover(storage, joining, answered)):
+            while storage.identity is None and (expect_bootstrap := await self._discover(storage, joining, answered)):
                 self.step = joiner
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(gathering.answer_while_joining, copy.copy(self._transport), joining.listen)
+                    nursery.start_soon(
+                        expect_bootstrap.answer_while_joining, copy.copy(self._transport), joining.listen
+                    )
                     # Give up eventually: the last members of the cluster may stop in the meantime.
-                    await joiner.join(storage, lambda: joining.members, patient=False)
+                    await joiner.join(storage, lambda: joining.members, wait_for_cluster=False)
                     nursery.cancel_scope.cancel()
         else:
             self.step = joiner
-            await joiner.join(storage, lambda: joining.members, patient=True)
+            await joiner.join(storage, lambda: joining.members, wait_for_cluster=True)
         self.step = None
 
     async def rejoin(self, storage: Storage, joining: Joining, rejoin: Rejoin, previous: Runtime) -> None:
@@ -61,7 +63,7 @@ class Enrollment:
         self.step = joiner = self._joiner(joining, rejoin, None if rejoin.other_cluster else previous)
         # Every in-memory member may be restarting, in which case the one that refused this peer is about to stop too.
         may_bootstrap = config.may_replace and previous.unused and not storage.blocking
-        await joiner.join(storage, members, patient=not may_bootstrap or bool(config.expect))
+        await joiner.join(storage, members, wait_for_cluster=not may_bootstrap or bool(config.expect))
         self.step = None
 
     def _joiner(self, joining: Joining, rejoin: Rejoin | None = None, former: Runtime | None = None) -> Joiner:
@@ -81,20 +83,24 @@ class Enrollment:
             attributes=attributes,
             cluster_id="" if former is None else former.identity.cluster_id,
             recognizes=former.admission.recognizes if former and (former.admission.origin or outdated) else None,
-            former=former.identity.incarnation if former and outdated and not former.admission.origin else "",
-            why=rejoin.reason if rejoin and outdated else "",
+            previous_incarnation=former.identity.incarnation
+            if former and outdated and not former.admission.origin
+            else "",
+            rejoin_reason=rejoin.reason if rejoin and outdated else "",
         )
 
-    async def _discover(self, storage: Storage, joining: Joining, answered: dict[str, float]) -> Gathering | None:
+    async def _discover(self, storage: Storage, joining: Joining, answered: dict[str, float]) -> ExpectBootstrap | None:
         """Look for the other processes. Returns None if this peer became an initial member, instead of finding one."""
         node_id, address, config = joining.node_id, joining.address, self._config
         incarnation = await blocking(storage, storage.draw_incarnation)
         hello = Hello(
             cluster_id="", node_id=node_id, incarnation=incarnation, address=address, attributes=self._attributes
         )
-        self.step = gathering = Gathering(copy.copy(self._transport), config.settings, hello, config.expect, answered)
-        if (first := await gathering.gather(joining.listen, joining.members, self._random)) is None:
-            return gathering
-        identity = Identity(id_of_founders(first), node_id, incarnation, address, joining.listen)
+        self.step = expect_bootstrap = ExpectBootstrap(
+            copy.copy(self._transport), config.settings, hello, config.expect, answered
+        )
+        if (first := await expect_bootstrap.discover(joining.listen, joining.members, self._random)) is None:
+            return expect_bootstrap
+        identity = Identity(initial_cluster_id(first), node_id, incarnation, address, joining.listen)
         await blocking(storage, storage.initialize, identity, SnapshotMetadata(0, 0, first))
         return None

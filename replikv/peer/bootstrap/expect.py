@@ -27,9 +27,9 @@ from typing import Final
 import trio
 
 from replikv.errors import ConfigurationError
-from replikv.peer.bootstrap.joining import PATIENCE_S
-from replikv.peer.membership.admission import EMPTY, FOUNDERS, NAME, cluster_id_of
-from replikv.peer.membership.initial_members import decode_founders, founded_by, id_of_founders
+from replikv.peer.bootstrap.joining import REPORT_AFTER_S
+from replikv.peer.membership.admission import EMPTY, INITIAL_MEMBERS, NAME, cluster_id_of
+from replikv.peer.membership.initial_members import decode_initial_members, initial_cluster_id, initial_membership
 from replikv.process.logs import get_logger
 from replikv.raft.membership import Membership
 from replikv.settings import Settings
@@ -37,21 +37,21 @@ from replikv.transport.base import Hello, Transport
 from replikv.transport.links import Backoff
 from replikv.transport.refusals import Refused
 
-__all__ = ["Gathering", "name_age_max_s"]
+__all__ = ["ExpectBootstrap", "dns_staleness_max_s"]
 
 VIEW: Final = "view"
-FOUNDERS_MAX: Final = 5
+INITIAL_MEMBERS_MAX: Final = 5
 """So many names and addresses fit into a hello."""
-NAME_AGE_TIMEOUTS: Final = 4
+DNS_STALENESS_TIMEOUTS: Final = 4
 """The greatest age of an answer of the name service, in founding timeouts. Kubernetes keeps answers for 30 s."""
 
 
-def name_age_max_s(settings: Settings) -> float:
+def dns_staleness_max_s(settings: Settings) -> float:
     """The assumed bound on how stale an answer of the name service is."""
-    return NAME_AGE_TIMEOUTS * settings.founding_timeout_s
+    return DNS_STALENESS_TIMEOUTS * settings.founding_timeout_s
 
 
-class Gathering:
+class ExpectBootstrap:
     """A process that looks for the others. It is the Receiver of a transport that only answers calls."""
 
     def __init__(
@@ -69,15 +69,15 @@ class Gathering:
         self._log = get_logger("joining", node=own.node_id)
 
     @property
-    def takes_long(self) -> bool:
+    def is_slow(self) -> bool:
         """Whether this takes longer than a common start of several processes."""
-        return trio.current_time() >= self._since + PATIENCE_S
+        return trio.current_time() >= self._since + REPORT_AFTER_S
 
     def diagnosis(self) -> str:
         """What this process waits for, as a sentence."""
         return f"waiting for {trio.current_time() - self._since:.1f} s to found a cluster: {self._obstacle}"
 
-    async def gather(self, listen: str, addresses: Sequence[str], randomness: random.Random) -> Membership | None:
+    async def discover(self, listen: str, addresses: Sequence[str], randomness: random.Random) -> Membership | None:
         """The first membership, if this process is a founder; None if there is a cluster to join.
 
         Raises AddressError.
@@ -92,10 +92,10 @@ class Gathering:
             while True:
                 view, (hellos, silent) = self._view, await self._call_all(addresses)
                 members = [hello for hello in hellos if hello.cluster_id]
-                first = self._named_by(members) if members else self._found(hellos, silent)
+                first = self._membership_naming_us(members) if members else self._try_bootstrap(hellos, silent)
                 if members or first is not None:
                     break
-                if self.takes_long:
+                if self.is_slow:
                     self._log.warning("waiting to found a cluster", reason=self._obstacle)
                 if view != self._view:
                     backoff.reset()
@@ -107,7 +107,7 @@ class Gathering:
     async def answer_while_joining(self, transport: Transport, listen: str) -> None:
         """Answer calls once joining takes long: quorum recovery needs an answer from every listed address."""
         self._view = ""  # a process that has seen a cluster must not help to found another
-        await trio.sleep(PATIENCE_S)
+        await trio.sleep(REPORT_AFTER_S)
         await transport.run(self, listen=listen, settings=self._settings)
 
     async def _call_all(self, addresses: Sequence[str]) -> tuple[list[Hello], list[str]]:
@@ -115,7 +115,7 @@ class Gathering:
         hellos: list[Hello] = []
         silent: list[str] = []
         name = self._settings.cluster_name
-        since = trio.current_time() - name_age_max_s(self._settings)
+        since = trio.current_time() - dns_staleness_max_s(self._settings)
         for address in [address for address, at in self._answered.items() if at < since]:
             del self._answered[address]
         known = list(self._answered)
@@ -156,15 +156,15 @@ class Gathering:
                 nursery.start_soon(resolve, address)
         return hellos, silent
 
-    def _named_by(self, members: Sequence[Hello]) -> Membership | None:
+    def _membership_naming_us(self, members: Sequence[Hello]) -> Membership | None:
         for hello in members:
-            first = decode_founders(hello.attributes.get(FOUNDERS, ""))
+            first = decode_initial_members(hello.attributes.get(INITIAL_MEMBERS, ""))
             record = first.members.get(self._own.node_id)
-            if record and record.incarnation == self._own.incarnation and id_of_founders(first) == hello.cluster_id:
+            if record and record.incarnation == self._own.incarnation and initial_cluster_id(first) == hello.cluster_id:
                 return first
         return None
 
-    def _found(self, hellos: Sequence[Hello], silent: Sequence[str]) -> Membership | None:
+    def _try_bootstrap(self, hellos: Sequence[Hello], silent: Sequence[str]) -> Membership | None:
         """Take the answers of a round; the first membership if this process founds the cluster now."""
         own = self._own
         others = {hello.incarnation: hello for hello in hellos if hello.incarnation != own.incarnation}
@@ -187,9 +187,9 @@ class Gathering:
         elif found[0] is not own:
             self._obstacle = f"{found[0].node_id} is to found it"
         else:
-            founders = found[: min(self._expect, self._settings.voters_max, FOUNDERS_MAX)]
-            self._log.info("founding a cluster", members=[hello.node_id for hello in founders])
-            return founded_by((hello.node_id, hello.address, hello.incarnation) for hello in founders)
+            initial_members = found[: min(self._expect, self._settings.voters_max, INITIAL_MEMBERS_MAX)]
+            self._log.info("founding a cluster", members=[hello.node_id for hello in initial_members])
+            return initial_membership((hello.node_id, hello.address, hello.incarnation) for hello in initial_members)
         return None
 
     # -- the transport's Receiver --------------------------------------------------------------------------------------

@@ -18,7 +18,16 @@ from typing import Final
 import trio
 
 from replikv.errors import AuthenticationError, ConfigurationError, UpgradeRequiredError, WrongClusterError
-from replikv.peer.membership.admission import EMPTY, FORMER, LEARNER, NAME, ORIGIN, REJOINS, REPLACES, other_name
+from replikv.peer.membership.admission import (
+    EMPTY,
+    LEARNER,
+    NAME,
+    ORIGIN,
+    PREVIOUS_INCARNATION,
+    REJOINS,
+    REPLACES,
+    name_mismatch_reason,
+)
 from replikv.peer.membership.changes import MembershipChanges
 from replikv.peer.membership.messages import (
     Accepted,
@@ -43,14 +52,14 @@ from replikv.transport.refusals import Refused
 
 __all__ = ["Joiner", "serve_joiner"]
 
-TAKEN_TIMEOUTS: Final = 2
+ID_IN_USE_TIMEOUTS: Final = 2
 """Connect timeouts for which a joining peer asks again although its node id is in use: the members may not know yet
 that its former process has ended. A connection to a machine that vanished lasts one connect timeout."""
 
-PATIENCE_S: Final = 3.0
+REPORT_AFTER_S: Final = 3.0
 """For how long a joining peer waits without a log line: processes that start together need that long."""
 
-OTHERS_S: Final = 0.25
+STRAGGLER_WAIT_S: Final = 0.25
 """How long to wait for the other addresses after one has answered (as RFC 8305). It doubles with each round."""
 
 FULL_PAUSE_MAX_S: Final = 16.0
@@ -73,17 +82,18 @@ class Joiner:
         attributes: Mapping[str, str],
         cluster_id: str = "",
         recognizes: Callable[[Hello], bool] | None = None,
-        former: str = "",
-        why: str = "",
+        previous_incarnation: str = "",
+        rejoin_reason: str = "",
     ) -> None:
         """With ``recognizes``, only the peers that it accepts are asked: this peer returns to its own cluster.
 
-        ``former`` is the incarnation of data that is too old to recognize all members. Then other peers are asked, too,
-        on condition that their cluster binds it. Every peer that has an origin checks this condition.
+        ``previous_incarnation`` is the incarnation of data that is too old to recognize all members. Then other
+        peers are asked, too, on condition that their cluster binds it. Every peer that has an origin checks this
+        condition.
         """
-        self._former = former
+        self._previous_incarnation = previous_incarnation
         self._recognizes = recognizes
-        self._why = f" ({why})" if why else ""
+        self._reason_suffix = f" ({rejoin_reason})" if rejoin_reason else ""
         self._transport = transport
         self._settings = settings
         self._node_id = node_id
@@ -95,20 +105,22 @@ class Joiner:
         self._pause_s = settings.reconnect_delay_s
         # Address -> its last answer.
         self._answers: dict[str, Denied] = {}
-        self._met_data = False
+        self._found_peer_with_data = False
         self._has_warned = False
         """Whether a log line says that this peer waits."""
         self._log = get_logger("joining", node=node_id)
 
     @property
-    def takes_long(self) -> bool:
+    def is_slow(self) -> bool:
         """Whether joining takes longer than a common start of several processes."""
-        return trio.current_time() >= self._since + PATIENCE_S
+        return trio.current_time() >= self._since + REPORT_AFTER_S
 
     def diagnosis(self) -> str:
         """What this peer waits for, as a sentence."""
         seconds = trio.current_time() - self._since
-        return f"joining for {seconds:.1f} s{self._why}: {self._waiting_for() or 'no member has answered yet'}"
+        return (
+            f"joining for {seconds:.1f} s{self._reason_suffix}: {self._waiting_for() or 'no member has answered yet'}"
+        )
 
     def _waiting_for(self) -> str:
         """The last answer of a member that knows the state of the cluster, if there is one; else the last answer."""
@@ -116,12 +128,14 @@ class Joiner:
         members = [answer for answer in answers if answer.denial is not Denial.ELSEWHERE]
         return (members or answers)[-1].reason if answers else ""
 
-    async def join(self, storage: Storage, addresses: Callable[[], Sequence[str]], *, patient: bool = True) -> None:
+    async def join(
+        self, storage: Storage, addresses: Callable[[], Sequence[str]], *, wait_for_cluster: bool = True
+    ) -> None:
         """Ask the members at these addresses in turn, until one accepts this peer and has sent a snapshot.
 
         Then ``storage`` is initialized; the data of a former member in it is deleted. The attempts end by success,
-        rejection or cancellation. A cancellation leaves the storage unchanged or empty. Unless ``patient``, they also
-        end when no peer with data answers.
+        rejection or cancellation. A cancellation leaves the storage unchanged or empty. Unless
+        ``wait_for_cluster``, they also end when no peer with data answers.
 
         Raises:
             WrongClusterError: the node id is in use, or its disk was lost, or it is another cluster.
@@ -138,53 +152,53 @@ class Joiner:
             address=self._address,
             attributes=self._attributes,
         )
-        taken_until = trio.current_time() + TAKEN_TIMEOUTS * self._settings.connect_timeout_s
-        others_s, full = OTHERS_S, ""
+        retry_id_until = trio.current_time() + ID_IN_USE_TIMEOUTS * self._settings.connect_timeout_s
+        straggler_wait_s, full = STRAGGLER_WAIT_S, ""
         while True:
-            chosen = await self._choose(addresses(), hello, others_s)
+            chosen = await self._choose(addresses(), hello, straggler_wait_s)
             for address in chosen:
                 longest_s = self._settings.reconnect_delay_max_s
                 try:
-                    denied = await self._ask(address, storage, hello)
+                    denied = await self._request_join(address, storage, hello)
                 except StorageFullError as exc:
                     full = full or str(exc)  # each attempt names another file, and would be logged
                     denied, longest_s = Denied(Denial.LATER, full), FULL_PAUSE_MAX_S
                 if denied is None:
                     return
-                self._judge(address, denied, taken_until)
+                self._handle_denial(address, denied, retry_id_until)
                 await self._pause(longest_s)
             if not chosen:
                 await self._pause(self._settings.reconnect_delay_max_s)
-            if not (patient or self._met_data):
+            if not (wait_for_cluster or self._found_peer_with_data):
                 return
-            others_s = min(2 * others_s, self._settings.connect_timeout_s)
+            straggler_wait_s = min(2 * straggler_wait_s, self._settings.connect_timeout_s)
 
     async def _pause(self, longest_s: float) -> None:
         await trio.sleep(min(self._pause_s, longest_s))
         self._pause_s = min(2 * self._pause_s, longest_s)
 
-    async def _choose(self, addresses: Sequence[str], hello: Hello, others_s: float) -> list[str]:
+    async def _choose(self, addresses: Sequence[str], hello: Hello, straggler_wait_s: float) -> list[str]:
         """The addresses to ask in this round. Raises AuthenticationError, WrongClusterError."""
-        found = await self._call_all(addresses, hello, others_s)
+        found = await self._call_all(addresses, hello, straggler_wait_s)
         self._answers = {address: denied for address, denied in self._answers.items() if address in found}
         rejections = [answer for answer in found.values() if isinstance(answer, AuthenticationError)]
         if rejections and len(rejections) == len(found):
             raise rejections[-1]
-        self._met_data = any(
+        self._found_peer_with_data = any(
             not isinstance(one, Exception) and not (one and EMPTY in one.attributes) for one in found.values()
         )
         hint = "" if self._cluster_id or self._attributes.keys() & {LEARNER, REPLACES} else _HINT
-        chosen, strangers = {}, []
+        chosen, foreign = {}, []
         for address, answer in found.items():
             if isinstance(answer, Exception):
-                self._note(address, _unreachable(answer, hint))
+                self._record_denial(address, _unreachable(answer, hint))
             elif (reason := self._other_cluster(answer)) is not None:
-                strangers.append(f"{address} refused {self._node_id}: {reason}")
-                self._note(address, Denied(Denial.ELSEWHERE, reason))
+                foreign.append(f"{address} refused {self._node_id}: {reason}")
+                self._record_denial(address, Denied(Denial.ELSEWHERE, reason))
             else:
                 chosen[address] = "" if answer is None else answer.attributes.get(ORIGIN, "")
-        if strangers and not chosen and self._recognizes is None and (len(strangers) == len(found) or self.takes_long):
-            raise WrongClusterError(strangers[0])
+        if foreign and not chosen and self._recognizes is None and (len(foreign) == len(found) or self.is_slow):
+            raise WrongClusterError(foreign[0])
         if self._recognizes is not None:
             return list(chosen)
         return self._of_one_cluster(chosen)
@@ -198,7 +212,7 @@ class Joiner:
             f"{' and '.join(clusters.values())} belong to different clusters: correct join= and members=, or stop the"
             " peers of the other cluster"
         )
-        self._note(next(iter(origins)), Denied(Denial.LATER, reason))
+        self._record_denial(next(iter(origins)), Denied(Denial.LATER, reason))
         return []
 
     def _other_cluster(self, theirs: Hello | None) -> str | None:
@@ -207,12 +221,12 @@ class Joiner:
             return None  # the transport does not tell it: the members decide
         if self._recognizes is not None:
             checks = theirs.cluster_id == self._cluster_id and theirs.attributes.get(ORIGIN)
-            known = self._recognizes(theirs) or bool(self._former and checks)
+            known = self._recognizes(theirs) or bool(self._previous_incarnation and checks)
         elif self._cluster_id:
             known = theirs.cluster_id == self._cluster_id
         else:
             name, other = self._settings.cluster_name, theirs.attributes.get(NAME)
-            return other_name(self._node_id, name, other) if name and other and name != other else None
+            return name_mismatch_reason(self._node_id, name, other) if name and other and name != other else None
         if known:
             return None
         return (
@@ -221,7 +235,7 @@ class Joiner:
         )
 
     async def _call_all(
-        self, addresses: Sequence[str], hello: Hello, others_s: float
+        self, addresses: Sequence[str], hello: Hello, straggler_wait_s: float
     ) -> dict[str, Hello | Exception | None]:
         """Address -> the hello of its peer, or the error. A host name may have the addresses of many peers."""
         resolved: dict[str, Sequence[str]] = dict.fromkeys(addresses, ())
@@ -248,7 +262,9 @@ class Joiner:
             elif theirs is not None and not theirs.cluster_id:
                 answers[address] = OSError(f"{address} waits for more processes to found a cluster")
             elif self._other_cluster(theirs) is None:
-                nursery.cancel_scope.deadline = min(nursery.cancel_scope.deadline, trio.current_time() + others_s)
+                nursery.cancel_scope.deadline = min(
+                    nursery.cancel_scope.deadline, trio.current_time() + straggler_wait_s
+                )
             await channel.aclose()
 
         async with trio.open_nursery() as nursery:
@@ -256,25 +272,25 @@ class Joiner:
                 nursery.start_soon(resolve, address)
         return {one: answers[one] for several in resolved.values() for one in several if one in answers}
 
-    def _judge(self, address: str, denied: Denied, taken_until: float) -> None:
+    def _handle_denial(self, address: str, denied: Denied, retry_id_until: float) -> None:
         """Raise an error if the answer is final; otherwise note it."""
-        if denied.denial is Denial.MISTAKE:
+        if denied.denial is Denial.INVALID:
             raise ConfigurationError(denied.reason)
         if denied.denial is Denial.VERSION:
             raise UpgradeRequiredError(f"{address} refused {self._node_id}: {denied.reason}")
-        taken = denied.reason.startswith(Refused.NODE_ID) and trio.current_time() < taken_until
-        if denied.denial is Denial.IDENTITY and not taken:
+        retry_id = denied.reason.startswith(Refused.NODE_ID) and trio.current_time() < retry_id_until
+        if denied.denial is Denial.IDENTITY and not retry_id:
             raise WrongClusterError(f"{address} refused {self._node_id}: {denied.reason}")
-        self._note(address, denied)
+        self._record_denial(address, denied)
 
-    def _note(self, address: str, denied: Denied) -> None:
+    def _record_denial(self, address: str, denied: Denied) -> None:
         self._answers.pop(address, None)
         self._answers[address] = denied
-        if self.takes_long and denied.reason == self._waiting_for():
+        if self.is_slow and denied.reason == self._waiting_for():
             self._has_warned = True
             self._log.warning("waiting to join", asked=address, reason=denied.reason)
 
-    async def _ask(self, address: str, storage: Storage, hello: Hello) -> Denied | None:
+    async def _request_join(self, address: str, storage: Storage, hello: Hello) -> Denied | None:
         """Send one request. None if this peer has become a member."""
         incarnation = hello.incarnation
         try:
@@ -285,8 +301,10 @@ class Joiner:
             if (reason := self._other_cluster(channel.hello)) is not None:
                 return Denied(Denial.ELSEWHERE, reason)
             attributes = dict(self._attributes)
-            if self._former and not (self._recognizes and channel.hello and self._recognizes(channel.hello)):
-                attributes[FORMER] = self._former
+            if self._previous_incarnation and not (
+                self._recognizes and channel.hello and self._recognizes(channel.hello)
+            ):
+                attributes[PREVIOUS_INCARNATION] = self._previous_incarnation
             request = JoinRequest(self._node_id, incarnation, self._address, self._cluster_id, attributes)
             await channel.send(encode_request(request))
             with trio.fail_after(self._settings.request_timeout_s + self._settings.connect_timeout_s):
@@ -345,7 +363,7 @@ async def serve_joiner(
         return  # only members may send it
     if isinstance(request, JoinRequest):
         log.info("join request received", newcomer=request.node_id, address=request.address)
-    answer = await membership_changes.ask(request, deadline)
+    answer = await membership_changes.submit(request, deadline)
     await channel.send(encode_answer(answer))
     if isinstance(answer, Accepted) and isinstance(request, JoinRequest):
         await send_snapshot(channel, request.node_id, answer.index)

@@ -30,7 +30,7 @@ from typing import Final, NamedTuple
 import trio
 
 from replikv.errors import ConfigurationError, StorageError
-from replikv.peer.bootstrap.expect import name_age_max_s
+from replikv.peer.bootstrap.expect import dns_staleness_max_s
 from replikv.peer.membership.admission import REJOINS, STRANDED, is_durable, is_permanent_learner
 from replikv.peer.runtime import Runtime
 from replikv.process.logs import get_logger
@@ -42,13 +42,13 @@ from replikv.settings import Settings
 from replikv.storage.filesystem import FileSystem
 from replikv.transport.base import Hello, Transport
 
-__all__ = ["QuorumRecovery", "Survivor", "membership_at"]
+__all__ = ["QuorumRecovery", "StrandedMember", "membership_at"]
 
-NOTE_NAME: Final = "leaderless"
+TIMER_FILE_NAME: Final = "leaderless"
 """The file in which the time without a leader outlasts the process: workers may be replaced more often than that."""
 
 
-class Survivor(NamedTuple):
+class StrandedMember(NamedTuple):
     """A stranded member. The greatest has the most up-to-date log."""
 
     last_term: int
@@ -97,7 +97,7 @@ class QuorumRecovery:
         self._directory = directory
         # What earlier processes have counted, for the runtime that this one started with; and what the note says.
         self._carried: tuple[Runtime, float] | None = None
-        self._noted_s = 0.0
+        self._saved_s = 0.0
         self.obstacle = ""
         """What the last round has found that prevents recovery; empty if nothing was looked at yet."""
         self._log = get_logger("recovery")
@@ -109,25 +109,25 @@ class QuorumRecovery:
 
     def report(self) -> str:
         """The value of ``STRANDED``; empty unless this peer is stranded."""
-        if self._leaderless_s() < name_age_max_s(self._settings):
+        if self._leaderless_s() < dns_staleness_max_s(self._settings):
             return ""
         raft = self._runtime().driver.node.raft
         last_index, last_term = raft.log.last_entry_id()
         return f"{last_term} {last_index} {raft.log.committed} {raft.term}"
 
-    async def wait(self) -> list[Survivor]:
+    async def wait(self) -> list[StrandedMember]:
         """Return the survivors, newest first, when this peer is to recover the cluster."""
         if self._carried is None:
-            self._noted_s = await self._read_note()
-            self._carried = self._runtime(), self._noted_s
+            self._saved_s = await self._load_timer()
+            self._carried = self._runtime(), self._saved_s
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._keep_note)
+            nursery.start_soon(self._keep_timer_saved)
             while not (survivors := await self._survey()):  # noqa: ASYNC110  # each round asks the others
                 await trio.sleep(self._settings.election_timeout_s)
             nursery.cancel_scope.cancel()
         return survivors
 
-    async def _survey(self) -> list[Survivor]:
+    async def _survey(self) -> list[StrandedMember]:
         """Call the listed addresses once. Returns the survivors if all rules hold, otherwise nothing."""
         runtime, own = self._runtime(), self._hello()
         if STRANDED not in own.attributes:
@@ -150,7 +150,7 @@ class QuorumRecovery:
         if silent:
             self.obstacle = f"every address must answer, but {min(silent)}"
         else:
-            self.obstacle = _objection(runtime, members) or _needless(runtime, survivors)
+            self.obstacle = _member_obstacle(runtime, members) or _quorum_obstacle(runtime, survivors)
         if self.obstacle:
             self._log.warning("waiting to recover the quorum", node=own.node_id, reason=self.obstacle)
         return [] if self.obstacle else survivors
@@ -181,48 +181,48 @@ class QuorumRecovery:
 
     # -- the note ------------------------------------------------------------------------------------------------------
 
-    def _note_key(self) -> str:
+    def _timer_key(self) -> str:
         """What a leader would change. A note with another key is from before the last leader."""
         runtime = self._runtime()
         raft = runtime.driver.node.raft
         return f"{runtime.identity.incarnation} {raft.term} {raft.log.last_index()}"
 
-    async def _read_note(self) -> float:
+    async def _load_timer(self) -> float:
         def read(files: FileSystem, directory: Path) -> bytes:
-            with contextlib.suppress(StorageError), contextlib.closing(files.open(directory / NOTE_NAME)) as file:
+            with contextlib.suppress(StorageError), contextlib.closing(files.open(directory / TIMER_FILE_NAME)) as file:
                 return file.pread(file.size(), 0)
             return b""
 
         text = b"" if self._directory is None else await run_in_thread(read, *self._directory)
-        match = re.match(re.escape(self._note_key()).encode() + rb" ([0-9]{1,9})\n", text)
+        match = re.match(re.escape(self._timer_key()).encode() + rb" ([0-9]{1,9})\n", text)
         return float(match[1]) if match else 0.0
 
     @trio.lowlevel.enable_ki_protection
-    async def _keep_note(self) -> None:
+    async def _keep_timer_saved(self) -> None:
         """The note is a lower bound: it is not synced, and the time between two processes does not count."""
 
         def write(files: FileSystem, directory: Path, text: str) -> None:
-            path = directory / NOTE_NAME
+            path = directory / TIMER_FILE_NAME
             with contextlib.suppress(StorageError), contextlib.closing(files.open(path, create=True)) as file:
                 file.pwrite(text.encode(), 0)
 
         while self._directory is not None:
             await trio.sleep(self._settings.election_timeout_s / 2)
-            seconds = int(min(self._leaderless_s(), name_age_max_s(self._settings) + 1))
-            if seconds != self._noted_s:
-                await run_in_thread(write, *self._directory, f"{self._note_key()} {seconds}\n")
-                self._noted_s = seconds
+            seconds = int(min(self._leaderless_s(), dns_staleness_max_s(self._settings) + 1))
+            if seconds != self._saved_s:
+                await run_in_thread(write, *self._directory, f"{self._timer_key()} {seconds}\n")
+                self._saved_s = seconds
 
 
-def _survivor(hello: Hello) -> Survivor | None:
+def _survivor(hello: Hello) -> StrandedMember | None:
     match = re.fullmatch(r" ".join(["([0-9]{1,19})"] * 4), hello.attributes.get(STRANDED, ""))
     if match is None:
         return None
     last_term, last_index, commit, term = map(int, match.groups())
-    return Survivor(last_term, last_index, hello.node_id, commit, term, hello)
+    return StrandedMember(last_term, last_index, hello.node_id, commit, term, hello)
 
 
-def _objection(runtime: Runtime, members: Collection[Hello]) -> str:
+def _member_obstacle(runtime: Runtime, members: Collection[Hello]) -> str:
     """Rule 3."""
     for hello in sorted(members, key=lambda hello: hello.node_id):
         if runtime.admission.other_cluster(hello) is not None:
@@ -237,7 +237,7 @@ def _objection(runtime: Runtime, members: Collection[Hello]) -> str:
     return ""
 
 
-def _needless(runtime: Runtime, survivors: Sequence[Survivor]) -> str:
+def _quorum_obstacle(runtime: Runtime, survivors: Sequence[StrandedMember]) -> str:
     """Rules 4 and 5."""
     newest = survivors[0]
     if newest.node_id != runtime.identity.node_id:

@@ -15,7 +15,7 @@ it lacks entries that it has acknowledged   joins again; as one of two voters, s
 it lacks the StateMachine                   ends with UpgradeRequiredError
 before the founding, it meets a cluster     joins that one, if it has the same name
 ``join=`` leads to another cluster only     stays if it has a leader and other members; else ends with WrongClusterError
-a peer that dials it refuses it             dials back to hear the refusal there, if :func:`believes_caller`
+a peer that dials it refuses it             dials back to hear the refusal there, if :func:`should_dial_back`
 anything else                               stays: the reason may pass
 ==========================================  ============================================================================
 
@@ -38,13 +38,13 @@ __all__ = [
     "Decision",
     "Rejoin",
     "Situation",
-    "believes_caller",
-    "has_begun",
-    "judge_meeting",
-    "judge_other_cluster",
-    "judge_refusal",
-    "judge_removal",
-    "judge_setback",
+    "decide_on_existing_cluster",
+    "decide_on_other_cluster",
+    "decide_on_refusal",
+    "decide_on_removal",
+    "decide_on_rollback",
+    "is_running_cluster",
+    "should_dial_back",
 ]
 
 
@@ -73,7 +73,7 @@ class Situation:
     """It is the only member."""
 
     # -- its run --
-    founding: bool = False
+    bootstrapping: bool = False
     """It waits for the start of a new cluster."""
     has_followed: bool = False
     """It has known a leader since its start."""
@@ -105,18 +105,18 @@ Decision: TypeAlias = Rejoin | ReplikvError | None
 """Join again; end with this error; stay."""
 
 
-def judge_removal(situation: Situation, sentence: str) -> Rejoin | ReplikvError:
+def decide_on_removal(situation: Situation, message: str) -> Rejoin | ReplikvError:
     """The peer is no member any more. If an operator has removed a running process, that process ends."""
-    if situation.silent or FOR_SILENCE in sentence:
+    if situation.silent or FOR_SILENCE in message:
         return Rejoin("this peer was removed while the leader could not reach it")
-    perhaps_silent = situation.expires and FORGOTTEN in sentence
+    perhaps_silent = situation.expires and FORGOTTEN in message
     removed_while_down = (situation.replaces or perhaps_silent) and not situation.has_followed
     if situation.may_join and (situation.removed_before or situation.unused or removed_while_down):
         return Rejoin("this peer was removed before")
-    return RemovedError(sentence)
+    return RemovedError(message)
 
 
-def judge_refusal(situation: Situation, reason: str, sentence: str, *, recognized: bool) -> Decision:
+def decide_on_refusal(situation: Situation, reason: str, message: str, *, recognized: bool) -> Decision:
     """A peer that this one has dialed refuses it. ``recognized``: that peer surely belongs to the same cluster."""
     if not (recognized or situation.unused) and (situation.has_origin or not situation.leaderless):
         return None
@@ -126,9 +126,9 @@ def judge_refusal(situation: Situation, reason: str, sentence: str, *, recognize
         if situation.may_join:
             return Rejoin("this peer has lost its leader before it had caught up")
     if reason.startswith(Refused.REMOVED):
-        return judge_removal(situation, sentence)
+        return decide_on_removal(situation, message)
     if reason.startswith(Refused.MACHINE):
-        return UpgradeRequiredError(sentence)
+        return UpgradeRequiredError(message)
     if not reason.startswith(Refused.INCARNATION):
         return None
     if situation.volatile or (situation.unused and (situation.replaces or situation.removed_before)):
@@ -140,27 +140,27 @@ def judge_refusal(situation: Situation, reason: str, sentence: str, *, recognize
     # After an attempt to join that was cut short, the other data may be this peer's next incarnation.
     if situation.removed_before and situation.may_join and not situation.has_followed:
         return Rejoin("an earlier run has ended while this peer joined again")
-    return WrongClusterError(sentence)
+    return WrongClusterError(message)
 
 
-def judge_setback(evidence: str, *, one_of_two: bool) -> Rejoin | None:
+def decide_on_rollback(evidence: str, *, one_of_two: bool) -> Rejoin | None:
     """The peer lacks what it has acknowledged. ``disk_rollback.py`` argues why one of two voters may stay."""
     return None if one_of_two else Rejoin(f"its disk went back in time: {evidence}", outdated=True)
 
 
-def judge_meeting(situation: Situation, who: str) -> Rejoin | None:
-    """At a given address there is a cluster with another id that :func:`has_begun`."""
-    if situation.founding and situation.may_join:
+def decide_on_existing_cluster(situation: Situation, who: str) -> Rejoin | None:
+    """At a given address there is a cluster with another id that :func:`is_running_cluster`."""
+    if situation.bootstrapping and situation.may_join:
         return Rejoin(f"{who} belongs to a cluster that exists already", other_cluster=True)
     return None
 
 
-def judge_other_cluster(situation: Situation, sentence: str) -> ReplikvError | None:
+def decide_on_other_cluster(situation: Situation, message: str) -> ReplikvError | None:
     """The peer has data, and all that answer at the addresses of ``join=`` belong to another cluster."""
-    return WrongClusterError(sentence) if situation.alone or situation.leaderless else None
+    return WrongClusterError(message) if situation.alone or situation.leaderless else None
 
 
-def believes_caller(situation: Situation, *, recognized: bool) -> bool:
+def should_dial_back(situation: Situation, *, recognized: bool) -> bool:
     """Whether to dial an unknown peer that has dialed this one and refused it: all known members may be gone.
 
     The caller may also look for a former owner of this address. A peer without data cannot tell, so it tries the given
@@ -171,7 +171,7 @@ def believes_caller(situation: Situation, *, recognized: bool) -> bool:
     return recognized or (situation.leaderless and not situation.has_origin)
 
 
-def has_begun(hello: Hello, own_id: str, cluster_name: str) -> bool:
+def is_running_cluster(hello: Hello, own_id: str, cluster_name: str) -> bool:
     """Whether this is the hello of another peer, with data, of a cluster with the configured name."""
     same_name = hello.attributes.get(NAME, "") == cluster_name
     return same_name and hello.node_id != own_id and EMPTY not in hello.attributes

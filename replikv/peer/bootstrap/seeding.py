@@ -29,7 +29,7 @@ from replikv.errors import CorruptionError, StorageError
 from replikv.machine.envelope import unpack_commands
 from replikv.machine.opaque import OpaqueMachine
 from replikv.machine.replica import NUMBERS_LEFT_OUT, Replica
-from replikv.peer.bootstrap.quorum_recovery import QuorumRecovery, Survivor, membership_at
+from replikv.peer.bootstrap.quorum_recovery import QuorumRecovery, StrandedMember, membership_at
 from replikv.peer.membership.admission import (
     LEARNER,
     ORIGIN,
@@ -76,8 +76,8 @@ class Seeder:
         seeds: list[Seed] = []
 
         @trio.lowlevel.enable_ki_protection
-        async def watch(occasion: Callable[[], Awaitable[Seed | None]]) -> None:
-            if (seed := await occasion()) is not None:
+        async def watch(trigger: Callable[[], Awaitable[Seed | None]]) -> None:
+            if (seed := await trigger()) is not None:
                 seeds.append(seed)
                 nursery.cancel_scope.cancel()
 
@@ -91,24 +91,24 @@ class Seeder:
 
     async def _wait_restore(self) -> Seed | None:
         while self._backup is not None and (runtime := self._runtime()).driver.node.raft.log.last_index() == 0:
-            founding, pause_s = runtime.founding, runtime.settings.heartbeat_interval_s / 4
+            bootstrap, pause_s = runtime.bootstrap, runtime.settings.heartbeat_interval_s / 4
             if (
-                founding
-                and founding.possible
-                and founding.initiator == runtime.identity.node_id
+                bootstrap
+                and bootstrap.can_start
+                and bootstrap.initiator == runtime.identity.node_id
                 and self._is_new(runtime)
             ):
                 origin = self._new_id()
                 try:
-                    if others := ", ".join(sorted(founding.without_backup)):
+                    if others := ", ".join(sorted(bootstrap.without_backup)):
                         raise StorageError(f"{others} must have the same backup location")
                     state = await self._restored(self._backup, origin)
                 except StorageError as exc:
-                    founding.restore_obstacle = _blocked(exc)
-                    self._log.error("cannot restore the backup", reason=founding.restore_obstacle)
+                    bootstrap.restore_obstacle = _blocked(exc)
+                    self._log.error("cannot restore the backup", reason=bootstrap.restore_obstacle)
                     pause_s = runtime.settings.election_timeout_s
                 else:
-                    founding.restore_obstacle = ""
+                    bootstrap.restore_obstacle = ""
                     if state is None:
                         runtime.driver.node.raft.awaits_log = False
                     elif runtime is self._runtime() and self._is_new(runtime):
@@ -158,13 +158,13 @@ class Seeder:
                 return partial(self._recover, runtime, survivors, origin, state)
 
     async def _recover(
-        self, runtime: Runtime, survivors: Sequence[Survivor], origin: str, state: Replica | None
+        self, runtime: Runtime, survivors: Sequence[StrandedMember], origin: str, state: Replica | None
     ) -> None:
         index = survivors[0].last_index + NUMBERS_LEFT_OUT
         before = membership_at(runtime, index)
         if state is None:
             state = await self._newest_state(runtime)
-            await _end_leases(state)
+            await _revoke_leases(state)
             await _skip(state, NUMBERS_LEFT_OUT)
         # Workers stay members, so that they keep running. Those of lost pods are removed for their silence.
         records = {name: record for name, record in before.members.items() if is_permanent_learner(record.attributes)}
@@ -264,7 +264,7 @@ async def _copy(replica: Replica) -> Replica:
     return state
 
 
-async def _end_leases(state: Replica) -> None:
+async def _revoke_leases(state: Replica) -> None:
     """Delete all leases and their keys. Their holders have given them up by now (``LeaseBlocks.reliance_max_s``)."""
     leases, keyspace = state.map.leases, state.keyspace
     for lease in list(leases.table):

@@ -34,46 +34,48 @@ from replikv.raft.membership import Membership
 from replikv.raft.messages import Message, RequestVote
 from replikv.transport.base import Hello
 
-__all__ = ["Founding"]
+__all__ = ["StaticBootstrap"]
 
-PATIENCE_S = 3.0
+REPORT_AFTER_S = 3.0
 """For how long the doctor does not report missing members: processes that start together need that long."""
 
 
-class Founding:
+class StaticBootstrap:
     """The reports of the listed members, as a peer without data has received them."""
 
-    def __init__(self, node_id: str, membership: Membership, timeout_s: float, *, asks: bool) -> None:
-        """With ``asks``, the cluster is founded by all listed members only, and after ``asked`` has been set."""
+    def __init__(self, node_id: str, membership: Membership, timeout_s: float, *, waits_for_all: bool) -> None:
+        """With ``waits_for_all``, the cluster is founded by all listed members only, and after
+        ``join_checked`` has been set.
+        """
         self._voters = membership.voters
         self._node_id = node_id
-        self.asks = asks
+        self.waits_for_all = waits_for_all
         # Member with data -> whether it has applied its own binding, and with it those of the other first members.
         self._with_data: dict[str, bool] = {}
         self._invited = False
-        self.heard = {node_id}
+        self.empty_members = {node_id}
         """The members that have no data."""
         self.complete = trio.Event()
         """Set when every listed member has reported that it has no data."""
-        self.asked = not asks
+        self.join_checked = not waits_for_all
         """Whether the addresses of ``join=`` were called, and no peer there has data."""
-        self.can_ask = True
+        self.can_resolve = True
         """Whether the names of the peers to ask can be resolved."""
         self.without_backup: set[str] = set()
-        """The other members in ``heard`` that have no backup location."""
+        """The other members in ``empty_members`` that have no backup location."""
         self.restore_obstacle = ""
         """Why this peer cannot restore the backup yet."""
-        self._timeout_s = math.inf if asks else timeout_s
+        self._timeout_s = math.inf if waits_for_all else timeout_s
         self._since = trio.current_time()
         self._check_complete()
 
-    def note_hello(self, hello: Hello) -> None:
+    def record_hello(self, hello: Hello) -> None:
         """Take the report in the hello of a peer."""
         if EMPTY not in hello.attributes:
             self._with_data[hello.node_id] = hello.bound_index > 0
         elif hello.node_id in self._voters:
             self._with_data.pop(hello.node_id, None)
-            self.heard.add(hello.node_id)
+            self.empty_members.add(hello.node_id)
             self.without_backup.discard(hello.node_id)
             if BACKUP not in hello.attributes:
                 self.without_backup.add(hello.node_id)
@@ -81,50 +83,50 @@ class Founding:
 
     def accepts(self, message: Message, admitted_by: Callable[[str], bool]) -> bool:
         """Whether this peer, while it is empty, may handle a message."""
-        if not self.asks or not isinstance(message, RequestVote):
+        if not self.waits_for_all or not isinstance(message, RequestVote):
             return True
         self._invited |= message.pre_vote and message.term == 1 and message.sender == self.initiator
         admitting = {node_id for node_id in self._with_data if admitted_by(node_id)}
         vouched = any(self._with_data[node_id] for node_id in admitting)
-        return self._invited or vouched or (bool(admitting) and self.heard | admitting >= self._voters)
+        return self._invited or vouched or (bool(admitting) and self.empty_members | admitting >= self._voters)
 
     def _check_complete(self) -> None:
-        if self.heard == self._voters:
+        if self.empty_members == self._voters:
             self.complete.set()
 
     @property
-    def possible(self) -> bool:
+    def can_start(self) -> bool:
         """Whether the cluster may be founded now."""
         if self.complete.is_set():
-            return self.asked and (self.first or not self.asks)
-        late = trio.current_time() >= self._since + self._patience_s
-        return late and 2 * len(self.heard) > len(self._voters)
+            return self.join_checked and (self.campaigns_first or not self.waits_for_all)
+        late = trio.current_time() >= self._since + self._grace_s
+        return late and 2 * len(self.empty_members) > len(self._voters)
 
     @property
-    def _patience_s(self) -> float:
+    def _grace_s(self) -> float:
         """For how long this peer waits for members that do not answer."""
-        return self._timeout_s / 2 if min(self._voters) in self.heard else self._timeout_s
+        return self._timeout_s / 2 if min(self._voters) in self.empty_members else self._timeout_s
 
     @property
     def others(self) -> set[str]:
         """The other members that have no data."""
-        return self.heard - {self._node_id}
+        return self.empty_members - {self._node_id}
 
     @property
-    def first(self) -> bool:
+    def campaigns_first(self) -> bool:
         """Whether this peer starts the first election. The others wait, so that votes are not split."""
-        return self._node_id == min(self.heard)
+        return self._node_id == min(self.empty_members)
 
     @property
     def initiator(self) -> str:
         """The first member by name: the only one that may restore a backup, or with ``join=`` start the cluster."""
         return min(self._voters)
 
-    def missing_backup(self) -> str:
-        """As :meth:`missing`, for a peer that has a backup location."""
-        if self.restore_obstacle or not (self.possible or (self.complete.is_set() and self.asked)):
-            return self.restore_obstacle or self.missing()
-        if trio.current_time() - self._since < PATIENCE_S:
+    def restore_diagnosis(self) -> str:
+        """As :meth:`diagnosis`, for a peer that has a backup location."""
+        if self.restore_obstacle or not (self.can_start or (self.complete.is_set() and self.join_checked)):
+            return self.restore_obstacle or self.diagnosis()
+        if trio.current_time() - self._since < REPORT_AFTER_S:
             return ""
         if self.initiator == self._node_id:
             return f"{self._node_id} is reading its backup location: the cluster starts once that is done"
@@ -133,13 +135,13 @@ class Founding:
             f" {self.initiator} if it is down, or check its log"
         )
 
-    def missing(self) -> str:
+    def diagnosis(self) -> str:
         """What this peer waits for, as a sentence; empty during the first seconds."""
         waited_s = trio.current_time() - self._since
-        if waited_s < PATIENCE_S:
+        if waited_s < REPORT_AFTER_S:
             return ""
-        if self.complete.is_set() and self.can_ask:
-            if self.first or not self.asks:
+        if self.complete.is_set() and self.can_resolve:
+            if self.campaigns_first or not self.waits_for_all:
                 return ""
             return (
                 f"{self._node_id} has no data, and is waiting for {self.initiator} to start the first election: start"
@@ -150,9 +152,9 @@ class Founding:
                 f"{self._node_id} has no data, and cannot ask whether a cluster runs: no host name of join= or"
                 " address= can be resolved; check them and the name service"
             )
-        missing = ", ".join(sorted(self._voters - self.heard))
+        missing = ", ".join(sorted(self._voters - self.empty_members))
         if self._timeout_s == math.inf:
             until = "the cluster begins when all listed members are there"
         else:
-            until = f"without them the cluster begins after {self._patience_s:g} s, with a majority"
+            until = f"without them the cluster begins after {self._grace_s:g} s, with a majority"
         return f"{self._node_id} has no data, and has not heard for {waited_s:.1f} s whether {missing} has any: {until}"

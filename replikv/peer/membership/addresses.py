@@ -83,7 +83,7 @@ class AddressBook:
                 if self._leaving.pop(node_id, None) is not None:
                     self._disconnect(node_id)  # the connection belongs to the removed member of that id
                 self._dial(node_id, record.address)
-        for node_id in sorted(filter(self._admission.contradicted, self._recorded)):
+        for node_id in sorted(filter(self._admission.is_superseded, self._recorded)):
             self._disconnect(node_id)  # it was replaced, and learns that from the refusal of its next dial
         for node_id in sorted(self._recorded.keys() - membership.ids):
             del self._recorded[node_id]
@@ -126,7 +126,7 @@ class AddressBook:
         ):
             self._dial(moved.node_id, moved.address)
 
-    def found(self, hello: Hello) -> None:
+    def dial_discovered(self, hello: Hello) -> None:
         """Dial a member that has answered at one of this peer's given addresses, or has dialed and refused it."""
         self._dial_newer(hello)
         if hello.address:
@@ -165,15 +165,15 @@ class AddressBook:
         if ticks % self._settings.election_ticks == 0:
             self._forward_addresses()
             self._disconnect_unneeded()
-            self._pace()
+            self._update_dial_rates()
 
-    def dial_senders(self, heard: Mapping[str, int]) -> None:
+    def dial_senders(self, last_contact: Mapping[str, int]) -> None:
         """Dial members at the address of their hello, if their frames arrive and the dialed address does not answer.
 
-        A peer that catches up applies addresses of the past. ``heard`` has the tick of each member's last frame.
+        A peer that catches up applies addresses of the past. ``last_contact`` has the tick of each member's last frame.
         """
         for hello in self._admission.moved():
-            if heard.get(hello.node_id, -math.inf) >= self._ticks - 1 and not self.connected(hello.node_id):
+            if last_contact.get(hello.node_id, -math.inf) >= self._ticks - 1 and not self.connected(hello.node_id):
                 self._dial(hello.node_id, hello.address)
 
     def _drop_known_newer(self) -> None:
@@ -203,7 +203,7 @@ class AddressBook:
         """Whether the connection on which this peer sends to the node is up."""
         return self._transport.is_connected(node_id)
 
-    def _pace(self) -> None:
+    def _update_dial_rates(self) -> None:
         learners = self._admission.membership.learners
         for node_id in sorted(self.dialed):
             rarely = node_id in learners and node_id != self._leader and not self._leaderless

@@ -20,7 +20,7 @@ import re
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final, NamedTuple
 
-from replikv.peer.membership.initial_members import encode_founders
+from replikv.peer.membership.initial_members import encode_initial_members
 from replikv.raft.entries import Entry
 from replikv.raft.membership import ChangeKind, MemberChange, Membership, MembershipChange
 from replikv.storage.base import Identity
@@ -28,26 +28,26 @@ from replikv.transport.base import Hello
 from replikv.transport.refusals import FOR_SILENCE, FORGOTTEN, Refused, not_incarnation
 
 __all__ = [
+    "ANNOUNCEMENT_PREFIX",
     "BACKUP",
     "CATCHING_UP",
     "COMMANDS",
     "EMPTY",
     "EPHEMERAL",
-    "FORMER",
-    "FOUNDERS",
     "GRANTED",
+    "INITIAL_MEMBERS",
     "LEARNER",
     "LEASE",
     "MACHINE",
     "NAME",
     "ORIGIN",
     "PARTNER",
+    "PREVIOUS_INCARNATION",
     "RECOVERED",
     "RECOVERS",
     "REJOINS",
     "REPLACES",
     "RUN",
-    "SAYS",
     "SILENT",
     "STORAGE",
     "STRANDED",
@@ -58,7 +58,7 @@ __all__ = [
     "cluster_id_of",
     "is_durable",
     "is_permanent_learner",
-    "other_name",
+    "name_mismatch_reason",
     "recorded_attributes",
 ]
 
@@ -89,7 +89,7 @@ ZONE: Final = "zone"
 LEASE: Final = "lease"
 """With ``settings.lease_reads``, the attribute that says how long a member grants no vote after it answers a leader:
 its election timeout in ticks, and the length of a tick. Both matter, because the promise may be one tick short."""
-SAYS: Final = "says:"
+ANNOUNCEMENT_PREFIX: Final = "says:"
 """What the names of the attributes begin with that a running member adds (``announcements.py``)."""
 VERSION: Final = "version"
 """The attribute with the replikv version of a member."""
@@ -104,7 +104,7 @@ REPLACES: Final = "replaces"
 REJOINS: Final = "rejoins"
 """The attribute of a peer that is joining again, and still answers under its former incarnation. Not recorded.
 Its value is the index and the term of the last entry that it knows as committed, or another word."""
-FORMER: Final = "former"
+PREVIOUS_INCARNATION: Final = "former"
 """The attribute of a request to join only a cluster that binds this earlier incarnation of the peer. Not recorded."""
 NAME: Final = "cluster"
 """The attribute with ``settings.cluster_name``, if that is set. A start without a name keeps the recorded one."""
@@ -112,11 +112,13 @@ ORIGIN: Final = "origin"
 """The attribute with the origin of the cluster: empty until the peer knows it, and missing in earlier versions."""
 PARTNER: Final = "partner"
 """The attribute of one of exactly two voters: the incarnation of the other (``disk_rollback.py``). Not recorded."""
-FOUNDERS: Final = "founders"
+INITIAL_MEMBERS: Final = "founders"
 """The attribute that tells processes with ``expect=`` that they are founders (``initial_members.py``). Not recorded."""
 SILENT: Final = "silent"
 """The attribute of a removal that the leader has made because the member was silent."""
-UNRECORDED: Final = frozenset({CATCHING_UP, EMPTY, FORMER, FOUNDERS, PARTNER, REJOINS, REPLACES, RUN, STRANDED})
+UNRECORDED: Final = frozenset(
+    {CATCHING_UP, EMPTY, PREVIOUS_INCARNATION, INITIAL_MEMBERS, PARTNER, REJOINS, REPLACES, RUN, STRANDED}
+)
 """The attributes that are not recorded."""
 GRANTED: Final = frozenset({LEARNER, RECOVERED})
 """The attributes that the cluster sets, not the member."""
@@ -137,7 +139,7 @@ def cluster_id_of(node_ids: Iterable[str], cluster_name: str) -> str:
     return digest.hexdigest()[:32]
 
 
-def other_name(node_id: str, name: str, theirs: str) -> str:
+def name_mismatch_reason(node_id: str, name: str, theirs: str) -> str:
     """Why a peer with this ``cluster_name`` must not join a cluster with another."""
     return (
         f"{Refused.CLUSTER}: {node_id!r} has cluster_name={name!r}, but the cluster that it asks has"
@@ -149,17 +151,17 @@ def _origin_in(membership: Membership) -> str:
     return max((record.attributes.get(ORIGIN, "") for record in membership.members.values()), default="")
 
 
-class Recovery(NamedTuple):
+class RecoveryMark(NamedTuple):
     """The value of ``RECOVERED``."""
 
     log_index: int = 0
     unix_time: int = 0
 
 
-def _recovery_in(membership: Membership) -> Recovery:
+def _recovery_in(membership: Membership) -> RecoveryMark:
     values = (record.attributes.get(RECOVERED, "") for record in membership.members.values())
     matches = (re.fullmatch(r"([0-9]{1,19}) ([0-9]{1,19})", value) for value in values if value)
-    return max((Recovery(int(match[1]), int(match[2])) for match in matches if match), default=Recovery())
+    return max((RecoveryMark(int(match[1]), int(match[2])) for match in matches if match), default=RecoveryMark())
 
 
 def is_durable(attributes: Mapping[str, str]) -> bool:
@@ -200,7 +202,7 @@ class Admission:
         """The last quorum recovery that a current member has survived; zeros if there is none."""
         self.changes = 0
         """Grows whenever the members or their attributes may have changed."""
-        self.promises_alike = True
+        self.vote_leases_match = True
         """Whether all admitted peers have the vote lease of this peer (``LEASE``). Every acknowledgement follows a
         hello, so a peer that counts for a lease is among them."""
         self.is_empty: Callable[[], bool] = lambda: False
@@ -215,7 +217,7 @@ class Admission:
         # Node id -> (log index at which the incarnation is bound, incarnation), from its last hello since this peer
         # started. The index is 0 for an incarnation that is not bound yet. It counts as well: a peer that loses its
         # disk before that must not return with another incarnation.
-        self._told: dict[str, tuple[int, str]] = {identity.node_id: (0, identity.incarnation)}
+        self._claimed: dict[str, tuple[int, str]] = {identity.node_id: (0, identity.incarnation)}
         # Node id -> (log index, incarnation) of the last binding in the log, committed or not. After a restart,
         # elections take place before the log is applied, and a peer that has lost its disk must not vote in them.
         # Applied bindings count in the membership only, because the member may have been removed since.
@@ -234,7 +236,7 @@ class Admission:
     def membership(self, membership: Membership) -> None:
         for node_id in self._membership.ids - membership.ids - {self._identity.node_id}:
             # The hello of the removed member says nothing about the next peer with that id.
-            self._told.pop(node_id, None)
+            self._claimed.pop(node_id, None)
             self._hellos.pop(node_id, None)
         self._membership = membership
         self.changes += 1
@@ -244,7 +246,7 @@ class Admission:
             if self._logged[node_id][0] <= self.applied_index:
                 del self._logged[node_id]
 
-    def note(self, entry: Entry) -> None:
+    def record_entry(self, entry: Entry) -> None:
         """Take the bindings and removals of a MEMBERSHIP entry in the log."""
         for change in MembershipChange.decode(entry.data).changes:
             if change.incarnation is not None:
@@ -262,26 +264,26 @@ class Admission:
         """Whether this peer remembers that a leader has removed the node, and no operator."""
         return self._removed.get(node_id, False)
 
-    def listens_to(self, node_id: str) -> bool:
+    def accepts_data_from(self, node_id: str) -> bool:
         """Whether to take data from a peer that was admitted: it would still be admitted.
 
         A peer without an origin takes that of the first sender. So it never has data of two clusters, even if both
         have admitted it.
         """
         hello = self._hellos.get(node_id)
-        if self.contradicted(node_id):
+        if self.is_superseded(node_id):
             return False
         if hello is None or not (theirs := hello.attributes.get(ORIGIN)):
             return True
         self.origin = self.origin or theirs
         return theirs == self.origin
 
-    def contradicted(self, node_id: str) -> bool:
+    def is_superseded(self, node_id: str) -> bool:
         """Whether a peer that was admitted would be rejected now, as the log binds another incarnation."""
-        if (told := self._told.get(node_id)) is None:
+        if (claimed := self._claimed.get(node_id)) is None:
             return False
-        bound = self._binding_against(node_id, told[0])
-        return bound is not None and told[1] != bound[1] and told[0] <= bound[0]
+        bound = self._binding_against(node_id, claimed[0])
+        return bound is not None and claimed[1] != bound[1] and claimed[0] <= bound[0]
 
     def _applied(self, node_id: str) -> tuple[int, str] | None:
         """(log index, incarnation) of a node's binding in the applied membership."""
@@ -311,8 +313,8 @@ class Admission:
             attributes[EMPTY] = "yes"
         if partner := self._partner():
             attributes[PARTNER] = partner
-        if founders := encode_founders(self.membership):
-            attributes[FOUNDERS] = founders
+        if initial_members := encode_initial_members(self.membership):
+            attributes[INITIAL_MEMBERS] = initial_members
         return Hello(
             cluster_id=self._identity.cluster_id,
             node_id=self._identity.node_id,
@@ -341,19 +343,19 @@ class Admission:
 
     def replaces(self, hello: Hello) -> bool:
         """Whether the incarnation differs from the one that was admitted last under this node id."""
-        told = self._told.get(hello.node_id)
-        return told is not None and told[1] != hello.incarnation
+        claimed = self._claimed.get(hello.node_id)
+        return claimed is not None and claimed[1] != hello.incarnation
 
     def admit(self, hello: Hello) -> str | None:
         """Admit the peer and remember its hello: None. Or reject it: the reason."""
         reason = self._refusal(hello)
         if reason is None:
-            self._told[hello.node_id] = (hello.bound_index, hello.incarnation)
+            self._claimed[hello.node_id] = (hello.bound_index, hello.incarnation)
             self._hellos[hello.node_id] = hello
             self.changes += 1
             self._forget_others()
             own = self._attributes.get(LEASE)
-            self.promises_alike = all(known.attributes.get(LEASE) == own for known in self._hellos.values())
+            self.vote_leases_match = all(known.attributes.get(LEASE) == own for known in self._hellos.values())
         return reason
 
     def _forget_others(self) -> None:
@@ -361,7 +363,7 @@ class Admission:
         others = [node_id for node_id in self._hellos if node_id not in self.membership.ids]
         for node_id in others[: max(0, len(others) - OTHERS_MAX)]:
             del self._hellos[node_id]
-            del self._told[node_id]
+            del self._claimed[node_id]
 
     def attributes_of(self, node_id: str) -> Mapping[str, str]:
         """The attributes of a member: from its last hello, or else from the membership."""
@@ -371,10 +373,10 @@ class Admission:
         record = self.membership.members.get(node_id)
         return record.attributes if record is not None else {}
 
-    def say(self, words: Iterable[str]) -> None:
+    def set_announcements(self, announcements: Iterable[str]) -> None:
         """Have these words, and no others, in each hello from now on."""
-        fixed = {name: value for name, value in self._attributes.items() if not name.startswith(SAYS)}
-        self._attributes = fixed | {SAYS + word: "yes" for word in words}
+        fixed = {name: value for name, value in self._attributes.items() if not name.startswith(ANNOUNCEMENT_PREFIX)}
+        self._attributes = fixed | {ANNOUNCEMENT_PREFIX + announcement: "yes" for announcement in announcements}
 
     def announce_shutdown(self) -> None:
         """Mark this peer as leaving in every hello from now on, so that no leader promotes it."""
@@ -383,9 +385,9 @@ class Admission:
 
     def is_promotable(self, node_id: str) -> bool:
         """Whether the member may be given a vote: it is neither a permanent learner nor shutting down."""
-        told = self._attributes if node_id == self._identity.node_id else self.attributes_of(node_id)
+        claimed = self._attributes if node_id == self._identity.node_id else self.attributes_of(node_id)
         record = self.membership.members.get(node_id)
-        return record is not None and LEARNER not in record.attributes and LEARNER not in told
+        return record is not None and LEARNER not in record.attributes and LEARNER not in claimed
 
     def durable_members(self) -> list[str]:
         """The members that are known to be durable. A founder that has never connected has no attributes yet."""
@@ -403,7 +405,7 @@ class Admission:
     def known_incarnation(self, node_id: str) -> str:
         """The incarnation of the node: the bound one, or else that of its last hello; empty if neither is known."""
         bound = self._bound(node_id)
-        return bound[1] if bound is not None else self._told.get(node_id, (0, ""))[1]
+        return bound[1] if bound is not None else self._claimed.get(node_id, (0, ""))[1]
 
     def recognizes(self, hello: Hello) -> bool:
         """Whether the peer surely belongs to this cluster: it has our origin.
@@ -436,14 +438,14 @@ class Admission:
                 f" clusters that were founded with the same arguments (origins {origin[:8]} and {self.origin[:8]}):"
                 " check whose addresses these are"
             )
-        if self._doubts_binding(hello):
+        if self._has_foreign_binding(hello):
             return (
                 f"{Refused.CLUSTER}: {node_id!r} at {hello.address} has data that {own.node_id!r} does not know as that"
                 " of a member: check whose address this is; if it is a member that runs an earlier replikv, upgrade it"
             )
         return None
 
-    def _doubts_binding(self, hello: Hello) -> bool:
+    def _has_foreign_binding(self, hello: Hello) -> bool:
         """Whether a peer that is not recognized claims a binding that seems to be from the log of another cluster.
 
         Even without origins, two bound peers of two clusters never admit each other: each would have to be bound after
@@ -472,11 +474,11 @@ class Admission:
                 )
             return f"{Refused.NODE_ID}: another process runs as {node_id!r} in this cluster: give each its own node id"
         if node_id not in self.membership.ids and hello.bound_index <= self.applied_index:
-            return self._no_member(hello)
+            return self._non_member_reason(hello)
         # The incarnation that is bound at the higher index is the newer one.
         # Before the bootstrap, a member that comes back empty has lost nothing, and must not be locked out.
-        told = None if self._waits_for_all and self.is_empty() else self._told.get(node_id)
-        index, known = self._binding_against(node_id, hello.bound_index) or told or (0, hello.incarnation)
+        claimed = None if self._waits_for_all and self.is_empty() else self._claimed.get(node_id)
+        index, known = self._binding_against(node_id, hello.bound_index) or claimed or (0, hello.incarnation)
         if hello.bound_index > index:
             known = hello.incarnation
         if hello.incarnation != known:
@@ -487,7 +489,7 @@ class Admission:
             )
         return None
 
-    def _no_member(self, hello: Hello) -> str:
+    def _non_member_reason(self, hello: Hello) -> str:
         fact = f"{hello.node_id!r} is no member of this cluster as of entry {self.applied_index}"
         volatile = hello.attributes.get(STORAGE) == VOLATILE
         # If the cause is forgotten, a new process in memory may join: it has no clock that tells how long it was away.
@@ -526,7 +528,7 @@ class Admission:
                 hello = self._hellos[node_id]
             else:
                 continue
-            known = record.incarnation or self._told[node_id][1]
+            known = record.incarnation or self._claimed[node_id][1]
             if hello.incarnation != known:
                 continue
             granted = {name: value for name, value in record.attributes.items() if name in GRANTED}

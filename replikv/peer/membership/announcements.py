@@ -16,7 +16,7 @@ from typing import Final
 import trio
 
 from replikv.peer.cluster_settings import versions_in
-from replikv.peer.membership.admission import SAYS
+from replikv.peer.membership.admission import ANNOUNCEMENT_PREFIX
 from replikv.peer.runtime import Runtime
 
 __all__ = ["BACKUP_FAILED", "Announcements", "backup_failures"]
@@ -30,7 +30,7 @@ FIRST_COMMANDS: Final = 3
 
 def backup_failures(runtime: Runtime) -> dict[str, str]:
     """Node id -> why its backups fail, for this peer and the members that it has not lost contact with."""
-    admission, address_book, prefix = runtime.admission, runtime.address_book, SAYS + BACKUP_FAILED
+    admission, address_book, prefix = runtime.admission, runtime.address_book, ANNOUNCEMENT_PREFIX + BACKUP_FAILED
     attributes = {
         node_id: record.attributes
         for node_id, record in admission.membership.members.items()
@@ -55,29 +55,29 @@ class Announcements:
     ) -> None:
         self._runtime = runtime
         self._start_soon = start_soon
-        self._words: list[str] = []
+        self._active: list[str] = []
         self._changed: trio.Event | None = None
         """None until the first word."""
 
     @contextlib.contextmanager
-    def saying(self, word: str) -> Iterator[None]:
+    def announcing(self, announcement: str) -> Iterator[None]:
         """Announce a word during a block. The others learn of it soon after. Raises ClusterClosedError."""
         if self._changed is None:
-            self._start_soon(self._spread, "announcements")
+            self._start_soon(self._publish, "announcements")
             self._changed = trio.Event()
-        self._words.append(word)
+        self._active.append(announcement)
         self._changed.set()
         try:
             yield
         finally:
-            self._words.remove(word)
+            self._active.remove(announcement)
             self._changed.set()
 
     def of(self, node_id: str) -> set[str]:
         """The words of a member."""
-        return set(self._words) if node_id == self._runtime().identity.node_id else self._recorded(node_id)
+        return set(self._active) if node_id == self._runtime().identity.node_id else self._recorded(node_id)
 
-    def are_read_by_all(self) -> bool:
+    def supported_by_all(self) -> bool:
         """False while a member is known to run a version without announcements."""
         runtime = self._runtime()
         others = runtime.admission.membership.ids - {runtime.identity.node_id}
@@ -86,18 +86,22 @@ class Announcements:
 
     def _recorded(self, node_id: str) -> set[str]:
         record = self._runtime().admission.membership.members.get(node_id)
-        return {name.removeprefix(SAYS) for name in (record.attributes if record else ()) if name.startswith(SAYS)}
+        return {
+            name.removeprefix(ANNOUNCEMENT_PREFIX)
+            for name in (record.attributes if record else ())
+            if name.startswith(ANNOUNCEMENT_PREFIX)
+        }
 
-    async def _spread(self) -> None:
+    async def _publish(self) -> None:
         """Keep the record up to date: a new leader may have an old hello, and a peer may join again."""
         while True:
             self._changed = trio.Event()
             runtime = self._runtime()
             own = runtime.identity.node_id
-            runtime.admission.say(self._words)
+            runtime.admission.set_announcements(self._active)
             with trio.move_on_after(runtime.settings.connect_timeout_s):
                 async with trio.open_nursery() as nursery:
-                    if runtime.running and self._recorded(own) != set(self._words):
+                    if runtime.running and self._recorded(own) != set(self._active):
                         runtime.admission.changes += 1  # if this peer leads, it looks at its own hello again
                         for node_id in runtime.admission.membership.voters - {own}:
                             if runtime.address_book.connected(node_id):

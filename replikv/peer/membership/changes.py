@@ -28,15 +28,15 @@ from replikv.errors import (
 from replikv.peer.driver import Driver
 from replikv.peer.membership.admission import (
     EPHEMERAL,
-    FORMER,
     LEARNER,
     NAME,
     ORIGIN,
+    PREVIOUS_INCARNATION,
     REPLACES,
     SILENT,
     is_durable,
     is_permanent_learner,
-    other_name,
+    name_mismatch_reason,
     recorded_attributes,
 )
 from replikv.peer.membership.messages import (
@@ -70,7 +70,7 @@ __all__ = ["MembershipChanges"]
 
 T = TypeVar("T", JoinRequest, ChangeRequest)
 
-PATIENCE_TIMEOUTS: Final = 2
+GRACE_TIMEOUTS: Final = 2
 """Election timeouts for which the leader delays a change that would cost the quorum, before it rejects it. Meanwhile a
 new member may catch up, or a restarted one return."""
 
@@ -84,7 +84,7 @@ class MembershipChanges:
         self._transport = transport
         self._settings = settings
         # Held while a change is made. The next ones wait for it.
-        self._making = trio.Lock()
+        self._change_lock = trio.Lock()
         # Whether an operator has requested one of them. A second operator gets an error, and does not wait.
         self._change_requested = False
         self._log = get_logger("membership", node=identity.node_id)
@@ -102,7 +102,7 @@ class MembershipChanges:
             OutcomeUnknownError: proposed, but not known to be applied within ``settings.request_timeout_s``.
         """
         deadline = self._driver.deadline()
-        answer = await self.ask(ChangeRequest(tuple(changes), forced), deadline)
+        answer = await self.submit(ChangeRequest(tuple(changes), forced), deadline)
         if isinstance(answer, Accepted):
             try:
                 await self._wait_applied(answer.index, deadline)
@@ -112,7 +112,7 @@ class MembershipChanges:
                 if not any(change.kind is ChangeKind.REMOVE and change.node_id == own for change in changes):
                     raise
             return
-        if answer.denial is Denial.MISTAKE:
+        if answer.denial is Denial.INVALID:
             raise ConfigurationError(answer.reason)
         if answer.denial is Denial.IDENTITY:
             raise WrongClusterError(answer.reason)
@@ -133,15 +133,15 @@ class MembershipChanges:
                 (0, 0),
             ) from exc
 
-    async def ask(self, request: Request, deadline: float) -> Answer:
+    async def submit(self, request: Request, deadline: float) -> Answer:
         """The answer of the leader, also after a change of leadership; ``deadline`` is on trio's clock."""
-        if isinstance(request, JoinRequest) and (stranger := self._never_member(request)):
-            return stranger
+        if isinstance(request, JoinRequest) and (non_member := self._check_previous_incarnation(request)):
+            return non_member
         unknown = False
         pause_s = self._settings.heartbeat_interval_s
         denied = Denied(Denial.ELSEWHERE, f"{self._identity.node_id} is no member as of now: ask another one")
         while not self._driver.ended:
-            answer = await self._ask_once(request, deadline)
+            answer = await self._submit_once(request, deadline)
             if isinstance(answer, Accepted):
                 return answer
             denied = answer
@@ -158,18 +158,22 @@ class MembershipChanges:
         if isinstance(request, JoinRequest):
             denial = Denial.UNKNOWN if unknown else denied.denial if self._driver.ended else Denial.LATER
             return Denied(denial, denied.reason)
-        why = f"no change of the members was confirmed: {denied.reason}"
+        reason = f"no change of the members was confirmed: {denied.reason}"
         if unknown:
-            return Denied(Denial.UNKNOWN, f"{why}; it may change yet")
-        return Denied(Denial.LATER, f"{why}; nothing was changed, so it is safe to try again")
+            return Denied(Denial.UNKNOWN, f"{reason}; it may change yet")
+        return Denied(Denial.LATER, f"{reason}; nothing was changed, so it is safe to try again")
 
-    async def _ask_once(self, request: Request, deadline: float) -> Answer:
+    async def _submit_once(self, request: Request, deadline: float) -> Answer:
         # The member that is asked compares the names, too: the leader may run a version that does not.
-        if isinstance(request, JoinRequest) and self._driver.admission.names() and (denied := self._misnamed(request)):
+        if (
+            isinstance(request, JoinRequest)
+            and self._driver.admission.names()
+            and (denied := self._check_cluster_name(request))
+        ):
             return denied
         leader = self._driver.node.raft.leader
         if leader == self._identity.node_id or isinstance(request, CompareRequest):
-            return await self._make(request, deadline)
+            return await self._handle(request, deadline)
         if leader == NO_NODE:
             return Denied(Denial.ELSEWHERE, why_unavailable(self._driver))
         answer = Denied(Denial.ELSEWHERE, f"{leader} leads, but cannot be asked in time")
@@ -200,35 +204,37 @@ class MembershipChanges:
             return
         # A little before the deadline of the requesting peer, so that it receives the answer.
         deadline = self._driver.deadline() - self._settings.heartbeat_interval_s
-        await channel.send(encode_answer(await self._make(request, deadline)))
+        await channel.send(encode_answer(await self._handle(request, deadline)))
 
-    async def _make(self, request: Request, deadline: float) -> Answer:
+    async def _handle(self, request: Request, deadline: float) -> Answer:
         """Serve the request, if this peer leads; return when the final configuration is applied here."""
         if isinstance(request, CompareRequest):
-            return self._compare(request.cluster_id, "it") or self._accepted()
+            return self._check_cluster_id(request.cluster_id, "it") or self._accepted()
         if isinstance(request, JoinRequest):
-            return await self._in_turn(self._join, request, deadline)
+            return await self._run_exclusively(self._join, request, deadline)
         if self._change_requested:
             return Denied(
                 Denial.LATER, "another change of the membership is under way: try again when that one is applied"
             )
         self._change_requested = True
         try:
-            return await self._in_turn(self._make_change, request, deadline)
+            return await self._run_exclusively(self._make_change, request, deadline)
         finally:
             self._change_requested = False
 
-    async def _in_turn(self, make: Callable[[T, float], Awaitable[Answer]], request: T, deadline: float) -> Answer:
+    async def _run_exclusively(
+        self, handler: Callable[[T, float], Awaitable[Answer]], request: T, deadline: float
+    ) -> Answer:
         with trio.move_on_at(deadline) as waiting:
-            await self._making.acquire()
+            await self._change_lock.acquire()
         if waiting.cancelled_caught:
             return Denied(Denial.LATER, "others asked for changes of the membership before: try again")
         try:
             if not await self._wait_current(deadline):
                 return Denied(Denial.LATER, "the changes before it were not applied in time: try again")
-            return await make(request, deadline)
+            return await handler(request, deadline)
         finally:
-            self._making.release()
+            self._change_lock.release()
 
     async def _wait_current(self, deadline: float) -> bool:
         """Wait until all membership changes in the log are applied: a new leader has entries that it has not applied
@@ -243,9 +249,9 @@ class MembershipChanges:
 
     async def _join(self, request: JoinRequest, deadline: float) -> Answer:
         driver = self._driver
-        if (denied := self._not_leading() or self._misnamed(request)) is not None:
+        if (denied := self._not_leading() or self._check_cluster_name(request)) is not None:
             return denied
-        if request.cluster_id and (denied := self._compare(request.cluster_id, request.node_id)) is not None:
+        if request.cluster_id and (denied := self._check_cluster_id(request.cluster_id, request.node_id)) is not None:
             return denied
         if (reason := driver.settings_keeper.too_old(request.attributes)) is not None:
             return Denied(Denial.VERSION, reason)
@@ -260,9 +266,9 @@ class MembershipChanges:
         change = MemberChange(ChangeKind.ADD_LEARNER, request.node_id, request.address, request.incarnation, attributes)
         return await self._make_change(ChangeRequest((change,)), deadline, request)
 
-    def _barred(self, request: JoinRequest) -> Denied | None:
+    def _check_node_id(self, request: JoinRequest) -> Denied | None:
         """Why the peer cannot get its node id now. That may change while its request waits: the member may return."""
-        if (reason := self._taken(request)) is not None:
+        if (reason := self._node_id_conflict(request)) is not None:
             return Denied(Denial.IDENTITY, reason)
         voters = self._driver.node.raft.tracker.membership.voters
         present = [each for each in voters if each == self._identity.node_id or self._transport.is_connected(each)]
@@ -271,7 +277,7 @@ class MembershipChanges:
             return Denied(Denial.LATER, f"no majority of the voters is there to replace {request.node_id!r}")
         return None
 
-    def _misnamed(self, request: JoinRequest) -> Denied | None:
+    def _check_cluster_name(self, request: JoinRequest) -> Denied | None:
         """The refusal of a new peer with another ``cluster_name``. A peer without a name may join any cluster."""
         admission = self._driver.admission
         name, names = request.attributes.get(NAME), admission.names()
@@ -280,15 +286,15 @@ class MembershipChanges:
         record = admission.membership.members.get(request.node_id)
         if not names and record is not None and record.address == request.address:
             return None  # it is expected, as after a recovery, whose survivor may run without settings
-        reason = other_name(request.node_id, name, min(names, default=""))
+        reason = name_mismatch_reason(request.node_id, name, min(names, default=""))
         self._log.warning("peer refused", peer=request.node_id, reason=reason)
         return Denied(Denial.IDENTITY, reason)
 
-    def _never_member(self, request: JoinRequest) -> Denied | None:
+    def _check_previous_incarnation(self, request: JoinRequest) -> Denied | None:
         """The refusal of a peer that looks for its own cluster, unless this one binds its old or new incarnation."""
-        former = request.attributes.get(FORMER)
+        previous = request.attributes.get(PREVIOUS_INCARNATION)
         record = self._driver.admission.membership.members.get(request.node_id)
-        if not former or (record is not None and record.incarnation in (former, request.incarnation)):
+        if not previous or (record is not None and record.incarnation in (previous, request.incarnation)):
             return None
         return Denied(
             Denial.ELSEWHERE,
@@ -296,7 +302,7 @@ class MembershipChanges:
             " member: check whose addresses these are; if they are right, start it with an empty data_dir and join=",
         )
 
-    def _compare(self, cluster_id: str, node_id: str) -> Denied | None:
+    def _check_cluster_id(self, cluster_id: str, node_id: str) -> Denied | None:
         own = self._identity
         if cluster_id == own.cluster_id:
             return None
@@ -312,7 +318,7 @@ class MembershipChanges:
             return record.incarnation == request.incarnation
         return self._driver.admission.known_incarnation(request.node_id) in ("", request.incarnation)
 
-    def _taken(self, request: JoinRequest) -> str | None:
+    def _node_id_conflict(self, request: JoinRequest) -> str | None:
         """Why the joining peer must not use its node id; None if it may."""
         node_id, own = request.node_id, self._identity
         record = self._driver.admission.membership.members.get(node_id)
@@ -360,43 +366,43 @@ class MembershipChanges:
     ) -> Answer | tuple[int, int]:
         """Propose the change as soon as it is allowed, and return its index and term. Or return the rejection."""
         driver = self._driver
-        patient_until = min(
-            trio.current_time() + PATIENCE_TIMEOUTS * self._settings.election_timeout_s,
+        grace_until = min(
+            trio.current_time() + GRACE_TIMEOUTS * self._settings.election_timeout_s,
             deadline - 2 * self._settings.heartbeat_interval_s,  # early enough for the reason to be sent
         )
         probe = 0
-        while (denied := self._not_leading() or (self._barred(join) if join else None)) is None:
+        while (denied := self._not_leading() or (self._check_node_id(join) if join else None)) is None:
             raft = driver.node.raft
             membership = raft.tracker.membership
             if self._fulfilled(membership, request):
                 return self._accepted()
-            patient = trio.current_time() < patient_until
-            evicted = self._former_owners(membership, join) if join else []
+            in_grace = trio.current_time() < grace_until
+            evicted = self._previous_address_owners(membership, join) if join else []
             if any(map(self._transport.is_connected, evicted)):
-                if patient:  # the next heartbeat may show that the connection is dead
+                if in_grace:  # the next heartbeat may show that the connection is dead
                     await trio.sleep(self._settings.heartbeat_interval_s)
                     continue
                 evicted = []
-            mistake = mistake_in(membership, request.changes, evicted) or self._not_to_be_dialed(request.changes)
-            if mistake is not None:
-                return Denied(Denial.MISTAKE, mistake)
-            changes = granted(membership, request.changes)
+            invalid = validation_error(membership, request.changes, evicted) or self._address_error(request.changes)
+            if invalid is not None:
+                return Denied(Denial.INVALID, invalid)
+            changes = with_final_attributes(membership, request.changes)
             changes += tuple(MemberChange(ChangeKind.REMOVE, each, attributes={SILENT: "yes"}) for each in evicted)
             try:
                 after = changer.apply_change(membership, MembershipChange(changes), 0)
                 if len(after.voters) < len(membership.voters):
-                    if request.forced and (dropped := driver.voter_manager.dead_weight(after)):
+                    if request.forced and (dropped := driver.voter_manager.silent_voter_demotions(after)):
                         changes += dropped
                         after = changer.apply_change(membership, MembershipChange(changes), 0)
-                    changes += driver.voter_manager.successors(after)
+                    changes += driver.voter_manager.replacements(after)
                     after = changer.apply_change(membership, MembershipChange(changes), 0)
-                objection, probed = None, probe
+                rejection, probed = None, probe
                 if not request.forced and after.voters != membership.voters:
                     probe = probe or self._probe()
-                    objection = self._objection(after, probe)
-                waits = patient and not request.forced and self._lacks_voter(membership, after)
-                if objection is None and not waits:
-                    if self._hands_over(membership, after):
+                    rejection = self._rejection_reason(after, probe)
+                waits = in_grace and not request.forced and self._lacks_voter(membership, after)
+                if rejection is None and not waits:
+                    if self._transfer_before_removal(membership, after):
                         return Denied(
                             Denial.ELSEWHERE, f"{self._identity.node_id} hands leadership over before it is removed"
                         )
@@ -404,18 +410,18 @@ class MembershipChanges:
                     driver.wake()
                     self._log.info("changing the membership", changes={c.node_id: str(c.kind) for c in changes})
                     return index, raft.term
-                if objection is not None and not patient and probed:
-                    return Denied(Denial.LATER, objection)
+                if rejection is not None and not in_grace and probed:
+                    return Denied(Denial.LATER, rejection)
             except InvalidChangeError as exc:
                 # The only voter may go as soon as a newcomer votes.
-                if not membership.joint and not (patient and driver.voter_manager.newcomers()):
-                    return Denied(Denial.MISTAKE, str(exc))
+                if not membership.joint and not (in_grace and driver.voter_manager.newcomers()):
+                    return Denied(Denial.INVALID, str(exc))
             except ProposalDroppedError:
                 pass  # temporary: a change of the leader itself, a transfer, or too many entries
             await trio.sleep(self._settings.heartbeat_interval_s)
         return denied
 
-    def _former_owners(self, membership: Membership, request: JoinRequest) -> list[str]:
+    def _previous_address_owners(self, membership: Membership, request: JoinRequest) -> list[str]:
         """The members to remove because their address has been given to another host: pods, and workers anywhere."""
         among_pods = EPHEMERAL in self._driver.admission.attributes_of(self._identity.node_id)
         return [
@@ -441,7 +447,7 @@ class MembershipChanges:
         removals = all(change.kind is ChangeKind.REMOVE for change in request.changes)
         return (request.repeated or not removals) and fulfilled(membership, request.changes)
 
-    def _not_to_be_dialed(self, changes: Iterable[MemberChange]) -> str | None:
+    def _address_error(self, changes: Iterable[MemberChange]) -> str | None:
         for change in changes:
             try:
                 if change.address is not None:
@@ -450,7 +456,7 @@ class MembershipChanges:
                 return f"{change.node_id!r} could not be dialed: {exc}"
         return None
 
-    def _hands_over(self, membership: Membership, after: Membership) -> bool:
+    def _transfer_before_removal(self, membership: Membership, after: Membership) -> bool:
         """Whether this leader is to be removed, and transfers leadership to a remaining voter, which then removes it.
 
         So this peer knows the leader when it is removed, and can revoke its leases.
@@ -473,12 +479,12 @@ class MembershipChanges:
             self._driver.wake()
         return node.raft.log.last_index()
 
-    def _objection(self, after: Membership, probe: int) -> str | None:
+    def _rejection_reason(self, after: Membership, probe: int) -> str | None:
         """Why a change of the voters has to wait, or is rejected; None if it may be proposed."""
         voter_manager = self._driver.voter_manager
         if not voter_manager.settled:
             return f"{self._identity.node_id} is a new leader, and does not know yet which members are alive: try again"
-        return voter_manager.objection(after.voters, stored=probe)
+        return voter_manager.quorum_risk(after.voters, stored=probe)
 
 
 def fulfilled(membership: Membership, changes: Iterable[MemberChange]) -> bool:
@@ -503,7 +509,9 @@ def fulfilled(membership: Membership, changes: Iterable[MemberChange]) -> bool:
     return True
 
 
-def mistake_in(membership: Membership, changes: Iterable[MemberChange], evicted: Collection[str] = ()) -> str | None:
+def validation_error(
+    membership: Membership, changes: Iterable[MemberChange], evicted: Collection[str] = ()
+) -> str | None:
     """Why the changes are invalid; None if they may be proposed. The addresses of ``evicted`` members are free."""
     addresses = {record.address: node_id for node_id, record in membership.members.items() if node_id not in evicted}
     for change in changes:
@@ -527,7 +535,7 @@ def mistake_in(membership: Membership, changes: Iterable[MemberChange], evicted:
     return None
 
 
-def granted(membership: Membership, changes: Iterable[MemberChange]) -> tuple[MemberChange, ...]:
+def with_final_attributes(membership: Membership, changes: Iterable[MemberChange]) -> tuple[MemberChange, ...]:
     """The changes with their final attributes. A member that is promoted by name is not a permanent learner any more. A
     member that becomes a permanent learner keeps its other attributes.
     """

@@ -43,10 +43,10 @@ VOTERS_ENOUGH: Final = 3
 
 
 @trio.lowlevel.enable_ki_protection
-async def demote_self(runtime: Runtime, patient_until: float, deadline: float) -> None:
+async def demote_self(runtime: Runtime, grace_until: float, deadline: float) -> None:
     """Return when the others no longer need this peer, when no quorum is connected, or at the deadline.
 
-    With few voters, this waits until ``patient_until`` for a learner to become a voter.
+    With few voters, this waits until ``grace_until`` for a learner to become a voter.
     """
     node_id, raft, admission = runtime.identity.node_id, runtime.driver.node.raft, runtime.admission
     pause_s = runtime.settings.heartbeat_interval_s / 2
@@ -62,14 +62,14 @@ async def demote_self(runtime: Runtime, patient_until: float, deadline: float) -
                 with trio.move_on_at(until):
                     await runtime.greet(raft.leader)
             elif node_id in admission.membership.voters and not (
-                _about_to_vote(runtime) and trio.current_time() < patient_until
+                _about_to_vote(runtime) and trio.current_time() < grace_until
             ):
-                answer = await runtime.membership_changes.ask(_demotion(runtime), until)
+                answer = await runtime.membership_changes.submit(_demotion(runtime), until)
                 if not isinstance(answer, Accepted):
                     changed = trio.Event()
             with trio.move_on_after(pause_s):
                 await changed.wait()
-        while led and runtime.running and raft.leader in (NO_NODE, node_id) and _handing_over(runtime):
+        while led and runtime.running and raft.leader in (NO_NODE, node_id) and _awaits_new_leader(runtime):
             await runtime.driver.leader_changed.wait()
 
 
@@ -90,7 +90,7 @@ def _others(runtime: Runtime) -> set[str]:
     return {node_id for node_id in voters if runtime.address_book.connected(node_id)}
 
 
-def _handing_over(runtime: Runtime) -> bool:
+def _awaits_new_leader(runtime: Runtime) -> bool:
     return not runtime.admission.membership.is_voter(runtime.identity.node_id) and bool(_others(runtime))
 
 
@@ -103,7 +103,7 @@ def _reaches_quorum(runtime: Runtime) -> bool:
 def _needed(runtime: Runtime) -> bool:
     """Whether this peer votes or may yet be promoted, and reaches a quorum that could change that."""
     node_id, membership = runtime.identity.node_id, runtime.admission.membership
-    if runtime.driver.founding or node_id not in membership.members or not _reaches_quorum(runtime):
+    if runtime.driver.bootstrapping or node_id not in membership.members or not _reaches_quorum(runtime):
         return False
     if not membership.is_voter(node_id):
         return LEARNER not in membership.members[node_id].attributes
@@ -142,4 +142,4 @@ async def reclaim_vote(runtime: Runtime) -> None:
                 return
             if LEARNER in attributes and len(admission.membership.voters - {node_id}) < settings.voters_max:
                 request = ChangeRequest((MemberChange(ChangeKind.ADD_VOTER, node_id),))
-                await runtime.membership_changes.ask(request, trio.current_time() + settings.election_timeout_s)
+                await runtime.membership_changes.submit(request, trio.current_time() + settings.election_timeout_s)

@@ -11,30 +11,30 @@ from collections.abc import Iterable
 
 from replikv.raft.membership import MemberRecord, Membership
 
-__all__ = ["decode_founders", "encode_founders", "founded_by", "id_of_founders"]
+__all__ = ["decode_initial_members", "encode_initial_members", "initial_cluster_id", "initial_membership"]
 
 
-def founded_by(founders: Iterable[tuple[str, str, str]]) -> Membership:
+def initial_membership(initial_members: Iterable[tuple[str, str, str]]) -> Membership:
     """The first membership, from the node id, address and incarnation of each founder."""
-    records = {node_id: MemberRecord(address, incarnation) for node_id, address, incarnation in sorted(founders)}
+    records = {node_id: MemberRecord(address, incarnation) for node_id, address, incarnation in sorted(initial_members)}
     return Membership(voters=frozenset(records), members=records)
 
 
-def id_of_founders(first: Membership) -> str:
+def initial_cluster_id(first: Membership) -> str:
     """The cluster id."""
     bound = sorted((node_id, record.incarnation) for node_id, record in first.members.items())
     return hashlib.sha256(json.dumps(bound).encode()).hexdigest()[:32]
 
 
-def encode_founders(membership: Membership) -> str:
+def encode_initial_members(membership: Membership) -> str:
     """The founders among the members, while the hello of one is not recorded; otherwise empty."""
-    founders = {name: one for name, one in membership.members.items() if one.incarnation and not one.bound_index}
-    if all(record.attributes for record in founders.values()):
+    initial_members = {name: one for name, one in membership.members.items() if one.incarnation and not one.bound_index}
+    if all(record.attributes for record in initial_members.values()):
         return ""
-    return "\n".join(f"{name}\t{record.address}\t{record.incarnation}" for name, record in founders.items())
+    return "\n".join(f"{name}\t{record.address}\t{record.incarnation}" for name, record in initial_members.items())
 
 
-def decode_founders(text: str) -> Membership:
-    """The reverse of :func:`encode_founders`. Invalid lines are left out, so compare the cluster id."""
+def decode_initial_members(text: str) -> Membership:
+    """The reverse of :func:`encode_initial_members`. Invalid lines are left out, so compare the cluster id."""
     lines = (line.split("\t") for line in text.split("\n"))
-    return founded_by((words[0], words[1], words[2]) for words in lines if len(words) == 3)
+    return initial_membership((words[0], words[1], words[2]) for words in lines if len(words) == 3)

@@ -39,7 +39,7 @@ REQUEST_BYTES_MAX: Final = 64 * 1024
 
 NODE_ID_BYTES_MAX: Final = 128
 """The size of a node id in UTF-8. Every handshake and the membership contain it."""
-WORD_BYTES_MAX: Final = 512
+FIELD_BYTES_MAX: Final = 512
 """The size of an address or an attribute of a joining peer. A host name has at most 253 bytes."""
 ATTRIBUTES_MAX: Final = 32
 """The number of attributes. This version has ten; later ones may have more."""
@@ -88,7 +88,7 @@ class Denial(enum.StrEnum):
     """The present state of the cluster does not allow it: try again later. Nothing was changed."""
     UNKNOWN = "unknown"
     """The change was proposed, and its result is not known: ask again, as ``repeated``."""
-    MISTAKE = "mistake"
+    INVALID = "mistake"
     """The request is invalid for this cluster."""
     IDENTITY = "identity"
     """The joining peer must not use its identity: a node id in use, a lost disk, or another cluster."""
@@ -144,7 +144,7 @@ def decode_request(frame: bytes) -> Request:
     try:
         if name == "join":
             types: dict[str, type] = dict.fromkeys(("node_id", "incarnation", "address", "cluster_id"), str)
-            return _known_words(_checked(JoinRequest(**fields), **types, attributes=dict))
+            return _check_sizes(_checked(JoinRequest(**fields), **types, attributes=dict))
         if name == "compare":
             return _checked(CompareRequest(**fields), cluster_id=str)
         if name == "change":
@@ -199,12 +199,12 @@ def _decode(kind: int, frame: bytes) -> tuple[str, dict[str, Any]]:
     return name, fields
 
 
-def _known_words(request: JoinRequest) -> JoinRequest:
+def _check_sizes(request: JoinRequest) -> JoinRequest:
     """The request, if its strings are small enough for the membership. Raises ValueError."""
     if not request.node_id or not request.incarnation or not request.address:
         raise ValueError("a newcomer without a node id, an incarnation or an address")
-    words = (request.incarnation, request.address, *request.attributes, *request.attributes.values())
-    if len(request.node_id.encode()) > NODE_ID_BYTES_MAX or any(len(word.encode()) > WORD_BYTES_MAX for word in words):
+    texts = (request.incarnation, request.address, *request.attributes, *request.attributes.values())
+    if len(request.node_id.encode()) > NODE_ID_BYTES_MAX or any(len(text.encode()) > FIELD_BYTES_MAX for text in texts):
         raise ValueError("a newcomer that takes too much room in the membership")
     if len(request.attributes) > ATTRIBUTES_MAX:
         raise ValueError(f"a newcomer with {len(request.attributes)} attributes")
@@ -220,10 +220,10 @@ def _checked(content: T, **types: type) -> T:
         if type(getattr(content, name)) is not expected:
             raise TypeError(f"{name} is no {expected.__name__}")
     if isinstance(content, MemberChange):
-        for word in (content.address, content.incarnation):
-            if word is not None and type(word) is not str:
+        for text in (content.address, content.incarnation):
+            if text is not None and type(text) is not str:
                 raise TypeError("an address or an incarnation is no string")
     attributes = getattr(content, "attributes", None)
-    if attributes is not None and not all(type(word) is str for item in attributes.items() for word in item):
+    if attributes is not None and not all(type(text) is str for item in attributes.items() for text in item):
         raise TypeError("attributes are no strings")
     return content

@@ -17,13 +17,13 @@ from replikv.transport.base import Transport
 if TYPE_CHECKING:
     from replikv.peer.runtime import Runtime
 
-__all__ = ["HostPeer", "why_unready"]
+__all__ = ["HostPeer", "unready_reason"]
 
 RECHECK_TIMEOUTS: Final = 5
 """Election timeouts between two checks of a host's peer that has caught up. A lost connection triggers one at once."""
 
 
-def why_unready(node_id: str, membership: Membership, missing: Sequence[str], settings: Settings) -> str:
+def unready_reason(node_id: str, membership: Membership, missing: Sequence[str], settings: Settings) -> str:
     """What this peer waits for, as a sentence. Empty if it has its final role in the membership that it has applied,
     and enough voters can be reached.
 
@@ -36,8 +36,8 @@ def why_unready(node_id: str, membership: Membership, missing: Sequence[str], se
     if node_id not in membership.members:
         return f"{node_id} is not a member of the cluster"
     voters = len(membership.voters)
-    willing = not is_permanent_learner(membership.members[node_id].attributes)
-    if node_id in membership.learners and willing and voters < settings.voters_max:
+    promotable = not is_permanent_learner(membership.members[node_id].attributes)
+    if node_id in membership.learners and promotable and voters < settings.voters_max:
         return f"{node_id} is a learner, and becomes a voter when it has caught up"
     if voters - len(missing) < min(voters, voters // 2 + 2):
         return (
@@ -57,14 +57,14 @@ class HostPeer:
         # The incarnation that has reported being caught up; None until then, and after its connection is lost.
         self._caught_up: str | None = None
 
-    def why_unready(self, membership: Membership, settings: Settings) -> str:
-        """As :func:`why_unready`, for the host's peer. Works in any thread.
+    def unready_reason(self, membership: Membership, settings: Settings) -> str:
+        """As :func:`unready_reason`, for the host's peer. Works in any thread.
 
         After a disk was replaced, the membership still has the vote of the old incarnation, which does not count.
         """
         if not self._is_confirmed(membership):
             return f"{self.node_id}, the peer of this host, has not joined and caught up yet"
-        return why_unready(self.node_id, membership, (), settings)
+        return unready_reason(self.node_id, membership, (), settings)
 
     def _is_confirmed(self, membership: Membership) -> bool:
         record = membership.members.get(self.node_id)

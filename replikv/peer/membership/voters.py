@@ -15,11 +15,11 @@ gives the vote of a lost voter to a learner that has caught up, as the roles of 
 3.  Without a quorum nothing is proposed. Every new voter is alive. So if a majority was alive before the change, a
     majority is alive after it.
 
-A member that stays silent is removed (``dismiss``). That never costs the quorum: the live voters are a majority before,
-and they all remain.
+A member that stays silent is removed (``plan_removals``). That never costs the quorum: the live voters are a
+majority before, and they all remain.
 
-These rules and ``objection`` are pure functions. They expect a configuration that is not joint, because a joint one
-cannot be changed (thesis 4.3).
+These rules and ``quorum_risk`` are pure functions. They expect a configuration that is not joint, because a joint
+one cannot be changed (thesis 4.3).
 
 :class:`VoterManager` runs on the leader, once per tick. It also records the hellos of members. A proposal that is lost
 is repeated by the next tick or the next leader.
@@ -44,7 +44,7 @@ from replikv.raft.progress import ProgressState
 from replikv.settings import Settings
 from replikv.transport.refusals import FORCE
 
-__all__ = ["Standing", "VoterManager", "appoint", "dismiss", "objection", "removal_after_s"]
+__all__ = ["MemberState", "VoterManager", "plan_removals", "plan_role_changes", "quorum_risk", "removal_after_s"]
 
 SILENT_TIMEOUTS: Final = 3
 """Election timeouts after which a silent voter of an even number loses its vote. A busy process pauses for less."""
@@ -63,14 +63,14 @@ JOINING_BYTES_PER_S: Final = 256 * 1024
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Standing:
+class MemberState:
     """The state of one member, as the leader knows it."""
 
     node_id: str
     voter: bool
     zone: str = ""
     """The zone of the member; members of one zone fail together. Empty: the member is alone in its zone."""
-    willing: bool = True
+    promotable: bool = True
     """Whether it may become a voter; False for a permanent learner, and for a member that is shutting down."""
     silent_s: float = 0.0
     """The time since its last frame: 0 for the leader itself, infinite without any frame."""
@@ -90,20 +90,20 @@ def removal_after_s(settings: Settings, *, volatile: bool) -> float:
     return max(after_s or math.inf, REMOVAL_TIMEOUTS * settings.election_timeout_s)
 
 
-def dismiss(standings: Sequence[Standing], *, alive_within_s: float) -> tuple[MemberChange, ...]:
+def plan_removals(states: Sequence[MemberState], *, alive_within_s: float) -> tuple[MemberChange, ...]:
     """The removals of members that are gone: of one voter at most, and of learners."""
-    voters = [standing.node_id for standing in standings if standing.voter]
-    alive = {standing.node_id for standing in standings if standing.silent_s < alive_within_s}
+    voters = [state.node_id for state in states if state.voter]
+    alive = {state.node_id for state in states if state.silent_s < alive_within_s}
     if not _is_majority(alive, voters):
         return ()
-    gone = [standing for standing in standings if standing.gone and standing.node_id not in alive]
+    gone = [state for state in states if state.gone and state.node_id not in alive]
     spare = sorted(each.node_id for each in gone if each.voter and (each.volatile or len(voters) > VOTERS_MIN))
     chosen = [*spare[:1], *sorted(each.node_id for each in gone if not each.voter)][:REMOVALS_MAX]
     return tuple(MemberChange(ChangeKind.REMOVE, node_id, attributes={SILENT: "yes"}) for node_id in chosen)
 
 
-def appoint(
-    standings: Sequence[Standing],
+def plan_role_changes(
+    states: Sequence[MemberState],
     *,
     voters_max: int,
     replace_after_s: float,
@@ -115,12 +115,12 @@ def appoint(
     ADD_VOTER for the new voters, in the order of choice, then ADD_LEARNER for the voters that they replace. Lost voters
     are replaced first, beginning with the longest silence. Then the number of voters grows up to ``voters_max``. If
     there are more voters already, none is demoted. Each choice falls on the zone with the fewest voters, and in it on
-    the smallest node id, so the order of ``standings`` does not matter. If the result is an even number of voters and
+    the smallest node id, so the order of ``states`` does not matter. If the result is an even number of voters and
     no candidate is left, the voter with the longest silence is demoted as well. Ephemeral voters are lost after
     ``ephemeral_after_s`` already.
     """
-    voters = [standing for standing in standings if standing.voter]
-    alive = {standing.node_id for standing in standings if standing.silent_s < alive_within_s}
+    voters = [state for state in states if state.voter]
+    alive = {state.node_id for state in states if state.silent_s < alive_within_s}
     if not _is_majority(alive, [voter.node_id for voter in voters]):
         return ()
 
@@ -131,23 +131,23 @@ def appoint(
         and (voter.silent_s >= replace_after_s or (voter.ephemeral and voter.silent_s >= ephemeral_after_s))
     }
     candidates = {
-        standing.node_id: standing
-        for standing in standings
-        if not standing.voter and standing.willing and standing.caught_up and standing.node_id in alive
+        state.node_id: state
+        for state in states
+        if not state.voter and state.promotable and state.caught_up and state.node_id in alive
     }
-    places = len(gone) + max(0, voters_max - len(voters))
+    vacancies = len(gone) + max(0, voters_max - len(voters))
 
     # The remaining voters by zone. A silent voter that is not lost counts, because it will probably return.
     taken = collections.Counter(_zone(voter) for voter in voters if voter.node_id not in gone)
-    appointed: list[str] = []
-    while candidates and len(appointed) < places:
-        _, node_id = min((taken[_zone(standing)], standing.node_id) for standing in candidates.values())
+    promoted: list[str] = []
+    while candidates and len(promoted) < vacancies:
+        _, node_id = min((taken[_zone(state)], state.node_id) for state in candidates.values())
         taken[_zone(candidates.pop(node_id))] += 1
-        appointed.append(node_id)
-    replaced = sorted(gone, key=lambda node_id: (-gone[node_id], node_id))[: len(appointed)]
+        promoted.append(node_id)
+    replaced = sorted(gone, key=lambda node_id: (-gone[node_id], node_id))[: len(promoted)]
     unreplaced = sorted(each.node_id for each in voters if each.ephemeral and each.node_id in gone.keys() - replaced)
-    replaced += unreplaced[: max(0, len(voters) + len(appointed) - len(replaced) - VOTERS_MIN)]
-    if not candidates and (len(voters) + len(appointed) - len(replaced)) % 2 == 0:
+    replaced += unreplaced[: max(0, len(voters) + len(promoted) - len(replaced) - VOTERS_MIN)]
+    if not candidates and (len(voters) + len(promoted) - len(replaced)) % 2 == 0:
         silent = [
             (-voter.silent_s, voter.node_id)
             for voter in voters
@@ -155,20 +155,20 @@ def appoint(
         ]
         replaced += [node_id for _, node_id in sorted(silent)[:1]]
     return (
-        *(MemberChange(ChangeKind.ADD_VOTER, node_id) for node_id in appointed),
+        *(MemberChange(ChangeKind.ADD_VOTER, node_id) for node_id in promoted),
         *(MemberChange(ChangeKind.ADD_LEARNER, node_id) for node_id in replaced),
     )
 
 
-def objection(standings: Sequence[Standing], voters_after: Collection[str], *, alive_within_s: float) -> str | None:
+def quorum_risk(states: Sequence[MemberState], voters_after: Collection[str], *, alive_within_s: float) -> str | None:
     """Why a change to ``voters_after`` would cost the quorum, and what to do; None if it would not.
 
     A node in ``voters_after`` without a standing was never heard. Voters that are down may be removed while enough of
     the other voters are alive.
     """
-    silent_s = {standing.node_id: standing.silent_s for standing in standings}
-    voters_before = {standing.node_id for standing in standings if standing.voter}
-    lagging = {standing.node_id for standing in standings if not standing.caught_up}
+    silent_s = {state.node_id: state.silent_s for state in states}
+    voters_before = {state.node_id for state in states if state.voter}
+    lagging = {state.node_id for state in states if not state.caught_up}
     alive = {node_id for node_id, seconds in silent_s.items() if seconds < alive_within_s}
 
     def down(voters: Collection[str]) -> str:
@@ -210,9 +210,9 @@ def objection(standings: Sequence[Standing], voters_after: Collection[str], *, a
     return None
 
 
-def _zone(standing: Standing) -> tuple[str, str]:
+def _zone(state: MemberState) -> tuple[str, str]:
     """The key of the zone. The key of a member without a zone differs from that of every named zone."""
-    return (standing.zone, "") if standing.zone else ("", standing.node_id)
+    return (state.zone, "") if state.zone else ("", state.node_id)
 
 
 def _majority(voters: Collection[str]) -> int:
@@ -252,7 +252,7 @@ class VoterManager:
         self._admission = admission
         self._settings = settings
         # Node id -> the tick of its last frame. A connection may be up although the process behind it is gone.
-        self.heard: dict[str, int] = {}
+        self.last_contact: dict[str, int] = {}
         self._ticks = 0
         # The tick of the election, and its term. A follower receives frames from its leader only, so for a new leader
         # the silence of the members begins with its election.
@@ -273,7 +273,7 @@ class VoterManager:
         self._last_indexes.append(raft.log.last_index())
         if raft.pending_membership_index > raft.log.applied or raft.tracker.membership.joint:
             return
-        change = self._unrecorded() or self._appointments() or self._removals()
+        change = self._unrecorded() or self._role_changes() or self._removals()
         if change is not None:
             try:
                 self._node.propose_membership(change)
@@ -296,10 +296,10 @@ class VoterManager:
             return False
         others = raft.tracker.membership.ids - {raft.id}
         return self._ticks - self._since >= self._settings.election_ticks or all(
-            self.heard.get(node_id, 0) > self._since for node_id in others
+            self.last_contact.get(node_id, 0) > self._since for node_id in others
         )
 
-    def standings(self, *, silent_learners: bool = True, stored: int = 0) -> list[Standing]:
+    def member_states(self, *, silent_learners: bool = True, stored: int = 0) -> list[MemberState]:
         """The state of each member. Silent learners may be many, and cannot become voters.
 
         With ``stored``, a member counts as caught up if it has the entry at that index on its disk.
@@ -313,61 +313,63 @@ class VoterManager:
         # Pods of earlier versions keep their data in memory, and do not say that they are ephemeral. Neither has a
         # founder said so that was deleted before its first connection.
         among_pods = EPHEMERAL in self._admission.attributes_of(raft.id)
-        standings = []
+        states = []
         for node_id, progress in raft.tracker.progress.items():
             record = membership.members[node_id]
             own, unheard = node_id == raft.id, bool(record.incarnation) and not record.attributes
-            silent_ticks = self._ticks - max(self.heard.get(node_id, 0), self._since)
+            silent_ticks = self._ticks - max(self.last_contact.get(node_id, 0), self._since)
             if not silent_learners and not own and progress.is_learner and silent_ticks > settings.election_ticks:
                 continue
-            standings.append(
-                Standing(
+            states.append(
+                MemberState(
                     node_id=node_id,
                     voter=node_id in membership.voters,
                     zone=record.attributes.get(ZONE, ""),
-                    willing=self._admission.is_promotable(node_id),
+                    promotable=self._admission.is_promotable(node_id),
                     ephemeral=EPHEMERAL in record.attributes
                     or (among_pods and (unheard or not is_durable(record.attributes))),
                     silent_s=0.0 if own else silent_ticks * settings.heartbeat_interval_s,
                     caught_up=progress.match >= enough and (own or progress.state is ProgressState.REPLICATE),
                 )
             )
-        return standings
+        return states
 
-    def objection(self, voters_after: Collection[str], *, stored: int = 0) -> str | None:
+    def quorum_risk(self, voters_after: Collection[str], *, stored: int = 0) -> str | None:
         """Why a change to these voters would cost the quorum; None when it does not."""
-        return objection(self.standings(stored=stored), voters_after, alive_within_s=self._settings.election_timeout_s)
+        return quorum_risk(
+            self.member_states(stored=stored), voters_after, alive_within_s=self._settings.election_timeout_s
+        )
 
-    def successors(self, after: Membership) -> tuple[MemberChange, ...]:
+    def replacements(self, after: Membership) -> tuple[MemberChange, ...]:
         """The changes that promote learners in place of the voters that ``after`` lacks.
 
         They are part of the same membership change, so the number of voters does not decrease in between. They are
         needed most if a remaining voter is down, so that does not prevent them.
         """
         before = self._node.raft.tracker.membership
-        standings = [
+        states = [
             dataclasses.replace(
-                standing,
-                voter=standing.node_id in after.voters,
-                silent_s=0.0 if standing.node_id in after.voters else standing.silent_s,
-                willing=standing.willing and standing.node_id not in before.voters,
+                state,
+                voter=state.node_id in after.voters,
+                silent_s=0.0 if state.node_id in after.voters else state.silent_s,
+                promotable=state.promotable and state.node_id not in before.voters,
             )
-            for standing in self.standings()
-            if standing.node_id in after.ids
+            for state in self.member_states()
+            if state.node_id in after.ids
         ]
-        return appoint(
-            standings,
+        return plan_role_changes(
+            states,
             voters_max=min(len(before.voters), self._settings.voters_max),
             replace_after_s=math.inf,
             alive_within_s=self._settings.election_timeout_s,
         )
 
-    def dead_weight(self, after: Membership) -> tuple[MemberChange, ...]:
+    def silent_voter_demotions(self, after: Membership) -> tuple[MemberChange, ...]:
         """The demotions of silent ephemeral voters, if the live voters of ``after`` would not be a majority.
 
         This keeps the quorum when one pod shuts down gracefully soon after another was killed.
         """
-        voters = [standing for standing in self.standings() if standing.node_id in after.voters]
+        voters = [state for state in self.member_states() if state.node_id in after.voters]
         alive = {voter.node_id for voter in voters if voter.silent_s < self._settings.election_timeout_s}
         if not alive or _is_majority(alive, after.voters):
             return ()
@@ -377,17 +379,17 @@ class VoterManager:
     def newcomers(self) -> list[str]:
         """The live learners that become voters when they have the log and there is a place."""
         return [
-            standing.node_id
-            for standing in self.standings()
-            if standing.willing and not standing.voter and standing.silent_s < self._settings.election_timeout_s
+            state.node_id
+            for state in self.member_states()
+            if state.promotable and not state.voter and state.silent_s < self._settings.election_timeout_s
         ]
 
-    def _appointments(self) -> MembershipChange | None:
+    def _role_changes(self) -> MembershipChange | None:
         if not self.settled:
             return None
         settings = self._settings
-        changes = appoint(
-            self.standings(silent_learners=False),
+        changes = plan_role_changes(
+            self.member_states(silent_learners=False),
             voters_max=settings.voters_max,
             replace_after_s=settings.voter_replace_after_s,
             ephemeral_after_s=settings.ephemeral_voter_replace_after_s,
@@ -405,20 +407,20 @@ class VoterManager:
         self._removals_at = ticks + settings.election_ticks
         joining_s = self._state_bytes() / min(JOINING_BYTES_PER_S, settings.snapshot_send_bytes_per_s)
         seen, self._seen = self._seen, {}
-        standings = []
-        for standing in self.standings():
-            node_id, record = standing.node_id, raft.membership.members[standing.node_id]
+        states = []
+        for state in self.member_states():
+            node_id, record = state.node_id, raft.membership.members[state.node_id]
             incarnation, since = seen.get(node_id, ("", ticks))
             since = since if incarnation == record.incarnation else ticks
             self._seen[node_id] = record.incarnation, since
-            silent_s = min(standing.silent_s, (ticks - since) * settings.heartbeat_interval_s)
+            silent_s = min(state.silent_s, (ticks - since) * settings.heartbeat_interval_s)
             hello = self._admission.hello_of(node_id)
             if hello is None or hello.incarnation != record.incarnation:
                 silent_s -= joining_s
-            volatile = standing.ephemeral or not is_durable(record.attributes)
+            volatile = state.ephemeral or not is_durable(record.attributes)
             gone = silent_s >= removal_after_s(settings, volatile=volatile)
-            standings.append(dataclasses.replace(standing, volatile=volatile, gone=True) if gone else standing)
-        changes = dismiss(standings, alive_within_s=settings.election_timeout_s)
+            states.append(dataclasses.replace(state, volatile=volatile, gone=True) if gone else state)
+        changes = plan_removals(states, alive_within_s=settings.election_timeout_s)
         if not changes:
             return None
         self._log.info("removing silent members", members=[change.node_id for change in changes])

@@ -21,7 +21,7 @@ __all__ = [
     "RECOVERY_NOTICE",
     "Contact",
     "Divergence",
-    "Following",
+    "FollowerLag",
     "Observations",
     "SnapshotSending",
     "diagnose",
@@ -51,7 +51,7 @@ BEHIND_ENTRIES: Final = 5_000
 """A follower that lacks more entries is far behind, even while it catches up. The default of
 ``Settings.trailing_entries``: older entries may be compacted, so that a snapshot has to be sent."""
 
-SNAPSHOT_UNMOVED_S: Final = 10.0
+SNAPSHOT_STALLED_S: Final = 10.0
 """A snapshot of which no byte was sent for so long is stuck. Receivers give a silent sender up after the same time."""
 
 STALL_TIMEOUTS: Final = 0.5
@@ -105,18 +105,18 @@ class SnapshotSending:
 
     since_s: float
     bytes_sent: int
-    unmoved_s: float
+    stalled_s: float
     """The time since its last byte was sent, or since it began."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Following:
+class FollowerLag:
     """A follower's log, as the leader knows it."""
 
     node_id: str
-    lacks_entries: int = 0
+    lag_entries: int = 0
     """The leader's last index minus the follower's match index."""
-    unmoved_s: float = 0.0
+    stalled_s: float = 0.0
     """The time since the match index grew last, or since the follower lacks entries."""
     snapshot: SnapshotSending | None = None
     snapshot_failure: str = ""
@@ -153,7 +153,7 @@ class Observations:
     address: str = ""
     has_directory: bool = True
 
-    founding: str | None = None
+    bootstrap_diagnosis: str | None = None
     """Before the cluster is founded: a sentence about the members that this peer waits for; may be empty."""
 
     # -- the membership ------------------------------------------------------------------------------------------------
@@ -172,7 +172,7 @@ class Observations:
     """Each other member."""
     restart_s: float = 0.0
     """For how long a disconnected member is not reported: a planned restart takes as long."""
-    followers: Collection[Following] = ()
+    followers: Collection[FollowerLag] = ()
     """On the leader, each other member."""
     refused_by: Mapping[str, Rejection] = field(default_factory=dict)
     """Members that reject this peer, by node id."""
@@ -242,19 +242,19 @@ def _no_leader(seen: Observations) -> Iterator[str]:
     lost = _lost_majorities(seen)
     if lost and seen.leader_since_s < START_TIMEOUTS * seen.election_timeout_s:
         return
-    if lost and seen.founding:
-        yield seen.founding  # what is missing is not a majority but the first start of a member
+    if lost and seen.bootstrap_diagnosis:
+        yield seen.bootstrap_diagnosis  # what is missing is not a majority but the first start of a member
     for half, ids, missing in lost:
         yield (
             f"no leader: {len(missing)} of {len(ids)} {half} unreachable for {_silence(seen, missing)}:"
-            f" {_listed(missing)}; {_start(seen, missing)}"
+            f" {_listed(missing)}; {_quorum_remedy(seen, missing)}"
         )
     everybody = {*seen.voters, *seen.outgoing}
     if lost:
         return
-    if seen.founding is not None:
-        if seen.founding:
-            yield seen.founding
+    if seen.bootstrap_diagnosis is not None:
+        if seen.bootstrap_diagnosis:
+            yield seen.bootstrap_diagnosis
         return
     if not everybody:
         yield f"no leader: {seen.node_id} knows of no voter, so it has joined no cluster yet; check join="
@@ -275,7 +275,7 @@ def _no_quorum(seen: Observations) -> Iterator[str]:
     for half, ids, missing in _lost_majorities(seen):
         yield (
             f"no quorum: {seen.node_id} leads, but {len(missing)} of {len(ids)} {half} are unreachable for"
-            f" {_silence(seen, missing)}: {_listed(missing)}; nothing is committed; {_start(seen, missing)}"
+            f" {_silence(seen, missing)}: {_listed(missing)}; nothing is committed; {_quorum_remedy(seen, missing)}"
         )
 
 
@@ -357,13 +357,13 @@ def _diverged(seen: Observations) -> Iterator[str]:
 # -- the others --------------------------------------------------------------------------------------------------------
 
 
-def _cut_off(seen: Observations) -> Iterator[str]:
+def _unreachable_members(seen: Observations) -> Iterator[str]:
     named = (
         {node_id for _, _, missing in _lost_majorities(seen) for node_id in missing} if _needs_quorum(seen) else set()
     )
-    told = named.union(seen.refused_by, seen.refused, _breaking(seen))
+    reported = named.union(seen.refused_by, seen.refused, _breaking(seen))
     us, contacts = seen.node_id, _contacts(seen)
-    unreachable = _unreachable(seen) - told
+    unreachable = _unreachable(seen) - reported
     learners = [
         contact
         for contact in map(contacts.__getitem__, sorted(unreachable.difference(seen.voters, seen.outgoing)))
@@ -407,13 +407,13 @@ def _cut_off(seen: Observations) -> Iterator[str]:
 def _breaking(seen: Observations) -> set[str]:
     """Followers that connect again and again, and get no entry."""
     there = {each.node_id for each in seen.contacts if each.connected or each.away_s < 2 * seen.election_timeout_s}
-    return there & {each.node_id for each in seen.followers if each.lacks_entries and each.breaks >= BREAKS_MIN}
+    return there & {each.node_id for each in seen.followers if each.lag_entries and each.breaks >= BREAKS_MIN}
 
 
 def _lagging(seen: Observations) -> Iterator[str]:
     silent, breaking = _unreachable(seen), _breaking(seen)
     for follower in sorted(seen.followers, key=lambda follower: follower.node_id):
-        node_id, entries, snapshot = follower.node_id, follower.lacks_entries, follower.snapshot
+        node_id, entries, snapshot = follower.node_id, follower.lag_entries, follower.snapshot
         if node_id in breaking:
             yield (
                 f"{node_id} lags: {entries:,} entries behind, and its connection has ended {follower.breaks} times"
@@ -425,15 +425,15 @@ def _lagging(seen: Observations) -> Iterator[str]:
         elif follower.snapshot_failure:
             yield f"{node_id} needs a snapshot, and sending it fails: {follower.snapshot_failure}; it is tried again"
         elif snapshot is not None:
-            if snapshot.unmoved_s >= SNAPSHOT_UNMOVED_S:
+            if snapshot.stalled_s >= SNAPSHOT_STALLED_S:
                 yield (
                     f"the snapshot for {node_id} is stuck: {_size(snapshot.bytes_sent)} sent in"
-                    f" {snapshot.since_s:.1f} s, none for {snapshot.unmoved_s:.1f} s; check whether the disk of"
+                    f" {snapshot.since_s:.1f} s, none for {snapshot.stalled_s:.1f} s; check whether the disk of"
                     f" {node_id} is full, and the network between them"
                 )
-        elif entries and follower.unmoved_s >= PROGRESS_TIMEOUTS * seen.election_timeout_s:
+        elif entries and follower.stalled_s >= PROGRESS_TIMEOUTS * seen.election_timeout_s:
             yield (
-                f"{node_id} lags: {entries:,} entries behind, without progress for {follower.unmoved_s:.1f} s; check"
+                f"{node_id} lags: {entries:,} entries behind, without progress for {follower.stalled_s:.1f} s; check"
                 f" whether the disk of {node_id} is full or slow (its doctor tells), or whether the network passes"
                 " heartbeats but no large frames (MTU, proxies)"
             )
@@ -565,7 +565,7 @@ _RULES: Final[tuple[Callable[[Observations], Iterable[str]], ...]] = (
     _disk_full,
     _disk_hangs,
     _joint,
-    _cut_off,
+    _unreachable_members,
     _lagging,
     _unapplied,
     _stalled,
@@ -676,7 +676,7 @@ def _silence(seen: Observations, node_ids: Iterable[str]) -> str:
     return f"{min(seen.leader_since_s, *(contacts[node_id].silent_s for node_id in node_ids)):.1f} s"
 
 
-def _start(seen: Observations, missing: Collection[str]) -> str:
+def _quorum_remedy(seen: Observations, missing: Collection[str]) -> str:
     if set(missing) <= {*_mismatches(seen), *_misdialed(seen)}:
         return f"{'it runs, but does' if len(missing) == 1 else 'they run, but do'} not match {seen.node_id}"
     them = "it" if len(missing) == 1 else "them"

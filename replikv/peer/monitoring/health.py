@@ -17,7 +17,7 @@ from replikv.peer.monitoring.doctor import (
     RECENT_S,
     RECOVERY_NOTICE,
     Contact,
-    Following,
+    FollowerLag,
     Observations,
     SnapshotSending,
 )
@@ -43,7 +43,7 @@ class Peak:
     size: float = 0.0
     at: float = -math.inf
 
-    def note(self, size: float, now: float) -> None:
+    def record(self, size: float, now: float) -> None:
         if abs(size) >= abs(self.size) or now - self.at > FORGET_S:
             self.size, self.at = size, now
 
@@ -85,23 +85,23 @@ class HealthTracker:
         now = trio.current_time()
         runtime, driver = self._runtime, self._runtime.driver
         raft = driver.node.raft
-        self._stall.note(max(0.0, now - runtime.tick_due), now)
+        self._stall.record(max(0.0, now - runtime.tick_due), now)
         offset_s = wall_offset_s()
-        self._jump.note(offset_s - self._offset_s, now)
+        self._jump.record(offset_s - self._offset_s, now)
         self._offset_s = offset_s
         if raft.leader != self._leader:
             self._leader, self._leader_since = raft.leader, now
             if not raft.leader and raft.id in raft.membership.learners:  # it has waited longer than an election
                 self._leader_since -= raft.leader_silence * runtime.settings.heartbeat_interval_s
         self._log_leader(now)
-        self._note_recovery(now)
-        self._look_at_links(raft.tracker.membership.ids, now)
+        self._record_recovery(now)
+        self._check_links(raft.tracker.membership.ids, now)
         if not raft.tracker.membership.joint and raft.pending_membership_index <= raft.log.applied:
             self._settled_at = now
         if driver.applier.index >= raft.log.committed:
             self._applied_at = now
         if raft.role is Role.LEADER:
-            self._follow(raft.tracker.progress, raft.log.last_index(), now)
+            self._track_followers(raft.tracker.progress, raft.log.last_index(), now)
         else:
             self._matches.clear()
             runtime.breaks.clear()
@@ -110,15 +110,15 @@ class HealthTracker:
     def _log_leader(self, now: float) -> None:
         """Log a missing leader, with the reason, when it takes longer than an election; then log the new leader."""
         since = self._leaderless_since
-        patience_s = ELECTION_TIMEOUTS * self._runtime.settings.election_timeout_s
-        if not self._leader and since is None and now - self._leader_since >= patience_s:
+        grace_s = ELECTION_TIMEOUTS * self._runtime.settings.election_timeout_s
+        if not self._leader and since is None and now - self._leader_since >= grace_s:
             self._leaderless_since = self._leader_since
             self._log.bind(reason="; ".join(self._doctor())).warning("waiting for a leader")
         elif self._leader and since is not None:
             self._leaderless_since = None
             self._log.bind(leader=self._leader, waited_s=round(now - since, 1)).warning("leader found")
 
-    def _note_recovery(self, now: float) -> None:
+    def _record_recovery(self, now: float) -> None:
         index, unix_time = self._runtime.admission.recovery
         if index > self._recovered[0]:
             ago_s = max(0.0, time.time() - unix_time)
@@ -126,13 +126,13 @@ class HealthTracker:
             if ago_s <= RECENT_S:
                 self._log.warning("quorum recovered", reason=RECOVERY_NOTICE)
 
-    def _founding(self) -> str | None:
-        runtime, founding = self._runtime, self._runtime.founding
-        if founding is not None and runtime.awaits_restore:
-            return founding.missing_backup()
-        return founding.missing() if founding is not None and runtime.driver.founding else None
+    def _bootstrap_diagnosis(self) -> str | None:
+        runtime, bootstrap = self._runtime, self._runtime.bootstrap
+        if bootstrap is not None and runtime.awaits_restore:
+            return bootstrap.restore_diagnosis()
+        return bootstrap.diagnosis() if bootstrap is not None and runtime.driver.bootstrapping else None
 
-    def _look_at_links(self, node_ids: Collection[str], now: float) -> None:
+    def _check_links(self, node_ids: Collection[str], now: float) -> None:
         address_book, links = self._runtime.address_book, self._links
         for node_id in links.keys() - node_ids:
             del links[node_id]
@@ -144,7 +144,7 @@ class HealthTracker:
             if node_id not in links or links[node_id][0] is not up:
                 links[node_id] = up, now
 
-    def _follow(self, members: dict[str, Progress], last_index: int, now: float) -> None:
+    def _track_followers(self, members: dict[str, Progress], last_index: int, now: float) -> None:
         for node_id in self._matches.keys() - members.keys():
             del self._matches[node_id]
         breaks, failures = self._runtime.breaks, self._runtime.sender.failures
@@ -167,8 +167,8 @@ class HealthTracker:
         own = runtime.identity.node_id
         # The disk needs room for two log segments and the next snapshot.
         free, needed = runtime.storage.free_bytes(), 2 * settings.wal_segment_bytes + driver.snapshots.taker.last_bytes
-        self._stall.note(max(0.0, now - runtime.tick_due), now)  # the tick after a stall may come later
-        self._note_recovery(now)
+        self._stall.record(max(0.0, now - runtime.tick_due), now)  # the tick after a stall may come later
+        self._record_recovery(now)
         return Observations(
             node_id=own,
             address=runtime.identity.address,
@@ -180,7 +180,7 @@ class HealthTracker:
             role=str(raft.role),
             election_timeout_s=settings.election_timeout_s,
             leader=raft.leader or None,
-            founding=self._founding(),
+            bootstrap_diagnosis=self._bootstrap_diagnosis(),
             leader_since_s=self.leader_for_s,
             voters=membership.voters,
             outgoing=membership.outgoing,
@@ -200,7 +200,7 @@ class HealthTracker:
                 for node_id, reason in runtime.refusals.items()
                 if node_id in runtime.address_book.dialed
             },
-            refused={node_id: Rejection.parse(reason) for node_id, reason in runtime.objections().items()},
+            refused={node_id: Rejection.parse(reason) for node_id, reason in runtime.rejections().items()},
             unapplied_entries=max(0, raft.log.committed - driver.applier.index),
             unapplied_s=now - self._applied_at,
             stall_s=self._stall.size,
@@ -221,12 +221,16 @@ class HealthTracker:
 
     def _contact(self, node_id: str) -> Contact:
         runtime = self._runtime
-        heard = runtime.driver.voter_manager.heard.get(node_id)
+        last_contact = runtime.driver.voter_manager.last_contact.get(node_id)
         connected = runtime.address_book.connected(node_id)
         now = trio.current_time()
         known, since = self._links.get(node_id, (connected, now))
         link_s = now - since if known is connected else 0.0  # else the connection has changed since the last tick
-        silent_s = math.inf if heard is None else (runtime.driver.ticks - heard) * runtime.settings.heartbeat_interval_s
+        silent_s = (
+            math.inf
+            if last_contact is None
+            else (runtime.driver.ticks - last_contact) * runtime.settings.heartbeat_interval_s
+        )
         attributes, record = runtime.admission.attributes_of(node_id), runtime.admission.membership.members.get(node_id)
         return Contact(
             node_id=node_id,
@@ -238,7 +242,7 @@ class HealthTracker:
             ephemeral=EPHEMERAL in attributes,
         )
 
-    def _followers(self, last_index: int, now: float) -> list[Following]:
+    def _followers(self, last_index: int, now: float) -> list[FollowerLag]:
         runtime = self._runtime
         followers = []
         for node_id, progress in runtime.driver.node.raft.tracker.progress.items():
@@ -251,14 +255,14 @@ class HealthTracker:
                 sending = SnapshotSending(
                     since_s=now - transfer.since,
                     bytes_sent=transfer.moved_bytes,
-                    unmoved_s=0.0 if transfer.waiting else now - transfer.moved_at,
+                    stalled_s=0.0 if transfer.waiting else now - transfer.moved_at,
                 )
             _, moved_at = self._matches.get(node_id, (0, now))
             followers.append(
-                Following(
+                FollowerLag(
                     node_id=node_id,
-                    lacks_entries=max(0, last_index - progress.match),
-                    unmoved_s=now - moved_at,
+                    lag_entries=max(0, last_index - progress.match),
+                    stalled_s=now - moved_at,
                     snapshot=sending,
                     snapshot_failure=failure.reason if failure is not None and failure.repeated else "",
                     breaks=runtime.breaks[node_id],

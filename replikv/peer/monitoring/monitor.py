@@ -9,7 +9,7 @@ import trio
 
 from replikv.errors import UnavailableError
 from replikv.peer.membership.announcements import backup_failures
-from replikv.peer.membership.readiness import why_unready
+from replikv.peer.membership.readiness import unready_reason
 from replikv.peer.monitoring.metrics import Metrics, metrics_of
 from replikv.peer.monitoring.status import Status, status_of
 from replikv.peer.monitoring.unavailability import unreachable_voters
@@ -62,8 +62,8 @@ class Monitor:
 
     def _why_unready(self, missing: Sequence[str]) -> str:
         membership, host = self._supervisor.runtime.admission.membership, self._supervisor.config.host
-        of_host = "" if host is None else host.why_unready(membership, self._settings)
-        return of_host or why_unready(self._supervisor.node_id, membership, missing, self._settings)
+        of_host = "" if host is None else host.unready_reason(membership, self._settings)
+        return of_host or unready_reason(self._supervisor.node_id, membership, missing, self._settings)
 
     def status(self) -> Status:
         """Implement :meth:`Cluster.status`."""

@@ -8,21 +8,21 @@ import trio
 
 from replikv.process.logs import get_logger
 
-__all__ = ["Restoring"]
+__all__ = ["RestoreProgress"]
 
-PATIENCE_S: Final = 1.0
+REPORT_AFTER_S: Final = 1.0
 """The time until the first line is logged."""
 PAUSE_S: Final = 10.0
 """The time between two later lines."""
 
 
-class Restoring:
+class RestoreProgress:
     """The progress of one start. A quick start logs nothing."""
 
     def __init__(self, node_id: str) -> None:
         self._node_id = node_id
         self._began = trio.current_time()
-        self._report_at = self._began + PATIENCE_S
+        self._report_at = self._began + REPORT_AFTER_S
         self._took_s = 0.0
         self._progress = "it has just begun"
         self._log = get_logger("peer", node=node_id)
@@ -37,9 +37,9 @@ class Restoring:
             self._log.info("restoring state", progress=progress, seconds=round(self._took_s, 1))
 
     @property
-    def takes_long(self) -> bool:
+    def is_slow(self) -> bool:
         """Whether the start takes long enough to be reported."""
-        return self._took_s >= PATIENCE_S
+        return self._took_s >= REPORT_AFTER_S
 
     def diagnosis(self) -> str:
         """The doctor's sentence, from any thread."""

@@ -77,9 +77,11 @@ def status_of(identity: Identity, driver: Driver, *, leader_for_s: float) -> Sta
         node_id: each for node_id, each in raft.tracker.progress.items() if leading and node_id != driver.node_id
     }
     # ``recent_active`` alone is cleared at each check of the quorum, until the next answer.
-    heard, lately = driver.voter_manager.heard, driver.ticks - driver.settings.election_ticks
+    last_contact, lately = driver.voter_manager.last_contact, driver.ticks - driver.settings.election_ticks
     active = {
-        node_id for node_id, each in progress.items() if each.recent_active or heard.get(node_id, lately) > lately
+        node_id
+        for node_id, each in progress.items()
+        if each.recent_active or last_contact.get(node_id, lately) > lately
     }
     unreachable = {*unreachable_voters(driver), *(progress.keys() - active)}
     return Status(

@@ -54,7 +54,7 @@ def unreachable_voters(driver: Driver) -> list[str]:
     absent = []
     for node_id in sorted(driver.admission.membership.voters - {driver.node_id}):
         connected = node_id in statistics and bool(statistics[node_id]["connected"])
-        silent = not following and driver.voter_manager.heard.get(node_id, 0) < silent_before
+        silent = not following and driver.voter_manager.last_contact.get(node_id, 0) < silent_before
         if silent or not connected:
             absent.append(node_id)
     return absent

@@ -61,14 +61,14 @@ class Connections:
             return f"{Refused.REJOINING}: {self._node_id!r} is joining the cluster again: try again"
         replaces = runtime.admission.replaces(hello)
         reason = (
-            self._address_objection(hello)
+            self._address_rejection(hello)
             or runtime.admission.other_cluster(hello)
             or runtime.driver.settings_keeper.machine_missing(hello)
             or runtime.admission.admit(hello)
         )
         if reason is None:
             runtime.address_book.admitted(hello, replaces=replaces)
-            runtime.note_hello(hello)
+            runtime.record_hello(hello)
             runtime.driver.record_activity()
         else:
             if reason.startswith(Refused.INCARNATION) and runtime.address_book.connected(hello.node_id):
@@ -88,7 +88,7 @@ class Connections:
         runtime.note_admission(hello.node_id, reason)
         return reason
 
-    def _address_objection(self, hello: Hello) -> str | None:
+    def _address_rejection(self, hello: Hello) -> str | None:
         try:
             if hello.address:
                 self._transport.check_address(hello.address)
@@ -99,15 +99,19 @@ class Connections:
     def receive(self, node_id: str, frame: bytes) -> None:
         """As :meth:`Receiver.receive`. Drops frames of peers whose admission the log has contradicted since."""
         runtime = self._runtime()
-        if runtime.running and runtime.admission.listens_to(node_id):
+        if runtime.running and runtime.admission.accepts_data_from(node_id):
             runtime.driver.receive(node_id, frame)
 
     def connected(self, node_id: str) -> None:
         """As :meth:`Receiver.connected`."""
         runtime = self._runtime()
         runtime.refusals.pop(node_id, None)
-        if runtime.founding and not runtime.founding.asks and EMPTY not in runtime.admission.attributes_of(node_id):
-            runtime.driver.founding = False  # a member with data has admitted this peer: the cluster exists
+        if (
+            runtime.bootstrap
+            and not runtime.bootstrap.waits_for_all
+            and EMPTY not in runtime.admission.attributes_of(node_id)
+        ):
+            runtime.driver.bootstrapping = False  # a member with data has admitted this peer: the cluster exists
         runtime.driver.connected(node_id)
 
     def disconnected(self, node_id: str) -> None:
@@ -133,7 +137,7 @@ class Connections:
         runtime = self._runtime()
         with trio.move_on_after(self._settings.connect_timeout_s) as silence:
             frame = await channel.receive()
-        if silence.cancelled_caught or not runtime.admission.listens_to(node_id):
+        if silence.cancelled_caught or not runtime.admission.accepts_data_from(node_id):
             return
         if is_request(frame):
             await runtime.membership_changes.serve(node_id, channel, frame)

@@ -84,7 +84,7 @@ class ContinuousBackup:
                 except StorageError as exc:
                     self._log.error("backup failed", reason=str(exc))
                     if not failing:
-                        announced.enter_context(announcements.saying(BACKUP_FAILED + _shortened(str(exc))))
+                        announced.enter_context(announcements.announcing(BACKUP_FAILED + _shortened(str(exc))))
                     failing = True
                     await trio.sleep(self._interval_s())
                     wanted = self._position()

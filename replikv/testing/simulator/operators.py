@@ -149,7 +149,7 @@ class Operator:
             with contextlib.suppress(ProposalDroppedError):
                 after = changer.apply_change(leader.raft.membership, change, 0)
                 if changes and (
-                    leader.driver.voter_manager.objection(after.voters) or not self.site.oracle.can_decide(after)
+                    leader.driver.voter_manager.quorum_risk(after.voters) or not self.site.oracle.can_decide(after)
                 ):
                     return
                 leader.driver.node.propose_membership(change)

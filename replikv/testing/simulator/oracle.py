@@ -274,7 +274,7 @@ class Oracle:
             if node.ticks != node.driver.ticks and node.raft.term == max(one.raft.term for one in self.nodes.values()):
                 self.tenures.compare_deadlines(node.run, node.driver)
         node.ticks = node.driver.ticks
-        self.core.observe_heard(node.raft, node.driver.ticks, node.driver.voter_manager.heard)
+        self.core.observe_heard(node.raft, node.driver.ticks, node.driver.voter_manager.last_contact)
         log = node.raft.log
         applied, durable = node.driver.applier.index, node.durable.last_index()
         if not applied <= min(log.committed, durable):

@@ -14,7 +14,7 @@ import trio
 
 from replikv.errors import ConfigurationError, LeaseExpiredError, OutcomeUnknownError, UnavailableError
 from replikv.machine.record import mod_revision_of
-from replikv.peer.bootstrap.expect import name_age_max_s
+from replikv.peer.bootstrap.expect import dns_staleness_max_s
 from replikv.raft.errors import InvalidChangeError, ProposalDroppedError
 from replikv.raft.membership import ChangeKind, MemberChange, MembershipChange, Transition
 from replikv.storage.generations import Generation
@@ -48,7 +48,7 @@ def check_recovery(site: Site, node: Node) -> None:
         broken("recovery is the last resort", f"{node.node_id} recovers although {durable} are durable")
     for other in (node, *running):
         leaderless_s = site.oracle.leaderless_s(other)
-        if leaderless_s < 0.7 * name_age_max_s(node.driver.settings) and not site.world.options.clock_jumps:
+        if leaderless_s < 0.7 * dns_staleness_max_s(node.driver.settings) and not site.world.options.clock_jumps:
             broken(
                 "recovery is the last resort", f"{other.node_id} had a leader {leaderless_s:.1f} s before a recovery"
             )
@@ -106,7 +106,7 @@ class Recoveries(Disasters):
         site.network.part(between(survivors, victims), math.inf, "the majority is unreachable")
         if (leader := site.leader()) and leader.run.computer in survivors:
             self._propose(MembershipChange((MemberChange(ChangeKind.ADD_LEARNER, victims[0].node_id),)))
-        waited_s = name_age_max_s(site.settings)
+        waited_s = dns_staleness_max_s(site.settings)
         world.advance(random.choice((0.0, 0.0, waited_s + 3.0)))  # they are listed, so nobody may recover yet
         for stop_writing in writers:
             stop_writing()
@@ -273,7 +273,7 @@ class Recoveries(Disasters):
     def _keep_restarting(self, hosts: list[Host], until: float) -> Script:
         recoveries = self._world.counts["quorum recoveries"]
         while True:
-            yield 0.7 * name_age_max_s(self._site.settings)
+            yield 0.7 * dns_staleness_max_s(self._site.settings)
             if self._world.counts["quorum recoveries"] > recoveries:
                 return
             if self._world.now > until + 20.0:

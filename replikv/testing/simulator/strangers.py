@@ -78,7 +78,7 @@ def _check_admissions(admission: Admission, pending: set[str]) -> None:
         if node_id == own.node_id:
             continue
         scratch = _copy(admission)
-        if (reason := scratch.admit(hello)) is not None or not scratch.listens_to(node_id):
+        if (reason := scratch.admit(hello)) is not None or not scratch.accepts_data_from(node_id):
             broken("members are admitted", f"{own.node_id} would refuse {node_id}, bound at {index}: {reason}")
         earlier = dataclasses.replace(hello, incarnation="earlier", bound_index=min(index, admission.applied_index))
         if index < later and not (scratch.replaces(earlier) and scratch._refusal(earlier)):
@@ -107,5 +107,5 @@ def _check_first_hellos(admission: Admission) -> None:
 
 def _copy(admission: Admission) -> Admission:
     scratch = copy.copy(admission)
-    scratch._told, scratch._hellos = dict(admission._told), dict(admission._hellos)
+    scratch._claimed, scratch._hellos = dict(admission._claimed), dict(admission._hellos)
     return scratch

@@ -246,7 +246,7 @@ async def test_all_peers_admit_the_new_incarnation(autojump_clock: trio.abc.Cloc
         peers.network.heal()
         await rejoined(peers, "b")
         await trio.sleep(5)
-        assert not peer_of(peers["e"]).supervisor.runtime.admission.contradicted("b")
+        assert not peer_of(peers["e"]).supervisor.runtime.admission.is_superseded("b")
         await (await peers.leader()).transfer_leadership("e")
         await peers["b"].store.put("k", 2)
         await trio.sleep(2)

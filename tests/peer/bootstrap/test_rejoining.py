@@ -8,7 +8,7 @@ import itertools
 from replikv import RemovedError, UpgradeRequiredError, WrongClusterError
 from replikv.peer.bootstrap import rejoining
 from replikv.peer.bootstrap.rejoining import Decision, Rejoin, Situation
-from replikv.peer.membership.voters import Standing, dismiss
+from replikv.peer.membership.voters import MemberState, plan_removals
 from replikv.transport.refusals import FOR_SILENCE, FORGOTTEN, Refused
 
 FACTS = [field.name for field in dataclasses.fields(Situation)]
@@ -60,27 +60,31 @@ def test_each_refusal_has_the_outcome_in_the_table() -> None:
         for reason in REASONS:
             row = next(row for row in rows if row[0] in (None, reason))
             used.add(row)
-            assert row[2] == outcome(rejoining.judge_refusal(situation, reason, reason, recognized=recognized)), facts
+            assert row[2] == outcome(rejoining.decide_on_refusal(situation, reason, reason, recognized=recognized)), (
+                facts
+            )
     assert set(REFUSALS) == used
 
 
 def test_no_stranger_moves_a_member_with_a_leader() -> None:
     """Not by a refusal, a call, or an answer at a given address."""
     for situation in SITUATIONS:
-        if situation.unused or situation.founding or situation.leaderless or situation.alone:
+        if situation.unused or situation.bootstrapping or situation.leaderless or situation.alone:
             continue
-        assert not any(rejoining.judge_refusal(situation, reason, reason, recognized=False) for reason in REASONS)
-        assert not rejoining.believes_caller(situation, recognized=False)
-        assert None is rejoining.judge_meeting(situation, "x")
-        assert None is rejoining.judge_other_cluster(situation, "x")
+        assert not any(rejoining.decide_on_refusal(situation, reason, reason, recognized=False) for reason in REASONS)
+        assert not rejoining.should_dial_back(situation, recognized=False)
+        assert None is rejoining.decide_on_existing_cluster(situation, "x")
+        assert None is rejoining.decide_on_other_cluster(situation, "x")
 
 
 def test_only_a_founder_changes_its_cluster_and_only_to_a_given_one() -> None:
     """With ``join=``, a peer without data believes no caller."""
     for situation in SITUATIONS:
-        assert (situation.founding and situation.may_join) == bool(rejoining.judge_meeting(situation, "x"))
+        assert (situation.bootstrapping and situation.may_join) == bool(
+            rejoining.decide_on_existing_cluster(situation, "x")
+        )
         if situation.unused and situation.replaces:
-            assert not rejoining.believes_caller(situation, recognized=False)
+            assert not rejoining.should_dial_back(situation, recognized=False)
 
 
 def test_no_removal_for_silence_costs_the_majority() -> None:
@@ -89,12 +93,12 @@ def test_no_removal_for_silence_costs_the_majority() -> None:
     for count in range(1, 6):
         for chosen in itertools.combinations_with_replacement(kinds, count):
             voters = [
-                Standing(node_id=str(number), voter=True, silent_s=silent_s, volatile=volatile, gone=silent_s > 50)
+                MemberState(node_id=str(number), voter=True, silent_s=silent_s, volatile=volatile, gone=silent_s > 50)
                 for number, (silent_s, volatile) in enumerate(chosen)
             ]
             majority = 2 * sum(voter.silent_s == 0 for voter in voters) > count
             allowed = {voter.node_id for voter in voters if majority and voter.gone and (voter.volatile or count > 3)}
-            removed = {change.node_id for change in dismiss(voters, alive_within_s=1.0)}
+            removed = {change.node_id for change in plan_removals(voters, alive_within_s=1.0)}
             assert removed <= allowed
             assert min(1, len(allowed)) == len(removed)
 
@@ -103,5 +107,5 @@ def test_a_forgotten_cause_counts_as_silence_only_at_a_start_with_addresses() ->
     """And only where silent members are removed. Otherwise it counts as a request."""
     for each in SITUATIONS:
         joins = each.expires and each.may_join and not each.has_followed
-        expected = "joins" if joins else outcome(rejoining.judge_removal(each, ""))
-        assert expected == outcome(rejoining.judge_removal(each, FORGOTTEN))
+        expected = "joins" if joins else outcome(rejoining.decide_on_removal(each, ""))
+        assert expected == outcome(rejoining.decide_on_removal(each, FORGOTTEN))

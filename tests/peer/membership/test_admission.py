@@ -155,7 +155,7 @@ def test_an_appended_binding_bars_only_peers_without_a_committed_one(
 ) -> None:
     """Votes are cast before the log is applied, so a first binding counts at once."""
     admission = Admission(US, membership(b=applied))
-    admission.note(binding(logged[1], logged[0]))
+    admission.record_entry(binding(logged[1], logged[0]))
     assert refused == word(admission.admit(told))
 
 
@@ -170,7 +170,7 @@ async def test_a_peer_that_starts_knows_the_bindings_in_its_log(incarnation: str
 
 
 @pytest.mark.parametrize(
-    ("told", "logged", "contradicted"),
+    ("told", "logged", "is_superseded"),
     [
         (hello(incarnation="b1"), ("b1", 5), False),
         (hello(incarnation="b2"), ("b1", 5), True),
@@ -179,14 +179,14 @@ async def test_a_peer_that_starts_knows_the_bindings_in_its_log(incarnation: str
         (hello(incarnation="b2", bound=6), ("b3", 7), False),
     ],
 )
-def test_a_later_binding_overrides_an_admission(told: Hello, logged: tuple[str, int], contradicted: bool) -> None:
+def test_a_later_binding_overrides_an_admission(told: Hello, logged: tuple[str, int], is_superseded: bool) -> None:
     """By a binding of another incarnation, unless the peer has a committed one."""
     admission = Admission(US, membership())
-    assert not admission.contradicted("b")
+    assert not admission.is_superseded("b")
     assert admission.admit(told) is None
-    assert not admission.contradicted("b")
-    admission.note(binding(logged[1], logged[0]))
-    assert contradicted == admission.contradicted("b")
+    assert not admission.is_superseded("b")
+    admission.record_entry(binding(logged[1], logged[0]))
+    assert is_superseded == admission.is_superseded("b")
 
 
 def test_another_origin_is_refused_even_with_a_bound_incarnation() -> None:
@@ -194,7 +194,7 @@ def test_another_origin_is_refused_even_with_a_bound_incarnation() -> None:
     assert admission.admit(hello(bound=5, origin="theirs")) is None
     admission.origin = "ours"
 
-    assert not admission.listens_to("b")
+    assert not admission.accepts_data_from("b")
     assert not admission.recognizes(hello(bound=5, origin="theirs"))
     assert Refused.CLUSTER == word(admission.admit(hello(bound=5, origin="theirs")))
 
@@ -229,12 +229,12 @@ def test_read_leases_need_matching_promises_from_all_members() -> None:
     for told, alike in (("1.0", True), ("0.5", False)):
         assert admission.admit(hello("b", "b1", lease=told)) is None
         assert admission.admit(hello("c", "c1", lease="1.0")) is None
-        assert alike == admission.promises_alike
+        assert alike == admission.vote_leases_match
 
     assert admission.admit(hello("b", "b1", lease="1.0")) is None
-    assert admission.promises_alike
+    assert admission.vote_leases_match
     assert admission.admit(hello("c", "c1")) is None
-    assert not admission.promises_alike
+    assert not admission.vote_leases_match
 
 
 def test_only_unbound_members_with_a_known_incarnation_are_bound() -> None:
@@ -321,7 +321,7 @@ def test_a_removed_member_is_forgotten(bound_before: bool) -> None:
     admission = Admission(US, membership())
     admission.admit(hello(incarnation="b1", address="host-b:9"))
     if bound_before:
-        admission.note(binding(5, "b1"))
+        admission.record_entry(binding(5, "b1"))
         admission.applied_index = 5
         admission.membership = membership(b=("b1", 5))
     admission.applied_index = 6
@@ -337,7 +337,7 @@ def test_a_removed_member_is_forgotten(bound_before: bool) -> None:
 def test_a_binding_logged_after_a_removal_counts() -> None:
     """A follower may have both in its log, and apply the removal before it knows the other to be committed."""
     admission = Admission(US, membership(b=("b1", 5)))
-    admission.note(binding(8, "b2"))
+    admission.record_entry(binding(8, "b2"))
     admission.applied_index = 7
     admission.membership = without_b()
     assert admission.known_incarnation("b") == "b2"
@@ -364,6 +364,6 @@ def test_admitted_unknown_node_ids_are_bounded() -> None:
     for number in range(1000):
         assert admission.admit(hello(f"x{number}", "x1", bound=1 << 60)) is None
     assert len(admission._hellos) <= OTHERS_MAX
-    assert len(admission._told) <= OTHERS_MAX + 1
+    assert len(admission._claimed) <= OTHERS_MAX + 1
     assert admission.admit(hello("b", "b1")) is None
     assert "b" in admission._hellos

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from replikv.peer.membership.admission import LEARNER
-from replikv.peer.membership.changes import fulfilled, granted, mistake_in
+from replikv.peer.membership.changes import fulfilled, validation_error, with_final_attributes
 from replikv.raft.membership import ChangeKind, MemberChange, MemberRecord, Membership
 
 ADD_VOTER, ADD_LEARNER, REMOVE = ChangeKind.ADD_VOTER, ChangeKind.ADD_LEARNER, ChangeKind.REMOVE
@@ -71,7 +71,7 @@ def test_a_request_is_fulfilled_when_its_target_state_holds(changes: list[Member
 )
 def test_invalid_changes_are_refused_with_advice(changes: list[MemberChange], match: str) -> None:
     """Is said in words, with what to do instead."""
-    assert match in str(mistake_in(MEMBERSHIP, changes))
+    assert match in str(validation_error(MEMBERSHIP, changes))
 
 
 @pytest.mark.parametrize(
@@ -89,7 +89,7 @@ def test_invalid_changes_are_refused_with_advice(changes: list[MemberChange], ma
 )
 def test_valid_changes_may_be_proposed(changes: list[MemberChange]) -> None:
     """Everything else."""
-    assert mistake_in(MEMBERSHIP, changes) is None
+    assert validation_error(MEMBERSHIP, changes) is None
 
 
 @pytest.mark.parametrize(
@@ -117,4 +117,4 @@ def test_a_promotion_clears_permanent_learner_and_keeps_other_attributes(
     asked: MemberChange, proposed: MemberChange
 ) -> None:
     """Who is made a voter by name is no learner for good any more, and what members told of themselves stays."""
-    assert (proposed,) == granted(MEMBERSHIP, [asked])
+    assert (proposed,) == with_final_attributes(MEMBERSHIP, [asked])

@@ -61,7 +61,7 @@ class Leader:
     def hear(self, node_ids: str, index: int | None = None) -> None:
         """They have everything up to the index, and say so."""
         for node_id in node_ids:
-            self.voter_manager.heard[node_id] = self.ticks
+            self.voter_manager.last_contact[node_id] = self.ticks
             self.node.step(
                 AppendEntriesResponse(
                     to="a",
@@ -87,7 +87,7 @@ class Leader:
         return [change for change in changes if change.changes]
 
     def standing(self, node_id: str) -> dict[str, Any]:
-        (found,) = [standing for standing in self.voter_manager.standings() if standing.node_id == node_id]
+        (found,) = [standing for standing in self.voter_manager.member_states() if standing.node_id == node_id]
         return dataclasses.asdict(found)
 
 
@@ -165,11 +165,11 @@ def test_member_records_are_updated_before_roles() -> None:
 def test_silence_counts_from_the_last_frame(heard_ago: int | None, silent_s: float) -> None:
     """Of one that was never heard, or not since, from when this leader began: before, it heard of its leader alone."""
     leader = Leader()
-    leader.voter_manager.heard["b"] = 3  # long before it led
+    leader.voter_manager.last_contact["b"] = 3  # long before it led
     leader.tick()
     began = leader.ticks
     if heard_ago is not None:
-        leader.voter_manager.heard["b"] = began + 10 - heard_ago
+        leader.voter_manager.last_contact["b"] = began + 10 - heard_ago
     leader.tick(10)
     assert silent_s == leader.standing("b")["silent_s"]
     assert 0.0 == leader.standing("a")["silent_s"]
@@ -247,8 +247,8 @@ def test_a_member_that_never_answered_is_not_caught_up() -> None:
 
 
 def test_a_change_that_would_cost_the_quorum_is_refused() -> None:
-    """The words are those of :func:`objection`, about the standings of now."""
+    """The words are those of :func:`quorum_risk`, about the standings of now."""
     leader = Leader()
     leader.tick(3 * ELECTION, hear="b")
-    assert leader.voter_manager.objection("ab") is None
-    assert "c cannot be reached" in str(leader.voter_manager.objection("ac"))
+    assert leader.voter_manager.quorum_risk("ab") is None
+    assert "c cannot be reached" in str(leader.voter_manager.quorum_risk("ac"))

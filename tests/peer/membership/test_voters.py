@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from replikv.peer.membership.voters import SILENT_TIMEOUTS, Standing, appoint, objection
+from replikv.peer.membership.voters import SILENT_TIMEOUTS, MemberState, plan_role_changes, quorum_risk
 from replikv.raft.changer import apply_change
 from replikv.raft.membership import ChangeKind, MemberChange, Membership, MembershipChange
 
@@ -19,21 +19,23 @@ REPLACE_AFTER_S = 30.0
 ALIVE_WITHIN_S = 1.0
 
 
-def voter(node_id: str, silent_s: float = 0.0, zone: str = "") -> Standing:
-    return Standing(node_id=node_id, voter=True, silent_s=silent_s, zone=zone)
+def voter(node_id: str, silent_s: float = 0.0, zone: str = "") -> MemberState:
+    return MemberState(node_id=node_id, voter=True, silent_s=silent_s, zone=zone)
 
 
 def learner(
-    node_id: str, silent_s: float = 0.0, zone: str = "", *, willing: bool = True, caught_up: bool = True
-) -> Standing:
-    return Standing(node_id=node_id, voter=False, silent_s=silent_s, zone=zone, willing=willing, caught_up=caught_up)
+    node_id: str, silent_s: float = 0.0, zone: str = "", *, promotable: bool = True, caught_up: bool = True
+) -> MemberState:
+    return MemberState(
+        node_id=node_id, voter=False, silent_s=silent_s, zone=zone, promotable=promotable, caught_up=caught_up
+    )
 
 
-def proposed(standings: Sequence[Standing], *, voters_max: int = 5) -> str:
+def proposed(states: Sequence[MemberState], *, voters_max: int = 5) -> str:
     """The changes in short: ``+d`` votes from now on, ``-c`` no longer."""
     signs = {ChangeKind.ADD_VOTER: "+", ChangeKind.ADD_LEARNER: "-"}
-    changes = appoint(
-        standings,
+    changes = plan_role_changes(
+        states,
         voters_max=voters_max,
         replace_after_s=REPLACE_AFTER_S,
         alive_within_s=ALIVE_WITHIN_S,
@@ -46,7 +48,7 @@ C_GONE = (voter("a"), voter("b"), voter("c", 30.0))
 
 
 @pytest.mark.parametrize(
-    ("standings", "changes"),
+    ("states", "changes"),
     [
         pytest.param(THREE, "", id="all is well"),
         pytest.param((*THREE, learner("d")), "+d", id="there is room for one more"),
@@ -56,7 +58,7 @@ C_GONE = (voter("a"), voter("b"), voter("c", 30.0))
             "+l00 +l01 +l02 +l03",
             id="thirty join at once: as many as there is room for, in one change",
         ),
-        pytest.param((*THREE, learner("d", willing=False)), "", id="a learner for good"),
+        pytest.param((*THREE, learner("d", promotable=False)), "", id="a learner for good"),
         pytest.param((*THREE, learner("d", caught_up=False)), "", id="a learner that lags"),
         pytest.param((*THREE, learner("d", 1.0)), "", id="a learner that is silent"),
         pytest.param((*THREE, learner("d", math.inf)), "", id="a learner never heard of"),
@@ -71,17 +73,17 @@ C_GONE = (voter("a"), voter("b"), voter("c", 30.0))
         ),
     ],
 )
-def test_voters_grow_up_to_the_maximum(standings: Sequence[Standing], changes: str) -> None:
+def test_voters_grow_up_to_the_maximum(states: Sequence[MemberState], changes: str) -> None:
     """Whoever is alive, caught up and willing votes while there is room."""
-    assert changes == proposed(standings)
+    assert changes == proposed(states)
 
 
 @pytest.mark.parametrize(
-    ("standings", "changes"),
+    ("states", "changes"),
     [
         pytest.param((*C_GONE, learner("d")), "+d -c", id="one gone, one candidate"),
         pytest.param(C_GONE, "", id="one gone, nobody to replace it: it stays"),
-        pytest.param((*C_GONE, learner("d", willing=False)), "", id="nor with a learner for good"),
+        pytest.param((*C_GONE, learner("d", promotable=False)), "", id="nor with a learner for good"),
         pytest.param((*C_GONE, learner("d", caught_up=False)), "", id="nor with one that lags"),
         pytest.param((*C_GONE, learner("d", 5.0)), "", id="nor with one that is silent"),
         pytest.param((voter("a"), voter("b"), voter("c", 29.9), learner("d")), "", id="silent, not gone yet"),
@@ -110,9 +112,9 @@ def test_voters_grow_up_to_the_maximum(standings: Sequence[Standing], changes: s
         pytest.param((*THREE, voter("d"), learner("e")), "", id="more voters than the maximum, all alive"),
     ],
 )
-def test_voters_that_are_gone_are_replaced(standings: Sequence[Standing], changes: str) -> None:
+def test_voters_that_are_gone_are_replaced(states: Sequence[MemberState], changes: str) -> None:
     """One for one, by who could vote, with never fewer voters than before."""
-    assert changes == proposed(standings, voters_max=3)
+    assert changes == proposed(states, voters_max=3)
 
 
 def test_replacing_and_growing_are_one_change() -> None:
@@ -121,7 +123,7 @@ def test_replacing_and_growing_are_one_change() -> None:
 
 
 @pytest.mark.parametrize(
-    "standings",
+    "states",
     [
         pytest.param((voter("a"), voter("b", 60.0), learner("c")), id="one of two"),
         pytest.param((voter("a"), voter("b", 60.0), voter("c", 60.0), learner("d"), learner("e")), id="two of three"),
@@ -131,19 +133,19 @@ def test_replacing_and_growing_are_one_change() -> None:
         pytest.param((), id="nobody known"),
     ],
 )
-def test_without_a_quorum_nothing_is_proposed(standings: Sequence[Standing]) -> None:
+def test_without_a_quorum_nothing_is_proposed(states: Sequence[MemberState]) -> None:
     """It could not be committed, and must not be what is committed first when the others come back."""
-    assert not proposed(standings)
+    assert not proposed(states)
 
 
 def test_a_live_voter_never_counts_as_gone() -> None:
     """Also where the settings contradict each other."""
-    standings = (voter("a"), voter("b"), voter("c", 0.5), learner("d"))
-    assert () == appoint(standings, voters_max=3, replace_after_s=0.1, alive_within_s=1.0)
+    states = (voter("a"), voter("b"), voter("c", 0.5), learner("d"))
+    assert () == plan_role_changes(states, voters_max=3, replace_after_s=0.1, alive_within_s=1.0)
 
 
 @pytest.mark.parametrize(
-    ("standings", "voters_max", "changes"),
+    ("states", "voters_max", "changes"),
     [
         pytest.param(
             (voter("a", zone="1"), voter("b", zone="2"), learner("c", zone="1"), learner("d", zone="3")),
@@ -193,13 +195,13 @@ def test_a_live_voter_never_counts_as_gone() -> None:
         pytest.param((voter("a"), learner("c"), learner("b")), 2, "+b", id="ties by node id"),
     ],
 )
-def test_voters_are_spread_over_the_zones(standings: Sequence[Standing], voters_max: int, changes: str) -> None:
+def test_voters_are_spread_over_the_zones(states: Sequence[MemberState], voters_max: int, changes: str) -> None:
     """The zone with the fewest voters has the next one, so that the loss of a zone costs as few as possible."""
-    assert changes == proposed(standings, voters_max=voters_max)
+    assert changes == proposed(states, voters_max=voters_max)
 
 
 @pytest.mark.parametrize(
-    ("standings", "voters_after", "expected"),
+    ("states", "voters_after", "expected"),
     [
         pytest.param(THREE, "abc", None, id="no change"),
         pytest.param((*THREE, learner("d")), "abcd", None, id="promote one that is alive and caught up"),
@@ -277,10 +279,10 @@ def test_voters_are_spread_over_the_zones(standings: Sequence[Standing], voters_
     ],
 )
 def test_a_change_that_would_cost_the_quorum_is_refused(
-    standings: Sequence[Standing], voters_after: str, expected: str | None
+    states: Sequence[MemberState], voters_after: str, expected: str | None
 ) -> None:
     """In a sentence that says which members are down, how many must be alive, and what to do."""
-    assert expected == objection(standings, voters_after, alive_within_s=ALIVE_WITHIN_S)
+    assert expected == quorum_risk(states, voters_after, alive_within_s=ALIVE_WITHIN_S)
 
 
 # -- properties --------------------------------------------------------------------------------------------------------
@@ -289,14 +291,14 @@ SILENCES = st.sampled_from([0.0, 0.5, 1.0, 5.0, 30.0, 31.0, 600.0, math.inf])
 
 
 @st.composite
-def clusters(draw: st.DrawFn) -> list[Standing]:
+def clusters(draw: st.DrawFn) -> list[MemberState]:
     """Up to 12 members in any state, the leader among them."""
     members = st.builds(
-        Standing,
+        MemberState,
         node_id=st.just(""),
         voter=st.booleans(),
         zone=st.sampled_from(["", "1", "2", "3"]),
-        willing=st.booleans(),
+        promotable=st.booleans(),
         silent_s=SILENCES,
         caught_up=st.booleans(),
     )
@@ -304,66 +306,68 @@ def clusters(draw: st.DrawFn) -> list[Standing]:
     return [voter("a"), *(dataclasses.replace(other, node_id=f"n{n:02}") for n, other in enumerate(others))]
 
 
-def changes_of(standings: Sequence[Standing], voters_max: int) -> tuple[MemberChange, ...]:
-    return appoint(standings, voters_max=voters_max, replace_after_s=REPLACE_AFTER_S, alive_within_s=ALIVE_WITHIN_S)
+def changes_of(states: Sequence[MemberState], voters_max: int) -> tuple[MemberChange, ...]:
+    return plan_role_changes(
+        states, voters_max=voters_max, replace_after_s=REPLACE_AFTER_S, alive_within_s=ALIVE_WITHIN_S
+    )
 
 
-def voters_of(standings: Sequence[Standing]) -> set[str]:
-    return {standing.node_id for standing in standings if standing.voter}
+def voters_of(states: Sequence[MemberState]) -> set[str]:
+    return {standing.node_id for standing in states if standing.voter}
 
 
-def changed(standings: Sequence[Standing], changes: Sequence[MemberChange]) -> list[Standing]:
+def changed(states: Sequence[MemberState], changes: Sequence[MemberChange]) -> list[MemberState]:
     """The standings after the changes, made by the code that makes them in a cluster, the joint way where it must."""
-    members = frozenset(standing.node_id for standing in standings)
-    before = Membership(voters=frozenset(voters_of(standings)), learners=members - voters_of(standings))
+    members = frozenset(standing.node_id for standing in states)
+    before = Membership(voters=frozenset(voters_of(states)), learners=members - voters_of(states))
     after = apply_change(before, MembershipChange(tuple(changes)), 1)
     if after.joint:
         after = apply_change(after, MembershipChange(), 2)
-    return [dataclasses.replace(standing, voter=standing.node_id in after.voters) for standing in standings]
+    return [dataclasses.replace(standing, voter=standing.node_id in after.voters) for standing in states]
 
 
 VOTERS_MAX = st.integers(1, 7)
 
 
 @given(clusters(), VOTERS_MAX)
-def test_the_number_of_voters_stays_within_bounds(standings: list[Standing], voters_max: int) -> None:
+def test_the_number_of_voters_stays_within_bounds(states: list[MemberState], voters_max: int) -> None:
     """Voters never become fewer, but for one of an even number, nor more than the maximum, unless there were more."""
-    before = voters_of(standings)
-    changes = changes_of(standings, voters_max)
-    after = voters_of(changed(standings, changes)) if changes else before
+    before = voters_of(states)
+    changes = changes_of(states, voters_max)
+    after = voters_of(changed(states, changes)) if changes else before
     assert len(before) - (len(before) % 2 == 0) <= len(after) <= max(voters_max, len(before))
 
 
 @given(clusters(), VOTERS_MAX)
-def test_role_changes_converge(standings: list[Standing], voters_max: int) -> None:
+def test_role_changes_converge(states: list[MemberState], voters_max: int) -> None:
     """After the changes there is nothing more to do: votes are not passed on in circles."""
-    changes = changes_of(standings, voters_max)
+    changes = changes_of(states, voters_max)
     if changes:
-        assert () == changes_of(changed(standings, changes), voters_max)
+        assert () == changes_of(changed(states, changes), voters_max)
 
 
 @given(clusters(), VOTERS_MAX)
-def test_role_changes_keep_a_live_majority(standings: list[Standing], voters_max: int) -> None:
+def test_role_changes_keep_a_live_majority(states: list[MemberState], voters_max: int) -> None:
     """A majority of the voters before and of those after is alive, whenever something is proposed."""
-    changes = changes_of(standings, voters_max)
+    changes = changes_of(states, voters_max)
     if changes:
-        after = voters_of(changed(standings, changes))
-        keeping_up = [dataclasses.replace(one, caught_up=True) if one.voter else one for one in standings]
-        assert objection(keeping_up, after, alive_within_s=ALIVE_WITHIN_S) is None
+        after = voters_of(changed(states, changes))
+        keeping_up = [dataclasses.replace(one, caught_up=True) if one.voter else one for one in states]
+        assert quorum_risk(keeping_up, after, alive_within_s=ALIVE_WITHIN_S) is None
 
 
 @given(clusters(), VOTERS_MAX)
 def test_only_eligible_learners_are_promoted_and_only_gone_voters_demoted(
-    standings: list[Standing], voters_max: int
+    states: list[MemberState], voters_max: int
 ) -> None:
     """Promoted is who is willing, alive and caught up; demoted is a voter that was silent for long."""
     early = 0
-    known = {standing.node_id: standing for standing in standings}
-    for change in changes_of(standings, voters_max):
+    known = {standing.node_id: standing for standing in states}
+    for change in changes_of(states, voters_max):
         member = known[change.node_id]
         if change.kind is ChangeKind.ADD_VOTER:
             assert not member.voter
-            assert member.willing
+            assert member.promotable
             assert member.caught_up
             assert member.silent_s < ALIVE_WITHIN_S
         else:
@@ -376,25 +380,25 @@ def test_only_eligible_learners_are_promoted_and_only_gone_voters_demoted(
 
 @given(clusters(), VOTERS_MAX, st.randoms(use_true_random=False))
 def test_the_order_of_the_members_makes_no_difference(
-    standings: list[Standing], voters_max: int, order: random.Random
+    states: list[MemberState], voters_max: int, order: random.Random
 ) -> None:
     """The same members get the same roles, however they are listed."""
-    shuffled = list(standings)
+    shuffled = list(states)
     order.shuffle(shuffled)
-    assert changes_of(standings, voters_max) == changes_of(shuffled, voters_max)
+    assert changes_of(states, voters_max) == changes_of(shuffled, voters_max)
 
 
 @given(clusters(), VOTERS_MAX)
-def test_eligible_learners_fill_every_vacancy(standings: list[Standing], voters_max: int) -> None:
+def test_eligible_learners_fill_every_vacancy(states: list[MemberState], voters_max: int) -> None:
     """While a quorum lives, a candidate is left over only if no voter is gone and there is no room."""
-    if objection(standings, voters_of(standings), alive_within_s=ALIVE_WITHIN_S) is not None:
+    if quorum_risk(states, voters_of(states), alive_within_s=ALIVE_WITHIN_S) is not None:
         return
-    changes = changes_of(standings, voters_max)
-    after = changed(standings, changes) if changes else standings
+    changes = changes_of(states, voters_max)
+    after = changed(states, changes) if changes else states
     left_over = [
         member
         for member in after
-        if not member.voter and member.willing and member.caught_up and member.silent_s < ALIVE_WITHIN_S
+        if not member.voter and member.promotable and member.caught_up and member.silent_s < ALIVE_WITHIN_S
     ]
     if left_over:
         assert len(voters_of(after)) >= voters_max

@@ -12,7 +12,7 @@ from replikv.peer.monitoring.doctor import (
     BEHIND_ENTRIES,
     Contact,
     Divergence,
-    Following,
+    FollowerLag,
     Observations,
     SnapshotSending,
     diagnose,
@@ -36,7 +36,7 @@ LEADER = dataclasses.replace(
     role="leader",
     leader="a",
     contacts=(Contact(node_id="b", silent_s=0.1), Contact(node_id="c", silent_s=0.1)),
-    followers=(Following(node_id="b"), Following(node_id="c", lacks_entries=3, unmoved_s=0.1)),
+    followers=(FollowerLag(node_id="b"), FollowerLag(node_id="c", lag_entries=3, stalled_s=0.1)),
 )
 
 LEADERLESS = dataclasses.replace(WELL, role="candidate", leader=None, leader_since_s=4.1)
@@ -76,19 +76,19 @@ def having(base: Observations, **changes: Any) -> Observations:
             id="a leader just elected, who was not answered yet",
         ),
         pytest.param(
-            having(LEADER, followers=(Following(node_id="b", lacks_entries=BEHIND_ENTRIES, unmoved_s=0.1),)),
+            having(LEADER, followers=(FollowerLag(node_id="b", lag_entries=BEHIND_ENTRIES, stalled_s=0.1),)),
             id="a follower that is somewhat behind and moves",
         ),
-        pytest.param(having(LEADER, followers=(Following(node_id="b", unmoved_s=9e9),)), id="nothing to replicate"),
+        pytest.param(having(LEADER, followers=(FollowerLag(node_id="b", stalled_s=9e9),)), id="nothing to replicate"),
         pytest.param(
             having(
                 LEADER,
                 followers=(
-                    Following(
+                    FollowerLag(
                         node_id="b",
-                        lacks_entries=10**6,
-                        unmoved_s=60.0,
-                        snapshot=SnapshotSending(since_s=60.0, bytes_sent=10**9, unmoved_s=0.1),
+                        lag_entries=10**6,
+                        stalled_s=60.0,
+                        snapshot=SnapshotSending(since_s=60.0, bytes_sent=10**9, stalled_s=0.1),
                     ),
                 ),
             ),
@@ -349,36 +349,34 @@ def test_a_misconfigured_member_is_named(observations: Observations, reasons: li
 
 def following(**changes: Any) -> Observations:
     """A leader with b following it like this."""
-    return having(LEADER, followers=(Following(node_id="b", **changes),))
+    return having(LEADER, followers=(FollowerLag(node_id="b", **changes),))
 
 
-STUCK = SnapshotSending(since_s=61.0, bytes_sent=3 * 1024 * 1024, unmoved_s=12.0)
+STUCK = SnapshotSending(since_s=61.0, bytes_sent=3 * 1024 * 1024, stalled_s=12.0)
 
 
 @pytest.mark.parametrize(
     ("observations", "reasons"),
     [
         pytest.param(
-            following(lacks_entries=1234, unmoved_s=8.0),
+            following(lag_entries=1234, stalled_s=8.0),
             "b lags: 1,234 entries behind, without progress for 8.0 s; check whether the disk of b is full or slow"
             " (its doctor tells), or whether the network passes heartbeats but no large frames (MTU, proxies)",
             id="behind, not moving",
         ),
         pytest.param(
-            following(lacks_entries=BEHIND_ENTRIES + 1, unmoved_s=0.1),
+            following(lag_entries=BEHIND_ENTRIES + 1, stalled_s=0.1),
             "b lags: 5,001 entries behind, and catching up; wait, and do not stop other voters meanwhile",
             id="far behind, moving",
         ),
         pytest.param(
-            following(lacks_entries=10**6, unmoved_s=61.0, snapshot=STUCK),
+            following(lag_entries=10**6, stalled_s=61.0, snapshot=STUCK),
             "the snapshot for b is stuck: 3.0 MiB sent in 61.0 s, none for 12.0 s; check whether the disk of b is"
             " full, and the network between them",
             id="a stuck snapshot",
         ),
         pytest.param(
-            having(
-                following(lacks_entries=10**6, unmoved_s=61.0, snapshot=STUCK), contacts=contacts(cut="b", well="c")
-            ),
+            having(following(lag_entries=10**6, stalled_s=61.0, snapshot=STUCK), contacts=contacts(cut="b", well="c")),
             "a cannot reach b: no connection for 9.0 s; start b, remove it if it will not return,"
             " or check its address and the network between them",
             id="behind because it cannot be reached",

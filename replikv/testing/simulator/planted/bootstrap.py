@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from replikv.peer.bootstrap.expect import Gathering
-from replikv.peer.bootstrap.static import Founding
+from replikv.peer.bootstrap.expect import ExpectBootstrap
+from replikv.peer.bootstrap.static import StaticBootstrap
 from replikv.peer.membership.admission import Admission
-from replikv.peer.membership.initial_members import founded_by
+from replikv.peer.membership.initial_members import initial_membership
 from replikv.peer.network import connections
 from replikv.raft.membership import Membership
 from replikv.testing.simulator.patching import Patch
@@ -18,29 +18,31 @@ from replikv.transport.base import Hello
 @bug()
 def found_without_asking(patch: Patch) -> None:
     """Peers without data elect a leader at once, although another member may have data."""
-    patch.set(Founding, "possible", property(lambda self: True))
+    patch.set(StaticBootstrap, "can_start", property(lambda self: True))
 
 
 @bug()
 def found_without_a_missing_member(patch: Patch) -> None:
     """With join=, too, a majority without data founds a cluster after some time."""
-    right: Right = patch.set(Founding, "__init__", lambda *arguments, asks: right(*arguments, asks=False))
+    right: Right = patch.set(
+        StaticBootstrap, "__init__", lambda *arguments, waits_for_all: right(*arguments, waits_for_all=False)
+    )
 
 
 @bug(SMALL, start="expect", peers=2, spares=1, disaster="majority", chaos_s=1)
 def found_while_an_address_is_silent(patch: Patch) -> None:
     """The expected number of processes founds a cluster, although a further one does not answer."""
-    right: Right = patch.set(Gathering, "_found", lambda self, hellos, silent: right(self, hellos, []))
+    right: Right = patch.set(ExpectBootstrap, "_try_bootstrap", lambda self, hellos, silent: right(self, hellos, []))
 
 
 @bug()
-@replaces(Gathering, "_found")
+@replaces(ExpectBootstrap, "_try_bootstrap")
 def found_with_any_that_are_enough(
-    right: Right, self: Gathering, hellos: Sequence[Hello], silent: Sequence[str]
+    right: Right, self: ExpectBootstrap, hellos: Sequence[Hello], silent: Sequence[str]
 ) -> Membership | None:
     """Each process founds a cluster with the first ones that answer, without an agreement."""
     found = [*dict.fromkeys((one.node_id, one.address, one.incarnation) for one in (self.hello(), *hellos))]
-    return founded_by(found[: self._expect]) if len(found) >= self._expect else None
+    return initial_membership(found[: self._expect]) if len(found) >= self._expect else None
 
 
 @bug()

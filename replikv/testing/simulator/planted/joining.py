@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from replikv.errors import RemovedError
 from replikv.peer.bootstrap import rejoining
-from replikv.peer.bootstrap.disk_rollback import SetbackCheck
+from replikv.peer.bootstrap.disk_rollback import RollbackCheck
 from replikv.peer.membership import voters
 from replikv.peer.membership.addresses import AddressBook
 from replikv.peer.membership.admission import Admission
@@ -28,7 +28,7 @@ def admit_a_peer_that_has_lost_its_disk(patch: Patch) -> None:
         return None if reason and reason.startswith(Refused.INCARNATION) else reason
 
     right = patch.set(Admission, "_refusal", wrong)
-    patch.set(Admission, "contradicted", lambda self, node_id: False)
+    patch.set(Admission, "is_superseded", lambda self, node_id: False)
 
 
 @bug(SMALL, spares=2, changes=1, cuts_in_writes=1, loss=0.1)
@@ -50,25 +50,25 @@ def send_a_newcomer_any_snapshot(patch: Patch) -> None:
 @bug()
 def dial_only_recorded_addresses(patch: Patch) -> None:
     """Members that have all moved do not find each other by their arguments."""
-    patch.set(AddressBook, "found", lambda self, hello: None)
+    patch.set(AddressBook, "dial_discovered", lambda self, hello: None)
 
 
 @bug()
 def overlook_an_old_disk(patch: Patch) -> None:
     """A peer does not notice that it lacks entries that it has acknowledged."""
-    patch.set(SetbackCheck, "inspect", lambda self, message: None)
+    patch.set(RollbackCheck, "inspect", lambda self, message: None)
 
 
 @bug()
 def end_after_a_removal_for_silence(patch: Patch) -> None:
     """A member that was only cut off ends, instead of joining again."""
-    patch.set(rejoining, "judge_removal", lambda situation, sentence: RemovedError(sentence))
+    patch.set(rejoining, "decide_on_removal", lambda situation, message: RemovedError(message))
 
 
 @bug()
 def run_on_after_a_removal(patch: Patch) -> None:
     """A removed peer neither ends nor joins again."""
-    patch.set(rejoining, "judge_removal", lambda situation, sentence: None)
+    patch.set(rejoining, "decide_on_removal", lambda situation, message: None)
 
 
 @bug()

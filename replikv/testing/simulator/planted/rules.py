@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from replikv.peer.bootstrap.static import Founding
+from replikv.peer.bootstrap.static import StaticBootstrap
 from replikv.peer.membership.admission import Admission
 from replikv.peer.membership.changes import MembershipChanges
 from replikv.peer.placement import Placement
@@ -24,8 +24,8 @@ def insist_on_a_successor_that_hangs(right: Right, self: Placement, successor: o
 @bug(seeds=100)
 def bootstrap_on_a_stale_report(patch: Patch) -> None:
     """Any empty member starts an election once it has heard that the others are empty, and they vote for it."""
-    patch.set(Founding, "first", property(lambda self: True))
-    patch.set(Founding, "accepts", lambda self, message, admitted_by: True)
+    patch.set(StaticBootstrap, "first", property(lambda self: True))
+    patch.set(StaticBootstrap, "accepts", lambda self, message, admitted_by: True)
 
 
 @bug()
@@ -33,7 +33,7 @@ def bootstrap_on_a_stale_report(patch: Patch) -> None:
 def lease_reads_among_other_heartbeats(right: Right, self: Admission, hello: Hello) -> object:
     """A leader uses its read lease although followers with longer ticks have promised less."""
     reason = right(self, hello)
-    self.promises_alike = True
+    self.vote_leases_match = True
     return reason
 
 

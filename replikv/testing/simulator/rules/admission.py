@@ -6,7 +6,7 @@ import copy
 import itertools
 from collections.abc import Sequence
 
-from replikv.peer.bootstrap.expect import VIEW, Gathering, name_age_max_s
+from replikv.peer.bootstrap.expect import VIEW, ExpectBootstrap, dns_staleness_max_s
 from replikv.peer.bootstrap.joining import Joiner
 from replikv.peer.driver import Driver
 from replikv.peer.membership.admission import (
@@ -36,34 +36,39 @@ class AdmissionChecks(Checks):
     def install(self) -> None:
         """As :meth:`Checks.install`."""
         # For a process that looks for the others: address -> the start of the last round in which it answered.
-        self._called: dict[Gathering, dict[str, float]] = {}
-        self._round_began: dict[Gathering, float] = {}
-        self._before(Gathering, "_call_all", self._calls)
-        self._after(Gathering, "_found", self._discovered)
-        self._after(Runtime, "found", self._bootstrapped)
-        self._after(Runtime, "note_hello", self._heard)
+        self._called: dict[ExpectBootstrap, dict[str, float]] = {}
+        self._round_began: dict[ExpectBootstrap, float] = {}
+        self._before(ExpectBootstrap, "_call_all", self._calls)
+        self._after(ExpectBootstrap, "_try_bootstrap", self._discovered)
+        self._after(Runtime, "try_bootstrap", self._bootstrapped)
+        self._after(Runtime, "record_hello", self._heard)
         self._after(Connections, "hello", self._greeted)
         self._after(Connections, "admit", self._admitted)
         self._before(Driver, "receive", self._received)
         self._before(Joiner, "_choose", self._joins)
 
-    def _calls(self, _: Process, gathering: Gathering, __: Sequence[str]) -> None:
-        self._round_began[gathering] = self._world.now
+    def _calls(self, _: Process, bootstrap: ExpectBootstrap, __: Sequence[str]) -> None:
+        self._round_began[bootstrap] = self._world.now
 
     def _discovered(
-        self, process: Process, gathering: Gathering, hellos: Sequence[Hello], silent: Sequence[str], result: object
+        self,
+        process: Process,
+        bootstrap: ExpectBootstrap,
+        hellos: Sequence[Hello],
+        silent: Sequence[str],
+        result: object,
     ) -> None:
         """With ``expect=``, the first by name bootstraps, when all listed processes report the same view."""
-        own = gathering.hello()
+        own = bootstrap.hello()
         others = {hello.incarnation: hello for hello in hellos if hello.incarnation != own.incarnation}.values()
         agreed = all(hello.attributes.get(VIEW) == own.attributes[VIEW] for hello in others)
         first = all(own.node_id < hello.node_id for hello in others)
         enough = len(others) + 1 >= self._options.peers
         self._world.counts["bootstraps delayed by differing views"] += first and enough and not (agreed or silent)
         self._world.counts["bootstraps delayed by a silent address"] += first and enough and bool(silent)
-        called = self._called.setdefault(gathering, {})
+        called = self._called.setdefault(bootstrap, {})
         recent = {address for address, at in called.items() if self._world.now < at + self._options.name_age_s}
-        called |= {hello.address: self._round_began[gathering] for hello in hellos}
+        called |= {hello.address: self._round_began[bootstrap] for hello in hellos}
         if not (silent or self._options.clock_jumps) and (dropped := recent - {hello.address for hello in hellos}):
             broken("agreed bootstrap", f"the view of {process.name} loses {min(dropped)} to a stale answer")
         if isinstance(result, Membership) and len(result.voters) != min(
@@ -77,8 +82,8 @@ class AdmissionChecks(Checks):
 
     def _bootstrapped(self, process: Process, runtime: Runtime, **_: object) -> None:
         """With ``members=``, the first election needs all of them, or a majority and half of the timeout."""
-        founding, first, oracle = runtime.founding, host_of(process).site.first, process.oracle
-        if founding is None or runtime.driver.founding or self._options.start == "expect":
+        bootstrap, first, oracle = runtime.bootstrap, host_of(process).site.first, process.oracle
+        if bootstrap is None or runtime.driver.bootstrapping or self._options.start == "expect":
             return
         if self._options.start == "both" and runtime._campaigns_first and runtime.identity.node_id != first[0].node_id:
             broken("agreed bootstrap", f"{process.name} starts the first election, and is not the first by name")
@@ -93,16 +98,16 @@ class AdmissionChecks(Checks):
 
     def _heard(self, process: Process, runtime: Runtime, *_: object, **__: object) -> None:
         """With ``join=``, an emptied member would answer no candidate, whoever has greeted it."""
-        node, founding = node_of(runtime.driver), runtime.founding
+        node, bootstrap = node_of(runtime.driver), runtime.bootstrap
         record = process.oracle.membership.members.get(node.node_id)
-        if founding is None or self._options.start != "both" or not (runtime.unused and record and record.bound_index):
+        if bootstrap is None or self._options.start != "both" or not (runtime.unused and record and record.bound_index):
             return
         if not process.oracle.is_member(node) and host_of(process).given == "usual":
             for sender, term in itertools.product(sorted(runtime.admission.membership.voters), (1, 2)):
                 request = RequestVote(to=node.node_id, sender=sender, term=term, last_index=0, last_term=0)
                 request.pre_vote = term > 1 or sender != host_of(process).site.first[0].node_id
-                invited = founding._invited or not runtime.driver.founding
-                if not invited and copy.copy(founding).accepts(request, runtime.address_book.connected):
+                invited = bootstrap._invited or not runtime.driver.bootstrapping
+                if not invited and copy.copy(bootstrap).accepts(request, runtime.address_book.connected):
                     broken("lost disks do not vote", f"{process.name} has lost its data, and would answer {request}")
 
     def _greeted(self, process: Process, connections: Connections, result: Hello) -> None:
@@ -111,7 +116,7 @@ class AdmissionChecks(Checks):
         log, membership = node.raft.log, node.driver.admission.membership
         commit = said.get(REJOINS, "").partition(" ")[0]
         settings, leaderless_s = node.driver.settings, process.oracle.leaderless_s(node)
-        stranded_s = (name_age_max_s(settings) - settings.election_timeout_s) / (1 + self._options.drift)
+        stranded_s = (dns_staleness_max_s(settings) - settings.election_timeout_s) / (1 + self._options.drift)
         wrong = {
             EMPTY: (EMPTY in said) != (node.raft.term == log.last_index() == 0),
             PARTNER: PARTNER in said and (membership.joint or not self._is_one_of_two(node, said[PARTNER])),

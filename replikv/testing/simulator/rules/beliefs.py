@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 
-from replikv.peer.bootstrap.expect import name_age_max_s
+from replikv.peer.bootstrap.expect import dns_staleness_max_s
 from replikv.peer.membership import demotion, readiness
 from replikv.peer.membership.admission import (
     BACKUP,
@@ -47,7 +47,7 @@ class BeliefChecks(Checks):
             self._check_start(process, runtime)
         before, self._known[runtime] = self._known.get(runtime, membership), membership
         for node_id in sorted(before.ids - membership.ids - {own}):
-            if node_id in admission._told or admission.hello_of(node_id):
+            if node_id in admission._claimed or admission.hello_of(node_id):
                 broken("members are admitted", f"{own} would not let the removed {node_id} start afresh")
         self._check_dialing(runtime)
         self._check_records(runtime)
@@ -55,7 +55,7 @@ class BeliefChecks(Checks):
             self._check_shutdown(runtime, membership)
             self._check_readiness(runtime, membership)
         recovers = self._options.pods and not host_of(process).site.durable and "expect" in process.arguments
-        if recovers and "." not in own and admission.recovers_after_s() > name_age_max_s(runtime.settings):
+        if recovers and "." not in own and admission.recovers_after_s() > dns_staleness_max_s(runtime.settings):
             broken("holders stop in time", f"holders in {process.name} would rely on a lease beyond a quorum recovery")
 
     def _check_start(self, process: Process, runtime: Runtime) -> None:
@@ -70,8 +70,8 @@ class BeliefChecks(Checks):
             "addressed": said.addressed != bool(others),
             "expires": said.expires != (runtime.settings.member_remove_after_s is not None),
             "alone": said.alone != (raft.membership.ids == {own.node_id}),
-            "waiting for the others": waits and not (runtime.founding and runtime.driver.founding),
-            "asking join=": runtime.founding and runtime.founding.asks != both,
+            "waiting for the others": waits and not (runtime.bootstrap and runtime.driver.bootstrapping),
+            "asking join=": runtime.bootstrap and runtime.bootstrap.waits_for_all != both,
             "waiting for the backup": runtime.unused and runtime.awaits_restore != options.backup,
             EPHEMERAL: (EPHEMERAL in told) != options.pods,
             RUN: (RUN in told) != (options.pods and not options.in_memory),
@@ -114,7 +114,7 @@ class BeliefChecks(Checks):
         """A member that is connected to all voters would stay until it has no vote, and cannot get one."""
         own = runtime.identity.node_id
         others = membership.voters - {own}
-        if others and all(map(runtime.address_book.connected, others)) and not runtime.driver.founding:
+        if others and all(map(runtime.address_book.connected, others)) and not runtime.driver.bootstrapping:
             free = not membership.is_voter(own) and LEARNER in membership.members[own].attributes
             if demotion._needed(runtime) == free:
                 broken("graceful shutdown", f"{own} would {'wait' if free else 'stop'} in {describe(membership)}")
@@ -128,7 +128,7 @@ class BeliefChecks(Checks):
         own, voters = runtime.identity.node_id, sorted(membership.voters)
         for down in range(len(voters)) if own in voters and not membership.joint else ():
             spare = not down or 2 * (len(voters) - down - 1) > len(voters)
-            if bool(readiness.why_unready(own, membership, voters[:down], runtime.settings)) == spare:
+            if bool(readiness.unready_reason(own, membership, voters[:down], runtime.settings)) == spare:
                 broken("ready means ready", f"wait_ready() is wrong while {down} of {len(voters)} voters are down")
 
     def _check_situation(self, process: Process, runtime: Runtime) -> None:

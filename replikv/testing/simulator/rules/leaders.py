@@ -54,7 +54,7 @@ class LeaderChecks(Checks):
     def _ticked(self, process: Process, driver: Driver, **_: object) -> None:
         """A follower counts the silence of its leader truly, also across a rest."""
         node, options = node_of(driver), self._options
-        if node.raft.role is not Role.FOLLOWER or not node.raft.leader or driver.outdated or driver.founding:
+        if node.raft.role is not Role.FOLLOWER or not node.raft.leader or driver.outdated or driver.bootstrapping:
             return
         if process.stalled_until or driver not in self._heard_at:
             return
@@ -85,7 +85,7 @@ class LeaderChecks(Checks):
         known = [index for index in process.oracle.memberships if raft.membership_index < index <= raft.log.committed]
         if known and raft.role is Role.FOLLOWER:
             broken("elected by a majority", f"{raft.id} campaigns before it has applied the change at {known[0]}")
-        if process.nodes[raft.id].driver.founding:
+        if process.nodes[raft.id].driver.bootstrapping:
             broken("agreed bootstrap", f"{raft.id} campaigns while it waits for the other members")
 
     def _counted(self, _: Process, raft: Raft, message: RequestVoteResponse, **__: object) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from replikv.errors import RemovedError
 from replikv.peer.bootstrap.decisions import Decisions
-from replikv.peer.bootstrap.disk_rollback import SetbackCheck
+from replikv.peer.bootstrap.disk_rollback import RollbackCheck
 from replikv.peer.bootstrap.rejoining import Decision, Rejoin
 from replikv.peer.driver import Driver
 from replikv.peer.quiescence import Quiescence
@@ -41,8 +41,8 @@ class LifecycleChecks(Checks):
             self._after(Driver, "_step", lambda process, *step, **_: process.oracle.read_leases.stepped(process, *step))
             self._after(Raft, "send", lambda process, _, message, **__: process.oracle.read_leases.sending(message))
         self._before(Decisions, "_decide", self._decided)
-        self._after(SetbackCheck, "inspect", self._inspected)
-        self._after(Decisions, "set_back", self._rolled_back)
+        self._after(RollbackCheck, "inspect", self._inspected)
+        self._after(Decisions, "on_disk_rollback", self._rolled_back)
         self._before(Supervisor, "_rejoin", self._rejoining)
         self._after(Supervisor, "_leave", self._left)
         self._before(Supervisor, "_leave", self._leaves)
@@ -82,7 +82,7 @@ class LifecycleChecks(Checks):
             if not isinstance(decision, RemovedError) and not decisions._removed_before:
                 broken("removed members stay out", f"{node.node_id} was removed on request, and rejoins: {decision!r}")
 
-    def _inspected(self, process: Process, check: SetbackCheck, message: Message, result: str | None) -> None:
+    def _inspected(self, process: Process, check: RollbackCheck, message: Message, result: str | None) -> None:
         """A heartbeat cannot commit entries of earlier terms: on an old disk, they may have been replaced since."""
         raft = check._raft
         commits = type(message) is Heartbeat and message.term >= raft.term and message.commit > raft.log.committed

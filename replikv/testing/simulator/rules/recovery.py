@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from replikv.machine.envelope import unpack_commands
 from replikv.machine.replica import Replica
 from replikv.peer.bootstrap import seeding
-from replikv.peer.bootstrap.quorum_recovery import QuorumRecovery, Survivor
+from replikv.peer.bootstrap.quorum_recovery import QuorumRecovery, StrandedMember
 from replikv.peer.membership.admission import LEARNER, ORIGIN, RECOVERED, is_permanent_learner
 from replikv.peer.runtime import Runtime
 from replikv.peer.snapshots.continuous import ContinuousBackup
@@ -50,7 +50,7 @@ class RecoveryChecks(Checks):
             broken("recovery is the last resort", f"{process.name} counts {result:.1f} s of {true_s:.1f} s")
 
     def _recovers(
-        self, process: Process, _: object, runtime: Runtime, survivors: Sequence[Survivor], *__: object
+        self, process: Process, _: object, runtime: Runtime, survivors: Sequence[StrandedMember], *__: object
     ) -> None:
         names = {survivor.node_id for survivor in survivors if not survivor.rejoins} | {runtime.identity.node_id}
         hosts = [host for host in host_of(process).site.hosts if host.node_id in names]

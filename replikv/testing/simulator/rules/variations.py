@@ -10,12 +10,12 @@ import dataclasses
 from collections.abc import Collection, Sequence
 
 from replikv.peer.bootstrap import rejoining
-from replikv.peer.bootstrap.disk_rollback import SetbackCheck
+from replikv.peer.bootstrap.disk_rollback import RollbackCheck
 from replikv.peer.bootstrap.rejoining import Rejoin, Situation
-from replikv.peer.bootstrap.static import Founding
+from replikv.peer.bootstrap.static import StaticBootstrap
 from replikv.peer.membership import voters
 from replikv.peer.membership.admission import EMPTY
-from replikv.peer.membership.voters import Standing
+from replikv.peer.membership.voters import MemberState
 from replikv.peer.runtime import Runtime
 from replikv.raft.membership import ChangeKind
 from replikv.raft.messages import AppendEntries, AppendEntriesResponse, Heartbeat, RequestVote
@@ -43,9 +43,9 @@ class VariationChecks(Checks):
         self._check_fate(dataclasses.replace(situation, **{name: not getattr(situation, name) for name in flipped}))
         self._check_rollback(runtime)
         if runtime.driver.node.raft.role is Role.LEADER:
-            standings = [self._varied(standing) for standing in runtime.driver.voter_manager.standings()]
-            self._check_appointments(standings, runtime.settings.voters_max)
-            self._check_removals(standings)
+            states = [self._varied(state) for state in runtime.driver.voter_manager.member_states()]
+            self._check_appointments(states, runtime.settings.voters_max)
+            self._check_removals(states)
         elif len(runtime.admission.membership.voters) >= 3:
             self._check_first_votes(runtime)
 
@@ -67,7 +67,7 @@ class VariationChecks(Checks):
         elif it.unbound and may_join:
             removed = replaced = "rejoins"
         for word, fate in {Refused.REMOVED: removed, Refused.INCARNATION: replaced, Refused.CLUSTER: "stays"}.items():
-            decision = rejoining.judge_refusal(it, word, cause, recognized=recognized)
+            decision = rejoining.decide_on_refusal(it, word, cause, recognized=recognized)
             rejoins = isinstance(decision, Rejoin) and ("outdated" if decision.outdated else "rejoins")
             if (rejoins or ("stays" if decision is None else "stops")) != fate:
                 broken("members stay", f"{it}, refused as {word} ({cause}; {recognized=}), decides {decision!r}")
@@ -75,9 +75,9 @@ class VariationChecks(Checks):
             it.leaderless and not it.replaces if it.unused else recognized or (it.leaderless and not it.has_origin)
         )
         if (
-            rejoining.believes_caller(it, recognized=recognized) != follows
-            or bool(rejoining.judge_meeting(it, "")) != (it.founding and may_join)
-            or bool(rejoining.judge_other_cluster(it, "")) != (it.alone or it.leaderless)
+            rejoining.should_dial_back(it, recognized=recognized) != follows
+            or bool(rejoining.decide_on_existing_cluster(it, "")) != (it.bootstrapping and may_join)
+            or bool(rejoining.decide_on_other_cluster(it, "")) != (it.alone or it.leaderless)
         ):
             broken("one cluster", f"{it} is wrong about a peer of another cluster ({recognized=})")
 
@@ -85,7 +85,7 @@ class VariationChecks(Checks):
         """The peer would notice each sign of an entry that it has acknowledged and lost, and raise no false alarm."""
         raft = runtime.driver.node.raft
         last, last_term = raft.log.last_entry_id()
-        own, term, check = raft.id, raft.term, SetbackCheck(raft)
+        own, term, check = raft.id, raft.term, RollbackCheck(raft)
 
         def append(previous_term: int) -> AppendEntries:
             return AppendEntries(to=own, term=term, previous_index=last, previous_term=previous_term)
@@ -109,13 +109,13 @@ class VariationChecks(Checks):
         random, own, membership = self._random, runtime.identity.node_id, runtime.admission.membership
         if own not in membership.voters:
             return
-        founding, others = Founding(own, membership, 0.0, asks=True), sorted(membership.voters - {own})
+        bootstrap, others = StaticBootstrap(own, membership, 0.0, waits_for_all=True), sorted(membership.voters - {own})
         states = {name: random.choice(("empty", "empty", "unbound", "unbound", "bound", "silent")) for name in others}
         admitting = {name for name in others if states[name].endswith("bound") and random.random() < 0.7}
         for name, state in states.items():
             if state != "silent":
                 attributes, index = {EMPTY: "yes"} if state == "empty" else {}, int(state == "bound")
-                founding.note_hello(
+                bootstrap.record_hello(
                     Hello(cluster_id="", node_id=name, incarnation="", bound_index=index, attributes=attributes)
                 )
         empty, first = {name for name in others if states[name] == "empty"}, min(membership.voters)
@@ -123,39 +123,41 @@ class VariationChecks(Checks):
             to=own, sender=random.choice(others), term=random.choice((1, 2)), last_index=0, last_term=0
         )
         request.pre_vote, asked = random.random() < 0.7, random.random() < 0.5
-        founding.asked |= asked
+        bootstrap.join_checked |= asked
         invited = request.pre_vote and (request.sender, request.term) == (first, 1)
         vouched = any(states[name] == "bound" for name in admitting) or (admitting and empty | admitting == {*others})
-        if founding.accepts(request, admitting.__contains__) != bool(invited or vouched):
+        if bootstrap.accepts(request, admitting.__contains__) != bool(invited or vouched):
             broken("lost disks do not vote", f"{own} would be wrong about {request}: {states}, admitted by {admitting}")
-        if founding.possible != (asked and own == first and empty == {*others}):
+        if bootstrap.can_start != (asked and own == first and empty == {*others}):
             broken("agreed bootstrap", f"{own} would be wrong to start or to wait: {states}, {asked=}")
 
     # -- the leader. Times are in election timeouts --------------------------------------------------------------------
 
-    def _varied(self, standing: Standing) -> Standing:
+    def _varied(self, state: MemberState) -> MemberState:
         random = self._random
         silent_s, ephemeral = random.choice((0, 0, 0, 0, 0, 0, 2, 4, 50)), random.random() < 0.5
         return dataclasses.replace(
-            standing,
+            state,
             silent_s=silent_s,
-            willing=random.random() < 0.8,
+            promotable=random.random() < 0.8,
             caught_up=random.random() < 0.8,
             ephemeral=ephemeral,
             volatile=ephemeral,
             gone=silent_s > 3,
         )
 
-    def _check_appointments(self, standings: Sequence[Standing], most: int) -> None:
-        changes = voters.appoint(standings, voters_max=most, replace_after_s=30, alive_within_s=1, ephemeral_after_s=3)
+    def _check_appointments(self, states: Sequence[MemberState], most: int) -> None:
+        changes = voters.plan_role_changes(
+            states, voters_max=most, replace_after_s=30, alive_within_s=1, ephemeral_after_s=3
+        )
         promoted = {one.node_id for one in changes if one.kind is ChangeKind.ADD_VOTER}
         demoted = {one.node_id for one in changes} - promoted
-        before = {one.node_id for one in standings if one.voter}
-        alive = {one.node_id for one in standings if not one.silent_s}
-        able = {one.node_id for one in standings if one.willing and one.caught_up} & alive - before
-        silent = {one.node_id for one in standings if one.voter and one.silent_s > 3}
-        pods = {one.node_id for one in standings if one.ephemeral} & silent
-        lost = pods | {one.node_id for one in standings if one.voter and one.silent_s > 30}
+        before = {one.node_id for one in states if one.voter}
+        alive = {one.node_id for one in states if not one.silent_s}
+        able = {one.node_id for one in states if one.promotable and one.caught_up} & alive - before
+        silent = {one.node_id for one in states if one.voter and one.silent_s > 3}
+        pods = {one.node_id for one in states if one.ephemeral} & silent
+        lost = pods | {one.node_id for one in states if one.voter and one.silent_s > 30}
         after, stayed = before - demoted | promoted, silent - demoted
         if not _is_majority(alive, before):
             right = not changes
@@ -171,21 +173,21 @@ class VariationChecks(Checks):
                 and not (stayed & pods and len(after) > 3)
             )
         if not right:
-            broken("voters are chosen well", f"a leader would promote {promoted} and demote {demoted} of {standings}")
-        wanted = {one.node_id for one in standings if (self._random.random() < 0.75) == one.voter}
-        working = {one.node_id for one in standings if one.caught_up} & alive
+            broken("voters are chosen well", f"a leader would promote {promoted} and demote {demoted} of {states}")
+        wanted = {one.node_id for one in states if (self._random.random() < 0.75) == one.voter}
+        working = {one.node_id for one in states if one.caught_up} & alive
         safe = _is_majority(working, before) and _is_majority(working, wanted) and wanted - before <= working
-        if (voters.objection(standings, wanted, alive_within_s=1) is None) != safe:
-            broken("changes keep the quorum", f"a leader would be wrong about the voters {wanted} of {standings}")
+        if (voters.quorum_risk(states, wanted, alive_within_s=1) is None) != safe:
+            broken("changes keep the quorum", f"a leader would be wrong about the voters {wanted} of {states}")
 
-    def _check_removals(self, standings: Sequence[Standing]) -> None:
-        removed = {one.node_id for one in voters.dismiss(standings, alive_within_s=1)}
-        before = {one.node_id for one in standings if one.voter}
-        has_quorum = _is_majority({one.node_id for one in standings if not one.silent_s}, before)
-        gone = [one for one in standings if one.gone and has_quorum]
+    def _check_removals(self, states: Sequence[MemberState]) -> None:
+        removed = {one.node_id for one in voters.plan_removals(states, alive_within_s=1)}
+        before = {one.node_id for one in states if one.voter}
+        has_quorum = _is_majority({one.node_id for one in states if not one.silent_s}, before)
+        gone = [one for one in states if one.gone and has_quorum]
         due = {one.node_id for one in gone if not one.voter or one.volatile or len(before) > 3}
         if not due - before <= removed <= due or len(removed & before) != min(1, len(due & before)):
-            broken("removed for a reason", f"a leader would remove {removed} of {standings}")
+            broken("removed for a reason", f"a leader would remove {removed} of {states}")
 
 
 def _is_majority(some: Collection[str], among: set[str]) -> bool:

@@ -29,7 +29,7 @@ _VOTERS_MIN: Final = 3
 
 def _silent_s(leader: Node, node_id: str) -> float:
     driver = leader.driver
-    ticks = 0 if node_id == leader.node_id else driver.ticks - driver.voter_manager.heard.get(node_id, 0)
+    ticks = 0 if node_id == leader.node_id else driver.ticks - driver.voter_manager.last_contact.get(node_id, 0)
     return ticks * driver.settings.heartbeat_interval_s
 
 
@@ -69,7 +69,7 @@ class VoterChecks(Checks):
         self._commits[leader][1].append(leader.raft.log.committed)
         self._checked[leader] = leader.raft.pending_membership_index
         since, others = self._first_ticks[leader], leader.raft.membership.ids - {leader.node_id}
-        unheard = [node_id for node_id in others if manager.heard.get(node_id, 0) < since]
+        unheard = [node_id for node_id in others if manager.last_contact.get(node_id, 0) < since]
         if unheard and leader.driver.ticks - since < leader.driver.settings.election_ticks - 1 and manager.settled:
             broken("changes keep the quorum", f"the new leader of term {leader.raft.term} takes {unheard} for alive")
 
@@ -100,7 +100,7 @@ class VoterChecks(Checks):
             one for one in voters if _silent_s(leader, one) <= timeout_s + 1e-6 and progress[one].match >= stored
         }
         for node_id in sorted(voters) if working != voters else ():
-            if 2 * len(working - {node_id}) <= len(voters) - 1 and manager.objection(voters - {node_id}) is None:
+            if 2 * len(working - {node_id}) <= len(voters) - 1 and manager.quorum_risk(voters - {node_id}) is None:
                 broken(
                     "changes keep the quorum", f"{leader.node_id} would remove {node_id}; only {sorted(working)} work"
                 )
@@ -118,12 +118,12 @@ class VoterChecks(Checks):
             return
         for node_id in sorted(before.voters & alive) if len(before.voters) > 1 else ():
             after = apply_change(before, MembershipChange((MemberChange(ChangeKind.ADD_LEARNER, node_id),)), 0)
-            promoted = {one.node_id for one in manager.successors(after) if one.kind is ChangeKind.ADD_VOTER}
+            promoted = {one.node_id for one in manager.replacements(after) if one.kind is ChangeKind.ADD_VOTER}
             room = min(len(before.voters), settings.voters_max) - len(after.voters)
             if not promoted <= willing or not min(room, len(able)) <= len(promoted) <= max(0, room):
                 broken("voters are chosen well", f"{sorted(promoted)} of {sorted(able)} would succeed {node_id}")
             dead = {one for one in after.voters if _silent_s(leader, one) > settings.election_timeout_s + 1e-6}
-            demoted = {one.node_id for one in manager.dead_weight(after)}
+            demoted = {one.node_id for one in manager.silent_voter_demotions(after)}
             needed = self._options.pods and after.voters & alive and 2 * len(dead) >= len(after.voters)
             if demoted & alive or (demoted and not self._options.pods) or (needed and demoted < dead and led_long):
                 broken(
