@@ -25,7 +25,7 @@ from replikv.machine.cluster_settings import KNOWN_VERSION, Versions, encode_upg
 from replikv.machine.commands import encode_compact, encode_put
 from replikv.machine.envelope import CommandKind, Envelope, pack_commands
 from replikv.machine.keyspace import Keyspace
-from replikv.machine.keyvalue import KeyValue
+from replikv.machine.keyvalue import KeyValueMachine
 from replikv.machine.replica import Replica
 from replikv.machine.values import encode_value
 from replikv.version import COMPILED
@@ -171,7 +171,12 @@ PARTS: Final[Mapping[str, Sequence[Edit]]] = {
         Edit(
             Replica,
             "apply_some",
-            {"if upgraded:": "", "self.governance.chain = ": "", "if not self.position % ": "", "self._note()": ""},
+            {
+                "if upgraded:": "",
+                "self.cluster_settings.checksum = ": "",
+                "if not self.position % ": "",
+                "self._record_digest()": "",
+            },
         ),
     ],
     "sessions": [],  # commands without a session take another path
@@ -180,17 +185,17 @@ PARTS: Final[Mapping[str, Sequence[Edit]]] = {
             Keyspace,
             "put",
             {
-                "if not new & _MARKED:": "",
-                "self._mark(": "",
+                "if not new & _SKIP_MASK:": "",
+                "self._add_skip(": "",
                 "self.changed_bytes = ": "",
                 "self._log[revision] = ": "",
-                "if self._target - ": "",
+                "if self._trim_target - ": "",
                 "self.trim(": "",
             },
         )
     ],
     "limits": [
-        Edit(KeyValue, "execute", {"or keyspace.state_bytes + ": "", "or keyspace.key_count >= ": ""}),
+        Edit(KeyValueMachine, "execute", {"or keyspace.state_bytes + ": "", "or keyspace.key_count >= ": ""}),
         Edit(Keyspace, "put", {"self.state_bytes += ": ""}),
     ],
 }

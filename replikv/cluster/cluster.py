@@ -25,8 +25,7 @@ from replikv.errors import (
     with_cli_message,
 )
 from replikv.machine.base import StateMachine
-from replikv.machine.envelope import CommandKind
-from replikv.machine.envelope import Status as ResultStatus
+from replikv.machine.envelope import CommandKind, ResultStatus
 from replikv.peer.membership.admission import LEARNER
 from replikv.peer.monitoring.metrics import Metrics
 from replikv.peer.monitoring.status import Status
@@ -367,7 +366,7 @@ class Cluster(Runner):
                 f"the command has {len(command)} bytes, and Settings.command_bytes_max is"
                 f" {self._settings.command_bytes_max}: split the command, or raise the limit on every peer"
             )
-        if not peer.replica.governance.versions.machine:
+        if not peer.replica.cluster_settings.versions.machine:
             await peer.wait_machine()
         result = await peer.propose(CommandKind.CUSTOM, command)
         if result[0] != ResultStatus.OK:
@@ -382,7 +381,7 @@ class Cluster(Runner):
         """
         peer = self._open_peer()
         peer.check_open()
-        return peer.replica.governance.versions.machine
+        return peer.replica.cluster_settings.versions.machine
 
     async def outcome(self, token: tuple[int, int]) -> Outcome:
         """Settle whether a command was applied, after an OutcomeUnknownError: ``cluster.outcome(error.token)``.

@@ -10,13 +10,15 @@ from replikv import Entry
 from replikv.etcd.backend import Backend
 from replikv.etcd.keys import Keys, encode_key, encode_lease
 from replikv.etcd.rpc import RangeRequest, RangeResponse, SortOrder, SortTarget
-from replikv.machine.record import HEAD, Record
+from replikv.machine.record import RECORD_HEADER, Record
 from replikv.store.entry import entry_of
 
 __all__ = ["count_entries", "encode_records", "is_in_order", "pick_entries", "read_entries", "read_records"]
 
 _STRING_STARTS: Final = {
-    major << 5 | info: HEAD.size + 1 + (0 if info < 24 else 1 << info - 24) for major in (2, 3) for info in range(28)
+    major << 5 | info: RECORD_HEADER.size + 1 + (0 if info < 24 else 1 << info - 24)
+    for major in (2, 3)
+    for info in range(28)
 }
 """The first byte of bytes or text in CBOR (RFC 8949, 3.1) -> where the content begins in a record."""
 
@@ -66,11 +68,11 @@ def read_records(backend: Backend, keys: Keys, request: RangeRequest) -> Iterato
 def encode_records(backend: Backend, records: Iterable[tuple[str, Record]], *, keys_only: bool) -> bytes:
     """A part of a RangeResponse. It takes a third of the time of an Entry and a KeyValue for each key."""
     part: Any = RangeResponse()
-    add, values, scope, first = part.kvs.add, backend.values, len(backend.prefix), HEAD.size
+    add, values, scope, first = part.kvs.add, backend.values, len(backend.prefix), RECORD_HEADER.size
     for name, record in records:
         key, kv = name[scope:], add()
         kv.key = key.encode() if key.isascii() else encode_key(key)
-        kv.create_revision, kv.mod_revision, kv.version, lease, _ = HEAD.unpack_from(record)
+        kv.create_revision, kv.mod_revision, kv.version, lease, _ = RECORD_HEADER.unpack_from(record)
         if lease:
             kv.lease = encode_lease(lease)
         if not keys_only:

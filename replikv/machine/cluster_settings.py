@@ -21,11 +21,11 @@ from typing import Final, NamedTuple
 from replikv.errors import InternalError
 
 __all__ = [
+    "DEFAULT_VERSION",
     "KNOWN_VERSION",
-    "USUAL_VERSION",
     "ClusterOperation",
-    "Governance",
     "Limits",
+    "ReplicatedSettings",
     "Versions",
     "decode_set_limits",
     "decode_upgrade",
@@ -38,7 +38,7 @@ KNOWN_VERSION: Final = 3
 1: leases, transactions, limits, and all that is checked on them. 2: leases with chosen ids, and a result of its own for
 ranges with too many keys. 3: chosen ids from 2**63 on, which are negative for etcd's clients."""
 
-USUAL_VERSION: Final = 2
+DEFAULT_VERSION: Final = 2
 """The newest version that takes effect without a member asking for it. Few clusters need version 3, and peers that do
 not know it can still join all others."""
 
@@ -98,31 +98,31 @@ class Limits:
             raise InternalError(f"limits below 1: {self}")
 
 
-class Governance:
+class ReplicatedSettings:
     """The versions and limits of one replica, and the checksum over its results."""
 
     def __init__(
         self,
         versions: Versions = Versions(0, 0),  # noqa: B008  # immutable
         limits: Limits | None = None,
-        chain: int = 0,
+        checksum: int = 0,
     ) -> None:
         self.versions = versions
         self.limits = limits or Limits()
-        self.chain = chain
+        self.checksum = checksum
         """A checksum over the results of all commands behind the first UPGRADE: see digests.py."""
 
     def encode(self) -> bytes:
         """For a snapshot."""
-        return STATE.pack(_FORMAT, *self.versions, self.chain, *dataclasses.astuple(self.limits))
+        return STATE.pack(_FORMAT, *self.versions, self.checksum, *dataclasses.astuple(self.limits))
 
     @classmethod
-    def decode(cls, data: bytes) -> Governance:
+    def decode(cls, data: bytes) -> ReplicatedSettings:
         """The reverse of :meth:`encode`. Raises InternalError for bytes that this version does not write."""
         if len(data) != STATE.size or data[0] != _FORMAT:
             raise InternalError("versions and limits of a format that this replikv does not read: upgrade it")
-        _, commands, machine, chain, *limits = STATE.unpack(data)
-        return cls(Versions(commands, machine), Limits(*limits), chain)
+        _, commands, machine, checksum, *limits = STATE.unpack(data)
+        return cls(Versions(commands, machine), Limits(*limits), checksum)
 
 
 def encode_upgrade(versions: Versions) -> bytes:

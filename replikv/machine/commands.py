@@ -15,15 +15,15 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from replikv.errors import EncodingError, ValueTooLargeError
-from replikv.machine.envelope import Status
+from replikv.machine.envelope import ResultStatus
 
 __all__ = [
+    "CommandRejectedError",
     "DeletePrefixResult",
     "IncrementResult",
     "OldValueResult",
     "Operation",
     "OutcomeResult",
-    "RefusedError",
     "decode_compact_result",
     "decode_delete_prefix_result",
     "decode_grant_chosen_result",
@@ -171,8 +171,8 @@ def encode_compare_and_set(key: bytes, expected: bytes | None, value: bytes | No
     """COMPARE_AND_SET: set (or with None delete) a key if it has the expected value (None: if it is not there)."""
     flags = (EXPECTED_PRESENT if expected is not None else 0) | (VALUE_PRESENT if value is not None else 0)
     expected = expected or b""
-    head = COMPARE.pack(Operation.COMPARE_AND_SET, len(key), lease, len(expected), flags)
-    return b"".join((head, key, expected, value or b""))
+    header = COMPARE.pack(Operation.COMPARE_AND_SET, len(key), lease, len(expected), flags)
+    return b"".join((header, key, expected, value or b""))
 
 
 def encode_replace(key: bytes, value: bytes, revision: int, lease: int = 0) -> bytes:
@@ -283,7 +283,7 @@ def decode_increment_result(data: bytes) -> IncrementResult:
     return IncrementResult(decode_put_result(data[: NUMBER_RESULT.size]), data[NUMBER_RESULT.size :])
 
 
-class RefusedError(Exception):
+class CommandRejectedError(Exception):
     """The command cannot be applied; the state is as before.
 
     The text is part of the result, so it must be the same on every replica, and in every version of replikv that
@@ -291,8 +291,8 @@ class RefusedError(Exception):
     libraries.
     """
 
-    status: Final[Status]
+    status: Final[ResultStatus]
 
-    def __init__(self, reason: str, status: Status = Status.FAILED) -> None:
+    def __init__(self, reason: str, status: ResultStatus = ResultStatus.FAILED) -> None:
         super().__init__(reason)
         self.status = status

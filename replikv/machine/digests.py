@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-__all__ = ["DIGEST_BYTES", "FORMAT", "INTERVAL", "NOTES_MAX", "NO_DIGEST", "Notes", "StateDigest"]
+__all__ = ["DIGESTS_MAX", "DIGEST_BYTES", "FORMAT", "INTERVAL", "NO_DIGEST", "DigestHistory", "StateDigest"]
 
 FORMAT: Final = 1
 """The version of the computation of digests."""
@@ -23,7 +23,7 @@ FORMAT: Final = 1
 INTERVAL: Final = 64
 """Positions from one digest to the next. A digest takes 3 µs."""
 
-NOTES_MAX: Final = 1024
+DIGESTS_MAX: Final = 1024
 """Digests that are kept: 65,536 commands, a second of full load. They are sent to the other peers once per tick."""
 
 DIGEST_BYTES: Final = 16
@@ -48,30 +48,30 @@ class StateDigest(NamedTuple):
         return self.state.hex() + ("" if self.machine == NO_DIGEST else f"+{self.machine.hex()}")
 
 
-class Notes:
-    """The last ``NOTES_MAX`` digests of one replica, by position. Not replicated, and in no snapshot."""
+class DigestHistory:
+    """The last ``DIGESTS_MAX`` digests of one replica, by position. Not replicated, and in no snapshot."""
 
     def __init__(self) -> None:
-        self._notes: dict[int, StateDigest] = {}
+        self._digests: dict[int, StateDigest] = {}
         self.newest = 0
         """The highest position with a digest, 0 if there is none."""
 
     def __len__(self) -> int:
-        return len(self._notes)
+        return len(self._digests)
 
     def add(self, position: int, digest: StateDigest) -> None:
         """Record the digest at a position, which is higher than all before."""
-        notes = self._notes
-        notes[position] = digest
+        digests = self._digests
+        digests[position] = digest
         self.newest = position
-        if len(notes) > NOTES_MAX:
-            del notes[next(iter(notes))]
+        if len(digests) > DIGESTS_MAX:
+            del digests[next(iter(digests))]
 
     def get(self, position: int) -> StateDigest | None:
         """The digest at a position; None if this replica has not reached it, or no longer has the digest."""
-        return self._notes.get(position)
+        return self._digests.get(position)
 
     def clear(self) -> None:
         """Forget all digests: the state was replaced."""
-        self._notes.clear()
+        self._digests.clear()
         self.newest = 0

@@ -19,9 +19,9 @@ __all__ = [
     "VERSION",
     "CommandKind",
     "Envelope",
-    "Status",
+    "ResultStatus",
     "pack_commands",
-    "pack_head",
+    "pack_header",
     "unpack_commands",
 ]
 
@@ -51,7 +51,7 @@ class CommandKind(enum.IntEnum):
     """Changes the versions and limits of the whole cluster (``cluster_settings.py``)."""
 
 
-class Status(enum.IntEnum):
+class ResultStatus(enum.IntEnum):
     """The first byte of every result."""
 
     OK = 0
@@ -107,7 +107,7 @@ class Envelope(NamedTuple):
         return cls(kind, session, sequence, below, data[HEADER_BYTES:])
 
 
-def pack_head(payload_bytes: int, kind: int, session: int, sequence: int, acknowledged_below: int) -> bytes:
+def pack_header(payload_bytes: int, kind: int, session: int, sequence: int, acknowledged_below: int) -> bytes:
     """The bytes before the payload of a command in an entry: the head of the item, and the header of the envelope."""
     return _pack_item_and_header(
         _BYTE_STRING_32, HEADER_BYTES + payload_bytes, VERSION, kind, 0, session, sequence, acknowledged_below

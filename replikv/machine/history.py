@@ -14,12 +14,12 @@ from typing import Final
 
 from replikv.errors import InternalError
 from replikv.machine.chunks import pack_chunks
-from replikv.machine.keyspace import Keyspace, Pin, Write
+from replikv.machine.keyspace import Keyspace, KeyWrite, Pin
 from replikv.machine.record import pack_record, unpack_record
 
 __all__ = ["KeyspaceRestorer", "keyspace_chunks"]
 
-_HEAD: Final = struct.Struct(">BQQ")
+_HEADER: Final = struct.Struct(">BQQ")
 """Version, revision, floor: the first chunk."""
 _VERSION: Final = 1
 _RECORD: Final = struct.Struct(">BIIQQQQ")
@@ -39,7 +39,7 @@ def keyspace_chunks(keyspace: Keyspace) -> Iterator[bytes]:
 
 
 def _chunks(keyspace: Keyspace, pin: Pin, revision: int) -> Iterator[bytes]:
-    yield _HEAD.pack(_VERSION, revision, pin.revision)
+    yield _HEADER.pack(_VERSION, revision, pin.revision)
     yield from pack_chunks(_items(keyspace, pin, revision))
     pin.release()
 
@@ -73,14 +73,14 @@ class KeyspaceRestorer:
         """None before the first chunk."""
         self._revision = 0
         """What the keyspace will be at."""
-        self._writes: list[Write] = []
+        self._writes: list[KeyWrite] = []
         """The changes of a revision that was not read whole yet."""
 
     def feed(self, chunk: bytes) -> None:
         """Read one chunk. Raises InternalError for bytes that this version does not write."""
         try:
             if self._keyspace is None:
-                version, self._revision, floor = _HEAD.unpack(chunk)
+                version, self._revision, floor = _HEADER.unpack(chunk)
                 if version != _VERSION:
                     raise InternalError(f"a map of format {version} in the snapshot: upgrade this replikv")
                 self._keyspace = Keyspace(revision=floor, pinned_bytes_max=self._pinned_bytes_max)
@@ -102,12 +102,12 @@ class KeyspaceRestorer:
         return keyspace
 
     def _read(self, keyspace: Keyspace, chunk: bytes) -> None:
-        unpack, head_size, end = _RECORD.unpack_from, _RECORD.size, len(chunk)
+        unpack, header_size, end = _RECORD.unpack_from, _RECORD.size, len(chunk)
         floor = keyspace.floor
         position = 0
         while position < end:
             flags, key_size, value_size, create, mod, version, lease = unpack(chunk, position)
-            start = position + head_size
+            start = position + header_size
             middle = start + key_size
             position = middle + value_size
             if position > end:

@@ -19,7 +19,7 @@ from replikv.machine.keyspace import Keyspace
 from replikv.machine.record import unpack_record
 from replikv.machine.values import decode_value, encode_value
 
-__all__ = ["FORMAT", "Lines", "count_leased", "export_lines"]
+__all__ = ["FORMAT", "ExportReader", "count_leased", "export_lines"]
 
 FORMAT: Final = "replikv-export"
 VERSION: Final = 1
@@ -49,7 +49,7 @@ def export_lines(keyspace: Keyspace, about: dict[str, str]) -> Iterator[str]:
             yield _dumps(line | {"create_revision": created, "mod_revision": modified, "version": version})
 
 
-class Lines:
+class ExportReader:
     """Reads lines in the format of :func:`export_lines`. Errors name the line.
 
     The constructor raises EncodingError if the first line is no header.
@@ -59,17 +59,17 @@ class Lines:
         self._lines = self._decoded(iter(lines))
         self._key_bytes_max = key_bytes_max
         self._value_bytes_max = value_bytes_max
-        self._number = 0
+        self._line_number = 0
         self.leased = 0
         """Keys with a lease, which :meth:`items` leaves out. Earlier versions of replikv have exported them."""
         header = self._next()
         if header is None or header.get("format") != FORMAT:
-            least = json.dumps({"format": FORMAT, "format-version": VERSION})
-            raise self._wrong(f"no header: put this line before all others: {least}")
+            minimal_header = json.dumps({"format": FORMAT, "format-version": VERSION})
+            raise self._error(f"no header: put this line before all others: {minimal_header}")
         if header.get("format-version") != VERSION:
             found = header.get("format-version")
             advice = ": upgrade it" if type(found) is int and found > VERSION else ', as in "format-version": 1'
-            raise self._wrong(f"format version {found!r}; this replikv reads {VERSION}{advice}")
+            raise self._error(f"format version {found!r}; this replikv reads {VERSION}{advice}")
         self.revision = self._count(header, "revision") or 0
         """The revision of the exported map; 0 if the header has none."""
         self._keys = self._count(header, "keys")
@@ -79,24 +79,24 @@ class Lines:
         seen: set[str] = set()
         while (line := self._next()) is not None:
             if "key" not in line or "value" not in line:
-                raise self._wrong('it has no "key", or no "value"')
+                raise self._error('it has no "key", or no "value"')
             key = line["key"]
             try:
                 encode_key(key, self._key_bytes_max)
                 data = encode_value(from_json(line["value"]), self._value_bytes_max)
             except EncodingError as exc:
-                raise type(exc)(f"line {self._number}: {exc}") from exc
+                raise type(exc)(f"line {self._line_number}: {exc}") from exc
             except RecursionError as exc:
-                raise self._wrong("it is too deep") from exc
+                raise self._error("it is too deep") from exc
             if key in seen:
-                raise self._wrong(f"the key {key!r} occurs twice")
+                raise self._error(f"the key {key!r} occurs twice")
             seen.add(key)
             if line.get("lease"):
                 self.leased += 1
             else:
                 yield key, data
         if self._keys is not None and self._keys != len(seen):
-            raise self._wrong(
+            raise self._error(
                 f"the lines end here, with {len(seen)} keys, but the header has {self._keys}: lines are missing; if you"
                 ' have changed the lines on purpose, delete "keys" from the header'
             )
@@ -104,7 +104,7 @@ class Lines:
     def _next(self) -> dict[str, Any] | None:
         """The next line that is not empty; None at the end."""
         for line in self._lines:
-            self._number += 1
+            self._line_number += 1
             if line.strip():
                 return self._parsed(line)
         return None
@@ -127,37 +127,39 @@ class Lines:
                 yield from whole
             yield text
         except UnicodeDecodeError as exc:
-            self._number += 1
-            raise self._wrong(f"byte {exc.start + 1} is not {exc.encoding.upper()}: save the file as UTF-8") from exc
+            self._line_number += 1
+            raise self._error(f"byte {exc.start + 1} is not {exc.encoding.upper()}: save the file as UTF-8") from exc
 
     def _parsed(self, line: str) -> dict[str, Any]:
         try:
-            parsed = json.loads(line, parse_constant=_refuse, parse_float=_finite, object_pairs_hook=_distinct)
+            parsed = json.loads(line, parse_constant=_reject_constant, parse_float=_finite, object_pairs_hook=_distinct)
         except RecursionError as exc:
-            raise self._wrong("it is too deep") from exc
+            raise self._error("it is too deep") from exc
         except ValueError as exc:
-            parted = line.strip() in {"{", "["} or (isinstance(exc, json.JSONDecodeError) and exc.msg == "Extra data")
-            hint = "; each object is one line, ended by a line feed (jq -c writes them so)" if parted else ""
-            raise self._wrong(f"no JSON: {exc}{hint}") from exc
+            wrong_line_breaks = line.strip() in {"{", "["} or (
+                isinstance(exc, json.JSONDecodeError) and exc.msg == "Extra data"
+            )
+            hint = "; each object is one line, ended by a line feed (jq -c writes them so)" if wrong_line_breaks else ""
+            raise self._error(f"no JSON: {exc}{hint}") from exc
         if type(parsed) is not dict:
-            raise self._wrong("each line is a JSON object")
+            raise self._error("each line is a JSON object")
         return parsed
 
     def _count(self, header: dict[str, Any], name: str) -> int | None:
         count = header.get(name)
         if count is not None and (type(count) is not int or not 0 <= count < 2**63):
-            raise self._wrong(f'"{name}" must be a number, not {count!r:.100}')
+            raise self._error(f'"{name}" must be a number, not {count!r:.100}')
         return count
 
-    def _wrong(self, what: str) -> EncodingError:
-        return EncodingError(f"line {self._number}: {what}")
+    def _error(self, what: str) -> EncodingError:
+        return EncodingError(f"line {self._line_number}: {what}")
 
 
 def _dumps(line: dict[str, Any]) -> str:
     return json.dumps(line, ensure_ascii=False, allow_nan=False) + "\n"
 
 
-def _refuse(constant: str) -> NoReturn:
+def _reject_constant(constant: str) -> NoReturn:
     raise ValueError(f'{constant} is no JSON: write {{"$float": ...}}')
 
 

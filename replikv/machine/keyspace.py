@@ -28,10 +28,9 @@ from typing import Any, Final, Protocol, TypeAlias, cast
 from replikv.errors import CompactedError, FutureRevisionError, InternalError
 from replikv.machine.attachments import Attachments
 from replikv.machine.ranges import KeyRange
-from replikv.machine.recent import Cell
 from replikv.machine.record import (
-    HEAD,
     LIVE,
+    RECORD_HEADER,
     Record,
     checksum_of,
     digest_of,
@@ -41,14 +40,15 @@ from replikv.machine.record import (
     pack_record,
 )
 from replikv.machine.sorted_keys import SortedKeys
+from replikv.machine.value_cache import Cell
 
-__all__ = ["SCAN_KEYS_MAX", "SCAN_KEYS_MIN", "Change", "Changes", "Keyspace", "Pin", "Write"]
+__all__ = ["SCAN_KEYS_MAX", "SCAN_KEYS_MIN", "Change", "Changes", "KeyWrite", "Keyspace", "Pin"]
 
 Change: TypeAlias = tuple[str, Record, Record | None]
 """(key, record, the live record that it replaced)"""
 Changes: TypeAlias = tuple[Change, ...]
 """All changes of one revision, in the order in which the command made them; never two of one key."""
-Write: TypeAlias = tuple[str, bytes | None, int]
+KeyWrite: TypeAlias = tuple[str, bytes | None, int]
 """(key, value or None to delete, lease)"""
 _Pins: TypeAlias = dict[int, tuple[int, object]]
 """The number of a pin -> (the revision that it keeps, the weak reference that removes this entry)"""
@@ -71,9 +71,10 @@ and half the time of trimming a little with every put."""
 
 _SHARDS: Final = 256
 """Dicts that records are spread over. With a million keys each has 4,000 entries."""
-_SHARD: Final = sys.hash_info.width - 8
-"""``hash(key) >> _SHARD`` is the index of the shard, which may be negative. It takes the upper bits of the hash: dicts
-use the lower bits, and keys with equal lower bits would collide. No result depends on the shard of a key."""
+_SHARD_SHIFT: Final = sys.hash_info.width - 8
+"""``hash(key) >> _SHARD_SHIFT`` is the index of the shard, which may be negative. It takes the upper bits of the
+hash: dicts use the lower bits, and keys with equal lower bits would collide. No result depends on the shard of a
+key."""
 
 SCAN_KEYS_MIN: Final = 16
 SCAN_KEYS_MAX: Final = 256
@@ -81,23 +82,23 @@ SCAN_KEYS_MAX: Final = 256
 
 _DIGEST_MASK: Final = (1 << 64) - 1
 _crc32: Final = zlib.crc32
-_pack_head: Final = HEAD.pack
-_unpack_head: Final = HEAD.unpack_from
-_HEAD_BYTES: Final = HEAD.size
+_pack_header: Final = RECORD_HEADER.pack
+_unpack_header: Final = RECORD_HEADER.unpack_from
+_HEADER_BYTES: Final = RECORD_HEADER.size
 
-_MARKED: Final = 15
+_SKIP_MASK: Final = 15
 """A put is marked if these bits of its checksum are 0: one put in 16. Deletes are always marked."""
-_pack_mark: Final = struct.Struct("=Q").pack
-_unpack_mark: Final = struct.Struct("=Q").unpack_from
-_MARK_BYTES: Final = 8
-_CHANGE_BYTES: Final = CHANGE_BYTES - HEAD.size
+_pack_skip: Final = struct.Struct("=Q").pack
+_unpack_skip: Final = struct.Struct("=Q").unpack_from
+_SKIP_BYTES: Final = 8
+_CHANGE_BYTES: Final = CHANGE_BYTES - RECORD_HEADER.size
 
 _pin_numbers: Final = itertools.count()
 
 
-def _mark_at(marks: bytearray, number: int) -> int:
+def _skip_at(skips: bytearray, number: int) -> int:
     """Reads a copy: a bytearray cannot be resized while a function reads from it."""
-    revision: int = _unpack_mark(marks[number * _MARK_BYTES : (number + 1) * _MARK_BYTES])[0]
+    revision: int = _unpack_skip(skips[number * _SKIP_BYTES : (number + 1) * _SKIP_BYTES])[0]
     return revision
 
 
@@ -114,10 +115,10 @@ def _live(record: Record | None) -> Record | None:
 class Keyspace:
     """The map, its history from ``floor`` on, and the log of its changes. Never blocks.
 
-    One thread changes it. Other threads may read and pin meanwhile if they compare ``turn`` before and after: what they
-    read is of one state if ``turn`` was even and is unchanged. Otherwise the read may have returned or raised anything,
-    and must be repeated. Readers change only the pins, one entry of a dict each. This depends on the interpreter's
-    lock, under which a change of a dict or a list is atomic.
+    One thread changes it. Other threads may read and pin meanwhile if they compare ``sequence`` before and after:
+    what they read is of one state if ``sequence`` was even and is unchanged. Otherwise the read may have returned or
+    raised anything, and must be repeated. Readers change only the pins, one entry of a dict each. This depends on the
+    interpreter's lock, under which a change of a dict or a list is atomic.
 
     Few other steps are. Python 3.11 may collect garbage whenever it makes a tuple, list or dict, also inside a function
     in C. Finalizers run then, and so do other threads. So ``list(a_dict)`` is one step, but ``list(a_dict.items())``,
@@ -132,7 +133,7 @@ class Keyspace:
     """
 
     def __init__(self, *, revision: int = 0, pinned_bytes_max: int = 64 * 1024 * 1024) -> None:
-        self.turn = 0
+        self.sequence = 0
         """Grows at the beginning and at the end of every change: it is odd during one."""
         self.revision = revision
         """The newest revision."""
@@ -143,10 +144,10 @@ class Keyspace:
         self.pinned_bytes_max = pinned_bytes_max
         self._records: list[dict[str, Record]] = [{} for _ in range(_SHARDS)]
         """The newest record of each key. Tombstones are kept while their revision is above the physical floor."""
-        self.recent: dict[str, Cell] = {}
-        """Decoded values for readers: see ``recent.py``. Every change of a key removes its cell. The keyspace that
+        self.value_cache: dict[str, Cell] = {}
+        """Decoded values for readers: see ``value_cache.py``. Every change of a key removes its cell. The keyspace that
         replaces this one has the same dict."""
-        self._marks: dict[str, bytearray] = {}
+        self._skip_index: dict[str, bytearray] = {}
         """The revisions of a key's marked changes above the physical floor, ascending, eight bytes each. The past of a
         key is a chain: each change has the record that it replaced. A read of the far past begins at a mark, so that it
         passes about 16 changes of the key, not thousands. To mark every change would cost a tenth of each put. A
@@ -179,8 +180,8 @@ class Keyspace:
         self._breakable_pins: _Pins = {}
         self._shards_freed = 0
         """How many shards :meth:`free` has freed."""
-        self._target = revision
-        """The physical floor rises up to this: min(floor, the oldest pin), as of the last :meth:`_retarget`."""
+        self._trim_target = revision
+        """The physical floor rises up to this: min(floor, the oldest pin), as of the last :meth:`_update_target`."""
 
     # -- the present ---------------------------------------------------------------------------------------------------
 
@@ -189,18 +190,18 @@ class Keyspace:
         return self.key_count
 
     def __contains__(self, key: object) -> bool:
-        record = self._records[hash(key) >> _SHARD].get(key)  # type: ignore[call-overload]  # no str is no key
+        record = self._records[hash(key) >> _SHARD_SHIFT].get(key)  # type: ignore[call-overload]  # no str is no key
         return record is not None and record[LIVE] == 1
 
     def get(self, key: str) -> Record | None:
         """The record of a key, None if there is none. O(1)."""
-        record = self._records[hash(key) >> _SHARD].get(key)
+        record = self._records[hash(key) >> _SHARD_SHIFT].get(key)
         return None if record is None or not record[LIVE] else record
 
     def get_value(self, key: str) -> bytes | None:
         """The encoded value of a key, None if there is none. O(1)."""
-        record = self._records[hash(key) >> _SHARD].get(key)
-        return record[_HEAD_BYTES:] if record is not None and record[LIVE] else None
+        record = self._records[hash(key) >> _SHARD_SHIFT].get(key)
+        return record[_HEADER_BYTES:] if record is not None and record[LIVE] else None
 
     @property
     def digest_sum(self) -> int:
@@ -226,14 +227,14 @@ class Keyspace:
         """The keys of the range, in order, while nothing is changed. O(log n) to begin, O(1) per key."""
         return keys.iterate(self._live)
 
-    def growth(self, writes: Iterable[Write]) -> tuple[int, int]:
+    def growth(self, writes: Iterable[KeyWrite]) -> tuple[int, int]:
         """The changes of the number of keys, and of ``state_bytes``, that these writes would make. O(writes)."""
         keys = size = 0
         for key, value, _ in writes:
             previous = self.get(key)
             if previous is not None:
                 keys -= 1
-                size -= KEY_BYTES + len(key) + len(previous) - _HEAD_BYTES
+                size -= KEY_BYTES + len(key) + len(previous) - _HEADER_BYTES
             if value is not None:
                 keys += 1
                 size += KEY_BYTES + len(key) + len(value)
@@ -253,15 +254,15 @@ class Keyspace:
 
     def version_at(self, key: str, revision: int) -> Record | None:
         """As :meth:`get_at`, for a caller that has a pin: down to the physical floor, without a check."""
-        record = self._records[hash(key) >> _SHARD].get(key)
+        record = self._records[hash(key) >> _SHARD_SHIFT].get(key)
         if record is None:
             return None
         changed = mod_revision_of(record)
-        if changed > revision and (marks := self._marks.get(key)) is not None:
-            numbers = range(len(marks) // _MARK_BYTES)
-            first = bisect.bisect_right(numbers, revision, key=lambda at: _mark_at(marks, at))
+        if changed > revision and (skips := self._skip_index.get(key)) is not None:
+            numbers = range(len(skips) // _SKIP_BYTES)
+            first = bisect.bisect_right(numbers, revision, key=lambda at: _skip_at(skips, at))
             if first < len(numbers):
-                changed = _mark_at(marks, first)
+                changed = _skip_at(skips, first)
         while changed > revision:
             record = self._replaced_by(changed, key)
             if record is None:
@@ -272,8 +273,8 @@ class Keyspace:
     def _replaced_by(self, revision: int, key: str) -> Record | None:
         """The record, perhaps a tombstone, that the change of a key at this revision replaced."""
         entry = self._log[revision]
-        place = 1 if len(entry) == 4 else 1 + 3 * entry[1::3].index(key)
-        return cast("Record | None", entry[place + 2])
+        offset = 1 if len(entry) == 4 else 1 + 3 * entry[1::3].index(key)
+        return cast("Record | None", entry[offset + 2])
 
     def search(self, keys: KeyRange, revision: int) -> list[tuple[str, Record]]:
         """The keys of the range with their records, in order, as :meth:`version_at` finds them. O(n).
@@ -286,7 +287,7 @@ class Keyspace:
     def versions(self, key: str, limit: int) -> list[Record]:
         """The newest records of a key that are in memory, tombstones included, the newest first. O(limit)."""
         found: list[Record] = []
-        record = self._records[hash(key) >> _SHARD].get(key)
+        record = self._records[hash(key) >> _SHARD_SHIFT].get(key)
         while record is not None and len(found) < limit:
             found.append(record)
             revision = mod_revision_of(record)
@@ -350,7 +351,7 @@ class Keyspace:
         names, more = self._select(keys, revision, after, reverse, block)
         if revision == self.revision:  # all of them are live, and their newest records count
             shards = self._records
-            found = [(name, shards[hash(name) >> _SHARD][name]) for name in names]
+            found = [(name, shards[hash(name) >> _SHARD_SHIFT][name]) for name in names]
         else:
             found = [(name, record) for name in names if (record := self.version_at(name, revision)) is not None]
         return found, names[-1] if more else None
@@ -421,7 +422,7 @@ class Keyspace:
         # was deleted since the revision.
         records = self._records
         return not any(
-            mod_revision_of(records[hash(key) >> _SHARD][key]) > revision
+            mod_revision_of(records[hash(key) >> _SHARD_SHIFT][key]) > revision
             for names in (self._live, self._dead)
             for key in keys.select(names, len(names))
         )
@@ -433,51 +434,51 @@ class Keyspace:
 
         ``name`` is the key in UTF-8, if the caller has it.
         """
-        records = self._records[hash(key) >> _SHARD]
+        records = self._records[hash(key) >> _SHARD_SHIFT]
         previous = records.get(key)
         if previous is None or not previous[LIVE]:
             return self.commit(((key, value, lease),))
-        self.turn += 1
+        self.sequence += 1
         revision = self.revision + 1
-        created, _, version, attached, _ = _unpack_head(previous)
-        record: Record = _pack_head(created, revision, version + 1, lease, 1) + value  # type: ignore[assignment]  # a call
+        created, _, version, attached, _ = _unpack_header(previous)
+        record: Record = _pack_header(created, revision, version + 1, lease, 1) + value  # type: ignore[assignment]  # a call
         before = len(previous)
         self.changed_bytes = changed = self.changed_bytes + _CHANGE_BYTES + len(key) + before
         self._log[revision] = (changed, key, record, previous)
         records[key] = record
-        if key in self.recent:
-            self.recent.pop(key, None)  # another thread may have removed it
+        if key in self.value_cache:
+            self.value_cache.pop(key, None)  # another thread may have removed it
         self.state_bytes += len(record) - before
         seed = _crc32(name or key.encode())
         new, old = _crc32(record, seed), _crc32(previous, seed)
         self._digest += (new + old) * (new - old)  # the difference of their digest_of
         if attached != lease:
             self.attachments.move(key, attached, lease)
-        if not new & _MARKED:
-            self._mark(key, revision)
+        if not new & _SKIP_MASK:
+            self._add_skip(key, revision)
         self.revision = revision
-        self.turn += 1
-        if self._target - self.physical_floor >= _TRIM_REVISIONS:
+        self.sequence += 1
+        if self._trim_target - self.physical_floor >= _TRIM_REVISIONS:
             self.trim(2 * _TRIM_REVISIONS)
         return revision
 
-    def commit(self, writes: Iterable[Write]) -> int:
+    def commit(self, writes: Iterable[KeyWrite]) -> int:
         """Make all writes at the next revision, and return it. Keys must be distinct.
 
         Deletes of what is not there are left out; when nothing is left, no revision is taken.
         """
-        self.turn += 1
+        self.sequence += 1
         revision = self.revision + 1
         changes: list[Any] = [0]
         self._log[revision] = changes
         for key, value, lease in writes:
-            records = self._records[hash(key) >> _SHARD]
+            records = self._records[hash(key) >> _SHARD_SHIFT]
             replaced = records.get(key)
             previous = _live(replaced)
             if value is not None:
                 if previous is not None:
-                    created, _, version, attached, _ = _unpack_head(previous)
-                    self.state_bytes += len(value) + _HEAD_BYTES - len(previous)
+                    created, _, version, attached, _ = _unpack_header(previous)
+                    self.state_bytes += len(value) + _HEADER_BYTES - len(previous)
                     if attached != lease:
                         self.attachments.move(key, attached, lease)
                     record = pack_record(value, created, revision, version + 1, lease)
@@ -494,7 +495,7 @@ class Keyspace:
                 continue
             else:
                 record = pack_record(None, 0, revision, 0, lease)
-                self.state_bytes -= KEY_BYTES + len(key) + len(previous) - _HEAD_BYTES
+                self.state_bytes -= KEY_BYTES + len(key) + len(previous) - _HEADER_BYTES
                 if attached := lease_of(previous):
                     self.attachments.move(key, attached, 0)
                 self._live.remove(key)
@@ -502,43 +503,45 @@ class Keyspace:
                 self._dead.add(key)
             changes += (key, record, replaced)
             records[key] = record
-            self.recent.pop(key, None)
+            self.value_cache.pop(key, None)
             checksum = checksum_of(key, record) if value is not None else 0
             self._digest += checksum * checksum
-            if not checksum & _MARKED:
-                self._mark(key, revision)
+            if not checksum & _SKIP_MASK:
+                self._add_skip(key, revision)
             if previous is not None:
                 self._digest -= digest_of(key, previous)
-            self.changed_bytes += CHANGE_BYTES + len(key) + (len(previous) - _HEAD_BYTES if previous is not None else 0)
+            self.changed_bytes += (
+                CHANGE_BYTES + len(key) + (len(previous) - _HEADER_BYTES if previous is not None else 0)
+            )
         if len(changes) == 1:
             del self._log[revision]
-            self.turn += 1
+            self.sequence += 1
             return self.revision
         changes[0] = self.changed_bytes
         self._log[revision] = tuple(changes)
         self.revision = revision
-        self.turn += 1
-        if self.physical_floor < self._target:
+        self.sequence += 1
+        if self.physical_floor < self._trim_target:
             self.trim(2 * len(changes) // 3 + _TRIM_CHANGES)
         return revision
 
-    def _mark(self, key: str, revision: int) -> None:
-        marks = self._marks.get(key)
-        if marks is None:
-            self._marks[key] = bytearray(_pack_mark(revision))
+    def _add_skip(self, key: str, revision: int) -> None:
+        skips = self._skip_index.get(key)
+        if skips is None:
+            self._skip_index[key] = bytearray(_pack_skip(revision))
         else:
-            marks += _pack_mark(revision)
+            skips += _pack_skip(revision)
 
     def load(self, key: str, record: Record) -> None:
         """Add a record as of ``revision`` while a keyspace is built from a snapshot: no change, no history."""
-        records = self._records[hash(key) >> _SHARD]
+        records = self._records[hash(key) >> _SHARD_SHIFT]
         if key in records or not is_live(record) or mod_revision_of(record) > self.revision or self._log:
             raise InternalError(f"the snapshot has a record of {key!r} that cannot stand at revision {self.revision}")
         records[key] = record
         self._live.add(key)
         self.key_count += 1
         self._digest += digest_of(key, record)
-        self.state_bytes += KEY_BYTES + len(key) + len(record) - _HEAD_BYTES
+        self.state_bytes += KEY_BYTES + len(key) + len(record) - _HEADER_BYTES
         if lease := lease_of(record):
             self.attachments.move(key, 0, lease)
 
@@ -570,12 +573,12 @@ class Keyspace:
         """Raise the logical floor to a revision (at most the newest), and return the floor. Never lowers it."""
         revision = min(revision, self.revision)
         if revision > self.floor:
-            self.turn += 1
+            self.sequence += 1
             self._floor_bytes = self._bytes_at(revision)
             self.floor = revision
             self._break_pins()
-            self._retarget()
-            self.turn += 1
+            self._update_target()
+            self.sequence += 1
             self.trim(_TRIM_CHANGES)
         return self.floor
 
@@ -590,16 +593,16 @@ class Keyspace:
             raise InternalError("revisions cannot be skipped while a part of the map is pinned")
         self.compact(self.revision)
         self.trim(sys.maxsize)
-        self.turn += 1
+        self.sequence += 1
         self.revision += revisions
-        self.floor = self.physical_floor = self._target = self.revision
-        self.turn += 1
+        self.floor = self.physical_floor = self._trim_target = self.revision
+        self.sequence += 1
         return self.revision
 
     def pin(self, revision: int | None = None, *, breakable: bool = False) -> Pin:
         """Keep a revision (the newest by default) readable until the pin is released. Raises as :meth:`get_at` does.
 
-        In another thread, the pin is valid only if ``turn`` is even, and the same afterwards.
+        In another thread, the pin is valid only if ``sequence`` is even, and the same afterwards.
         """
         if revision is None:
             revision = self.revision
@@ -612,33 +615,33 @@ class Keyspace:
 
         Every command frees some. Call it when the peer is idle, too.
         """
-        log, marks, revision = self._log, self._marks, self.physical_floor
-        if self._target < self.floor and self._target <= revision + changes_max:
-            self._retarget()  # the pin that would stop this call may be released by now
-        if revision >= self._target:
+        log, skips, revision = self._log, self._skip_index, self.physical_floor
+        if self._trim_target < self.floor and self._trim_target <= revision + changes_max:
+            self._update_target()  # the pin that would stop this call may be released by now
+        if revision >= self._trim_target:
             return False
-        self.turn += 1
-        while changes_max > 0 and revision < self._target:
+        self.sequence += 1
+        while changes_max > 0 and revision < self._trim_target:
             revision += 1
             entry = log.pop(revision)
             changes_max -= len(entry) // 3
             for index in range(1, len(entry), 3):
                 key, record = entry[index], entry[index + 1]
-                own = marks.get(key)
-                if own is not None and _unpack_mark(own)[0] == revision:
-                    if len(own) == _MARK_BYTES:
-                        del marks[key]
+                key_skips = skips.get(key)
+                if key_skips is not None and _unpack_skip(key_skips)[0] == revision:
+                    if len(key_skips) == _SKIP_BYTES:
+                        del skips[key]
                     else:
-                        del own[:_MARK_BYTES]
+                        del key_skips[:_SKIP_BYTES]
                 if not record[LIVE]:
-                    records = self._records[hash(key) >> _SHARD]
+                    records = self._records[hash(key) >> _SHARD_SHIFT]
                     if records.get(key) is record:
                         del records[key]
                         self._dead.remove(key)
             self._trimmed_bytes = entry[0]
         self.physical_floor = revision
-        self.turn += 1
-        return revision < self._target
+        self.sequence += 1
+        return revision < self._trim_target
 
     def free(self, changes_max: int) -> bool:
         """Free a part of a replaced keyspace. Takes about a millisecond. Returns whether there is more to free.
@@ -651,7 +654,7 @@ class Keyspace:
         self.compact(self.revision)
         if self.trim(changes_max):
             return True
-        self.turn += 1
+        self.sequence += 1
         self.key_count = 0
         more = self._shards_freed < _SHARDS
         if more:
@@ -659,15 +662,15 @@ class Keyspace:
             self._shards_freed += 1
         else:
             more = self._live.free()
-        self.turn += 1
+        self.sequence += 1
         return more
 
     def _bytes_at(self, revision: int) -> int:
         return self._log[revision][0] if revision > self.physical_floor else self._trimmed_bytes
 
-    def _retarget(self) -> None:
+    def _update_target(self) -> None:
         pins = _pinned(self._firm_pins) + _pinned(self._breakable_pins)
-        self._target = min([self.floor] + [revision for _, revision in pins])
+        self._trim_target = min([self.floor] + [revision for _, revision in pins])
 
     def _break_pins(self) -> None:
         """Break the pins that keep more than ``pinned_bytes_max`` below the logical floor."""
@@ -692,7 +695,7 @@ class Keyspace:
         )
 
 
-class Pinned(Protocol):
+class _PinOwner(Protocol):
     """The part of the keyspace that a pin uses."""
 
     physical_floor: int
@@ -707,16 +710,16 @@ class Pin:
     program that scans the map would sometimes ignore Ctrl-C.
     """
 
-    __slots__ = ("_keyspace", "_life", "_number", "_pins", "revision")
+    __slots__ = ("_keyspace", "_number", "_pins", "_sentinel", "revision")
 
-    def __init__(self, keyspace: Pinned, revision: int, pins: _Pins) -> None:
+    def __init__(self, keyspace: _PinOwner, revision: int, pins: _Pins) -> None:
         self._keyspace = keyspace
         self._pins = pins
         self._number = number = next(_pin_numbers)
         self.revision = revision
         # Lives as long as this object, to which there can be no weak reference if it is compiled.
-        self._life: set[None] = set()
-        pins[number] = (revision, weakref.ref(self._life, partial(pins.pop, number)))
+        self._sentinel: set[None] = set()
+        pins[number] = (revision, weakref.ref(self._sentinel, partial(pins.pop, number)))
 
     @property
     def broken(self) -> bool:

@@ -22,7 +22,7 @@ from typing import Final
 from replikv.errors import EncodingError
 from replikv.machine import commands
 from replikv.machine.base import StateMachine
-from replikv.machine.cluster_settings import Governance
+from replikv.machine.cluster_settings import ReplicatedSettings
 from replikv.machine.commands import (
     COMPACT,
     COMPARE,
@@ -33,22 +33,22 @@ from replikv.machine.commands import (
     REPLACE,
     REVOKE,
     UPDATE,
+    CommandRejectedError,
     Operation,
-    RefusedError,
 )
-from replikv.machine.envelope import Status
+from replikv.machine.envelope import ResultStatus
 from replikv.machine.history import KeyspaceRestorer, keyspace_chunks
-from replikv.machine.keyspace import KEY_BYTES, Keyspace, Write
+from replikv.machine.keyspace import KEY_BYTES, Keyspace, KeyWrite
 from replikv.machine.leases import ID_MAX, NUMBERS, Leases
 from replikv.machine.ranges import KeyRange
 from replikv.machine.record import lease_of, mod_revision_of, value_of
-from replikv.machine.txn import Transacting, decode_transact
+from replikv.machine.txn import TxnExecutor, decode_transact
 from replikv.machine.values import decode_value, encode_value, equal_values
 
-__all__ = ["KeyValue"]
+__all__ = ["KeyValueMachine"]
 
-_OK: Final = bytes([Status.OK])
-_FAILED: Final = bytes([Status.FAILED])
+_OK: Final = bytes([ResultStatus.OK])
+_FAILED: Final = bytes([ResultStatus.FAILED])
 _PUT: Final = int(Operation.PUT)  # an IntEnum member costs an attribute look-up per command
 _KEYED_BYTES: Final = KEYED.size
 _unpack_keyed: Final = KEYED.unpack_from
@@ -58,13 +58,13 @@ _pack_prefix: Final = struct.Struct(">BQIB").pack
 _INTEGER_BYTES_MAX: Final = 1 << 30  # INCREMENT: what was proposed and what was stored were both bounded before
 
 
-class KeyValue(StateMachine):
+class KeyValueMachine(StateMachine):
     """The replicated map. Any task may read ``keyspace``. Only commands change it, and a restore replaces it."""
 
-    def __init__(self, governance: Governance | None = None) -> None:
+    def __init__(self, cluster_settings: ReplicatedSettings | None = None) -> None:
         self.keyspace = Keyspace()
         self.leases = Leases()
-        self.governance = governance or Governance()
+        self.cluster_settings = cluster_settings or ReplicatedSettings()
         """Shared with the replica, which changes it."""
         self._operations: Final[dict[int, Callable[[bytes, int], bytes]]] = {
             Operation.DELETE: self._delete,
@@ -89,7 +89,7 @@ class KeyValue(StateMachine):
     def apply(self, position: int, command: bytes) -> bytes:  # noqa: ARG002  # the map has no use for positions
         """Apply one payload; the result without its status. Raises EncodingError for what is FAILED."""
         result = self.execute(command, 0)
-        if result[0] != Status.OK:  # also NO_LEASE and OVER_LIMIT: a StateMachine has no other statuses
+        if result[0] != ResultStatus.OK:  # also NO_LEASE and OVER_LIMIT: a StateMachine has no other statuses
             raise EncodingError(result[1:].decode())
         return result[1:]
 
@@ -102,8 +102,8 @@ class KeyValue(StateMachine):
                 end = offset + _KEYED_BYTES + key_size
                 value = data[end:]
                 if not value:
-                    raise RefusedError("the command ends before its value")
-                keyspace, limits = self.keyspace, self.governance.limits
+                    raise CommandRejectedError("the command ends before its value")
+                keyspace, limits = self.keyspace, self.cluster_settings.limits
                 name = data[offset + _KEYED_BYTES : end]
                 key = name.decode()
                 if (
@@ -114,7 +114,7 @@ class KeyValue(StateMachine):
                     return _pack_number(0, self._commit(((key, value, lease),)))
                 return _pack_number(0, keyspace.put(key, value, 0, name))
             return self._find(operation)(data, offset)
-        except RefusedError as exc:
+        except CommandRejectedError as exc:
             return bytes([exc.status]) + str(exc).encode()
         except EncodingError:  # its text may quote cbor2, whose messages differ from version to version
             return _FAILED + b"a value is not one that replikv has encoded"
@@ -128,39 +128,39 @@ class KeyValue(StateMachine):
         if apply is not None:
             return apply
         version, apply = self._later_operations.get(operation, (0, None))
-        if apply is None or self.governance.versions.commands < version:
-            raise RefusedError(f"no operation of the map has the number {operation}: upgrade this cluster")
+        if apply is None or self.cluster_settings.versions.commands < version:
+            raise CommandRejectedError(f"no operation of the map has the number {operation}: upgrade this cluster")
         return apply
 
-    def _commit(self, writes: Collection[Write]) -> int:
+    def _commit(self, writes: Collection[KeyWrite]) -> int:
         """Make all writes at the next revision, or none of them, and return the newest revision. Keys must be distinct.
 
         Raises RefusedError: NO_LEASE, OVER_LIMIT.
         """
         for _, value, lease in writes:
             if lease and value is not None and not self.leases.alive(lease):
-                raise RefusedError(no_lease(lease), Status.NO_LEASE)
-        self._check_room(writes)
+                raise CommandRejectedError(no_lease(lease), ResultStatus.NO_LEASE)
+        self._check_limits(writes)
         return self.keyspace.commit(writes)
 
-    def _check_room(self, writes: Collection[Write]) -> None:
+    def _check_limits(self, writes: Collection[KeyWrite]) -> None:
         """Raise RefusedError for writes that make the state grow over a limit. Writes that shrink it always pass."""
-        keyspace, limits = self.keyspace, self.governance.limits
-        most = sum(KEY_BYTES + len(key) + len(value) for key, value, _ in writes if value is not None)
-        if keyspace.state_bytes + most <= limits.state_bytes and len(keyspace) + len(writes) <= limits.keys:
+        keyspace, limits = self.keyspace, self.cluster_settings.limits
+        growth_max = sum(KEY_BYTES + len(key) + len(value) for key, value, _ in writes if value is not None)
+        if keyspace.state_bytes + growth_max <= limits.state_bytes and len(keyspace) + len(writes) <= limits.keys:
             return
         keys, size = keyspace.growth(writes)
         if keys > 0 and len(keyspace) + keys > limits.keys:
-            raise RefusedError(
+            raise CommandRejectedError(
                 f"the map has {len(keyspace)} keys, and no room for {keys} more with at most {limits.keys}"
                 " (keys_max): delete some, or raise it",
-                Status.OVER_LIMIT,
+                ResultStatus.OVER_LIMIT,
             )
         if size > 0 and keyspace.state_bytes + size > limits.state_bytes:
-            raise RefusedError(
+            raise CommandRejectedError(
                 f"the map takes {keyspace.state_bytes} bytes, and has no room for {size} more with at most"
                 f" {limits.state_bytes} (state_bytes_max): delete some, or raise it",
-                Status.OVER_LIMIT,
+                ResultStatus.OVER_LIMIT,
             )
 
     # -- operations: each reads all of its payload first ---------------------------------------------------------------
@@ -172,13 +172,13 @@ class KeyValue(StateMachine):
 
     def _update(self, data: bytes, offset: int) -> bytes:
         _, count, lease = UPDATE.unpack_from(data, offset)
-        limit = self.governance.limits.operations
-        if count > limit and self.governance.versions.commands >= 1:
-            raise RefusedError(
-                f"more than {limit} changes in one command (operations_per_command_max)", Status.OVER_LIMIT
+        limit = self.cluster_settings.limits.operations
+        if count > limit and self.cluster_settings.versions.commands >= 1:
+            raise CommandRejectedError(
+                f"more than {limit} changes in one command (operations_per_command_max)", ResultStatus.OVER_LIMIT
             )
         position = offset + UPDATE.size
-        writes: dict[str, Write] = {}
+        writes: dict[str, KeyWrite] = {}
         for _ in range(count):
             key_size, value_size = ITEM.unpack_from(data, position)
             start = position + ITEM.size
@@ -186,16 +186,16 @@ class KeyValue(StateMachine):
             position = end + value_size
             key = data[start:end].decode()
             if key in writes or not value_size:
-                raise RefusedError("the update has a key twice, or one without a value")
+                raise CommandRejectedError("the update has a key twice, or one without a value")
             writes[key] = (key, data[end:position], lease)
         if position != len(data):
-            raise RefusedError("the update is not as long as its items say")
+            raise CommandRejectedError("the update is not as long as its items say")
         return _pack_number(0, self._commit(writes.values()))
 
     def _delete_prefix(self, data: bytes, offset: int) -> bytes:
         prefix, limit, _ = _read_keyed(data, offset)
-        if self.governance.versions.commands >= 1:
-            limit = min(limit, self.governance.limits.operations)
+        if self.cluster_settings.versions.commands >= 1:
+            limit = min(limit, self.cluster_settings.limits.operations)
         keys = self.keyspace.first_keys(KeyRange(prefix=prefix), min(limit, len(self.keyspace)) + 1)
         more = len(keys) > limit
         del keys[limit:]
@@ -221,9 +221,9 @@ class KeyValue(StateMachine):
         old, lease = (0, 0) if record is None else (decode_value(value_of(record)), lease_of(record))
         for number, name in ((by, "the increment"), (old, f"the value of '{key[:100]}'")):
             if type(number) is not int:  # a bool is no number here
-                raise RefusedError(f"{name} is a {type(number).__name__}, not an int: nothing was added")
+                raise CommandRejectedError(f"{name} is a {type(number).__name__}, not an int: nothing was added")
         value = encode_value(old + by, _INTEGER_BYTES_MAX)
-        self._check_room(((key, value, lease),))  # the lease may be ending: then the key is deleted with it
+        self._check_limits(((key, value, lease),))  # the lease may be ending: then the key is deleted with it
         return _pack_number(0, self.keyspace.put(key, value, lease)) + value
 
     def _compare_and_set(self, data: bytes, offset: int) -> bytes:
@@ -236,7 +236,7 @@ class KeyValue(StateMachine):
         if end + expected_size > len(data) or flags != (
             (commands.EXPECTED_PRESENT if expected else 0) | (commands.VALUE_PRESENT if value else 0)
         ):
-            raise RefusedError("the values are not as the flags of the command say")
+            raise CommandRejectedError("the values are not as the flags of the command say")
         old = self.keyspace.get_value(key)
         done = equal_values(old, expected) if old and expected else not old and not expected
         if not done:
@@ -249,7 +249,7 @@ class KeyValue(StateMachine):
         key = data[start : start + key_size].decode()
         value = data[start + key_size :]
         if not value:
-            raise RefusedError("the command ends before its value")
+            raise CommandRejectedError("the command ends before its value")
         record = self.keyspace.get(key)
         if expected != (0 if record is None else mod_revision_of(record)):
             return _pack_outcome(0, self.keyspace.revision, False)
@@ -266,8 +266,8 @@ class KeyValue(StateMachine):
 
     def _grant_chosen(self, data: bytes, offset: int) -> bytes:
         _, ttl_ms, lease = GRANT_CHOSEN.unpack(data[offset:])
-        if not lease or lease in NUMBERS or (lease > ID_MAX and self.governance.versions.commands < 3):
-            raise RefusedError(f"the id {lease} of a lease cannot be chosen")
+        if not lease or lease in NUMBERS or (lease > ID_MAX and self.cluster_settings.versions.commands < 3):
+            raise CommandRejectedError(f"the id {lease} of a lease cannot be chosen")
         if lease in self.leases.table:
             return _pack_outcome(0, lease, False)
         self._check_grant(ttl_ms)
@@ -275,12 +275,12 @@ class KeyValue(StateMachine):
         return _pack_outcome(0, lease, True)
 
     def _check_grant(self, ttl_ms: int) -> None:
-        limit = self.governance.limits.leases
+        limit = self.cluster_settings.limits.leases
         if not ttl_ms:
-            raise RefusedError("a lease is granted for at least a millisecond")
+            raise CommandRejectedError("a lease is granted for at least a millisecond")
         if len(self.leases) >= limit:
-            raise RefusedError(
-                f"there are {limit} leases already (leases_max): share one among keys", Status.OVER_LIMIT
+            raise CommandRejectedError(
+                f"there are {limit} leases already (leases_max): share one among keys", ResultStatus.OVER_LIMIT
             )
 
     def _revoke(self, data: bytes, offset: int) -> bytes:
@@ -288,12 +288,12 @@ class KeyValue(StateMachine):
         if lease in NUMBERS:
             lease = self.leases.with_number(lease) or lease
         if lease not in self.leases.table:
-            raise RefusedError(no_lease(lease), Status.NO_LEASE)
-        limit = self.governance.limits.operations
+            raise CommandRejectedError(no_lease(lease), ResultStatus.NO_LEASE)
+        limit = self.cluster_settings.limits.operations
         keys = self.keyspace.attachments.keys(lease, limit)
         more = self.keyspace.attachments.count(lease) > limit
         if more:
-            self.leases.begin_end(lease)
+            self.leases.begin_revoke(lease)
         else:
             self.leases.end(lease)
         return _pack_prefix(0, self.keyspace.commit([(key, None, lease) for key in keys]), len(keys), more)
@@ -301,18 +301,18 @@ class KeyValue(StateMachine):
     def _attach(self, data: bytes, offset: int) -> bytes:
         key, lease, _ = _read_keyed(data, offset)
         if lease and not self.leases.alive(lease):
-            raise RefusedError(no_lease(lease), Status.NO_LEASE)
+            raise CommandRejectedError(no_lease(lease), ResultStatus.NO_LEASE)
         record = self.keyspace.get(key)
         if record is None or lease_of(record) == lease:
             return _pack_outcome(0, self.keyspace.revision, record is not None)
         return _pack_outcome(0, self.keyspace.put(key, value_of(record), lease), True)
 
     def _transact(self, data: bytes, offset: int) -> bytes:
-        limit = self.governance.limits.operations
-        choice, operations = decode_transact(data, offset, limit)
-        transacting = Transacting(self.keyspace, operations, limit, self.governance.versions.commands)
-        result = transacting.run(choice)  # changes nothing yet
-        return _pack_number(0, self._commit(transacting.writes())) + result
+        limit = self.cluster_settings.limits.operations
+        txn, operations = decode_transact(data, offset, limit)
+        executor = TxnExecutor(self.keyspace, operations, limit, self.cluster_settings.versions.commands)
+        result = executor.run(txn)  # changes nothing yet
+        return _pack_number(0, self._commit(executor.writes())) + result
 
     # -- snapshots -----------------------------------------------------------------------------------------------------
 
@@ -333,12 +333,12 @@ class KeyValue(StateMachine):
 
     def replace_keyspace(self, keyspace: Keyspace) -> None:
         """Continue with another keyspace. For readers in other threads this is a change of all keys."""
-        former = self.keyspace
-        former.turn += 1
-        former.recent.clear()
-        keyspace.recent = former.recent
+        previous = self.keyspace
+        previous.sequence += 1
+        previous.value_cache.clear()
+        keyspace.value_cache = previous.value_cache
         self.keyspace = keyspace
-        former.turn += 1
+        previous.sequence += 1
 
 
 def no_lease(lease: int) -> str:
@@ -352,5 +352,5 @@ def _read_keyed(data: bytes, offset: int, *, has_value: bool = False) -> tuple[s
     end = start + key_size
     value = data[end:]
     if end > len(data) or bool(value) != has_value:
-        raise RefusedError("the command is not as long as its fields say")
+        raise CommandRejectedError("the command is not as long as its fields say")
     return data[start:end].decode(), number, value

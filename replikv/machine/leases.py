@@ -38,7 +38,7 @@ NUMBERS: Final = range(1 << 48, (1 << 48) + (1 << 40))
 """A thousand leases a second take 35 years of them, and an id that is drawn at random is one of them once in 2**23
 times."""
 
-_HEAD: Final = struct.Struct(">BQ")
+_HEADER: Final = struct.Struct(">BQ")
 """Format, the id that is granted next: the first chunk."""
 _FORMAT: Final = 1
 _ITEM: Final = struct.Struct(">QI")
@@ -94,7 +94,7 @@ class Leases:
         self.numbers[lease] = number
         self._chosen[number] = lease
 
-    def begin_end(self, lease: int) -> None:
+    def begin_revoke(self, lease: int) -> None:
         """Some of its keys are deleted, and the others will be. No key can be attached to it any more."""
         self.table[lease] = 0
         self.ending.add(lease)
@@ -110,11 +110,11 @@ class Leases:
     def snapshot(self) -> Iterator[bytes]:
         """The table as of this call, in chunks."""
         kind = _NUMBERED_FORMAT if self.numbers else _FORMAT
-        return _chunks(_HEAD.pack(kind, self.next_id), dict(self.table), dict(self.numbers))
+        return _chunks(_HEADER.pack(kind, self.next_id), dict(self.table), dict(self.numbers))
 
 
-def _chunks(head: bytes, table: dict[int, int], numbers: dict[int, int]) -> Iterator[bytes]:
-    yield head
+def _chunks(header: bytes, table: dict[int, int], numbers: dict[int, int]) -> Iterator[bytes]:
+    yield header
     if numbers:
         yield from pack_chunks(
             _NUMBERED_ITEM.pack(lease, ttl_ms, numbers.get(lease, lease)) for lease, ttl_ms in table.items()
@@ -136,7 +136,7 @@ class LeasesRestorer:
         try:
             leases = self._leases
             if not self._format:
-                self._format, leases.next_id = _HEAD.unpack(chunk)
+                self._format, leases.next_id = _HEADER.unpack(chunk)
                 if not _FORMAT <= self._format <= _NUMBERED_FORMAT:
                     raise InternalError(
                         f"a table of leases of format {self._format} in the snapshot: upgrade this replikv"

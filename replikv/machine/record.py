@@ -28,14 +28,14 @@ __all__ = [
 
 Record = NewType("Record", bytes)
 
-HEAD: Final = struct.Struct("<QQQQB")
+RECORD_HEADER: Final = struct.Struct("<QQQQB")
 """create_revision, mod_revision, version, lease, whether there is a value."""
-LIVE: Final = HEAD.size - 1
+LIVE: Final = RECORD_HEADER.size - 1
 """The index of the flag: ``record[LIVE]`` is 0 in a tombstone."""
 
-_HEAD_BYTES: Final = HEAD.size
-_pack_head: Final = HEAD.pack
-_unpack_head: Final = HEAD.unpack_from
+_HEADER_BYTES: Final = RECORD_HEADER.size
+_pack_header: Final = RECORD_HEADER.pack
+_unpack_header: Final = RECORD_HEADER.unpack_from
 _unpack_number: Final = struct.Struct("<Q").unpack_from
 _MOD_REVISION: Final = 8
 _LEASE: Final = 24
@@ -44,14 +44,14 @@ _LEASE: Final = 24
 def pack_record(value: bytes | None, create_revision: int, mod_revision: int, version: int, lease: int) -> Record:
     """A record; a tombstone if the value is None."""
     if value is None:
-        return Record(_pack_head(create_revision, mod_revision, version, lease, 0))
-    return Record(_pack_head(create_revision, mod_revision, version, lease, 1) + value)
+        return Record(_pack_header(create_revision, mod_revision, version, lease, 0))
+    return Record(_pack_header(create_revision, mod_revision, version, lease, 1) + value)
 
 
 def unpack_record(record: Record) -> tuple[bytes | None, int, int, int, int]:
     """The arguments of :func:`pack_record`."""
-    create_revision, mod_revision, version, lease, live = _unpack_head(record)
-    return record[_HEAD_BYTES:] if live else None, create_revision, mod_revision, version, lease
+    create_revision, mod_revision, version, lease, live = _unpack_header(record)
+    return record[_HEADER_BYTES:] if live else None, create_revision, mod_revision, version, lease
 
 
 def is_live(record: Record) -> bool:
@@ -61,7 +61,7 @@ def is_live(record: Record) -> bool:
 
 def value_of(record: Record) -> bytes:
     """The encoded value; ``b""`` for a tombstone."""
-    return record[_HEAD_BYTES:]
+    return record[_HEADER_BYTES:]
 
 
 def mod_revision_of(record: Record) -> int:

@@ -19,19 +19,19 @@ from replikv.machine.chunks import split_chunks
 from replikv.machine.cluster_settings import (
     KNOWN_VERSION,
     ClusterOperation,
-    Governance,
+    ReplicatedSettings,
     Versions,
     decode_set_limits,
     decode_upgrade,
 )
-from replikv.machine.digests import DIGEST_BYTES, INTERVAL, NO_DIGEST, Notes, StateDigest
-from replikv.machine.envelope import HEADER, HEADER_BYTES, VERSION, CommandKind, Status
+from replikv.machine.digests import DIGEST_BYTES, INTERVAL, NO_DIGEST, DigestHistory, StateDigest
+from replikv.machine.envelope import HEADER, HEADER_BYTES, VERSION, CommandKind, ResultStatus
 from replikv.machine.history import KeyspaceRestorer
 from replikv.machine.keyspace import Keyspace
-from replikv.machine.keyvalue import KeyValue
+from replikv.machine.keyvalue import KeyValueMachine
 from replikv.machine.leases import LeasesRestorer
-from replikv.machine.recent import renew_cells
 from replikv.machine.sessions import Sessions, SessionsRestorer
+from replikv.machine.value_cache import clear_if_full
 
 __all__ = ["NUMBERS_LEFT_OUT", "Replica", "Restorer"]
 
@@ -40,9 +40,9 @@ NUMBERS_LEFT_OUT: Final = 1_000_000_000
 survivor's last entry: it is enough for a week at 1,600 a second, or 14 hours at 20,000. etcd advises the same number
 for ``etcdutl snapshot restore --bump-revision``. It costs nothing: 2**64 has room for 18 billion recoveries."""
 
-_OK: Final = bytes([Status.OK])
-_FAILED: Final = bytes([Status.FAILED])
-_UNKNOWN_COMMAND: Final = bytes([Status.UNKNOWN_COMMAND])
+_OK: Final = bytes([ResultStatus.OK])
+_FAILED: Final = bytes([ResultStatus.FAILED])
+_UNKNOWN_COMMAND: Final = bytes([ResultStatus.UNKNOWN_COMMAND])
 _NUMBER: Final = struct.Struct(">Q")
 _REGISTERED: Final = struct.Struct(">BQ")
 _unpack_header: Final = HEADER.unpack_from
@@ -54,25 +54,25 @@ _CLUSTER: Final = int(CommandKind.CLUSTER)
 _NODE_ID_BYTES_MAX: Final = 1024
 _APPLIED_BYTES: Final = 64 * 1024
 """Bytes of commands and of their changes that are applied in one step: 100 of the smallest, in about a millisecond."""
-_TRIMS_PER_RENEWAL: Final = 256
+_TRIMS_PER_CACHE_CHECK: Final = 256
 """Calls of :meth:`Replica.trim`, which come with each tick, between two renewals of the kept values."""
-_FREED_PARTS: Final = 4
+_FREE_STEPS: Final = 4
 """Parts of a replaced keyspace that are freed at a time. With a million keys that takes about 2 ms."""
 
 # The first byte of a chunk is its section.
-_HEAD_SECTION: Final = 1
+_HEADER_SECTION: Final = 1
 _SESSIONS_SECTION: Final = 2
 _MAP_SECTION: Final = 3
 _CUSTOM_SECTION: Final = 4
 _END_SECTION: Final = 5
-_GOVERNANCE_SECTION: Final = 6
+_SETTINGS_SECTION: Final = 6
 _LEASES_SECTION: Final = 7
 _ORDER: Final = {
-    section: place
-    for place, section in enumerate(
+    section: rank
+    for rank, section in enumerate(
         (
-            _HEAD_SECTION,
-            _GOVERNANCE_SECTION,
+            _HEADER_SECTION,
+            _SETTINGS_SECTION,
             _SESSIONS_SECTION,
             _LEASES_SECTION,
             _MAP_SECTION,
@@ -82,9 +82,9 @@ _ORDER: Final = {
     )
 }
 """Section -> its place in the order of a snapshot."""
-_HEAD: Final = struct.Struct(">BBQB")
+_SNAPSHOT_HEADER: Final = struct.Struct(">BBQB")
 """Section, version, position, 1 if there is a custom machine."""
-_SUMS: Final = struct.Struct(">QIQQQQIQ")
+_DIGEST_INPUT: Final = struct.Struct(">QIQQQQIQ")
 """The input of a digest: position, chain, revision, floor, bytes of the state, next number of a lease, numbers of
 leases and of sessions; then the sum over the records, in decimal."""
 _END: Final = struct.Struct(">BQ")
@@ -102,8 +102,8 @@ class Replica:
         """How many commands of the log were applied, plus the numbers that :meth:`advance` has skipped. Every snapshot
         has the position of its state."""
         self.sessions = Sessions()
-        self.governance = Governance()
-        self.map = KeyValue(self.governance)
+        self.cluster_settings = ReplicatedSettings()
+        self.map = KeyValueMachine(self.cluster_settings)
         self.custom = custom
         self.has_custom_state = False
         """Whether the state of the application's StateMachine is part of the replicated state. It is when the commands
@@ -111,9 +111,9 @@ class Replica:
         snapshots."""
         self._replaced: list[Keyspace] = []
         """Keyspaces for :meth:`trim` to free: replaced ones, and incomplete ones of failed restores."""
-        self.known = Versions(KNOWN_VERSION, custom.version if custom is not None else 0)
+        self.supported_versions = Versions(KNOWN_VERSION, custom.version if custom is not None else 0)
         """The versions that this program can apply."""
-        self.notes: Final = Notes()
+        self.digests: Final = DigestHistory()
         """Digests of this replica, which are compared with those of other replicas."""
         self._execute_map = self.map.execute
         self._trims = 0
@@ -158,23 +158,23 @@ class Replica:
             sizes = list(itertools.accumulate(map(len, commands)))
             commands = commands[: max(1, bisect.bisect_right(sizes, _APPLIED_BYTES))]
             size = sizes[len(commands) - 1]
-        most = keyspace.changed_bytes + _APPLIED_BYTES - size
+        changed_bytes_max = keyspace.changed_bytes + _APPLIED_BYTES - size
         results: list[bytes] = []
         enough = False
         while not enough and (start := len(results)) < len(commands):
             # The checksum of joined results is that of the single ones, so the chain is updated for many results at
             # once. It begins after the first UPGRADE.
-            upgraded = self.governance.versions.commands > 0
+            upgraded = self.cluster_settings.versions.commands > 0
             room = INTERVAL - self.position % INTERVAL if upgraded else 1
             for command in commands[start : start + room]:
                 results.append(apply(command))
-                if keyspace.changed_bytes > most:
+                if keyspace.changed_bytes > changed_bytes_max:
                     enough = True
                     break
             if upgraded:
-                self.governance.chain = zlib.crc32(b"".join(results[start:]), self.governance.chain)
+                self.cluster_settings.checksum = zlib.crc32(b"".join(results[start:]), self.cluster_settings.checksum)
                 if not self.position % INTERVAL:
-                    self._note()
+                    self._record_digest()
         return results
 
     def _apply(self, command: bytes) -> bytes:
@@ -196,18 +196,18 @@ class Replica:
         elif kind == _SEAL:
             return self._seal(position, session_id, below, command[HEADER_BYTES:])
         elif kind == _CLUSTER:
-            execute = self._govern
+            execute = self._execute_cluster
         else:
             execute = _unknown_command
         if not session_id:
             return execute(command, HEADER_BYTES)
         return self.sessions.answer(position, session_id, sequence, below, execute, command, HEADER_BYTES)
 
-    def _note(self) -> None:
+    def _record_digest(self) -> None:
         keyspace, leases = self.keyspace, self.map.leases
-        sums = _SUMS.pack(
+        counters = _DIGEST_INPUT.pack(
             self.position,
-            self.governance.chain,
+            self.cluster_settings.checksum,
             keyspace.revision,
             keyspace.floor,
             keyspace.state_bytes,
@@ -215,10 +215,10 @@ class Replica:
             len(leases),
             len(self.sessions.table),
         )
-        state = hashlib.blake2b(sums + b"%d" % keyspace.digest_sum, digest_size=DIGEST_BYTES).digest()
+        state = hashlib.blake2b(counters + b"%d" % keyspace.digest_sum, digest_size=DIGEST_BYTES).digest()
         digest = self._custom_digest()
         machine = hashlib.blake2b(digest, digest_size=DIGEST_BYTES).digest() if digest else NO_DIGEST
-        self.notes.add(self.position, StateDigest(state, machine))
+        self.digests.add(self.position, StateDigest(state, machine))
 
     def _custom_digest(self) -> bytes:
         if self.custom is None or not self.has_custom_state:
@@ -242,16 +242,16 @@ class Replica:
         self.position += numbers
         self.map.leases.next_id += numbers
         self.keyspace.advance(numbers)
-        self.notes.clear()
+        self.digests.clear()
 
-    def _govern(self, command: bytes, offset: int) -> bytes:
+    def _execute_cluster(self, command: bytes, offset: int) -> bytes:
         try:
             operation = command[offset]
             if operation == ClusterOperation.UPGRADE:
                 self._upgrade(decode_upgrade(command, offset))
-            elif operation == ClusterOperation.SET_LIMITS and self.governance.versions.commands >= 1:
-                self.governance.limits = decode_set_limits(command, offset)
-                self.sessions.limit(self.governance.limits.sessions)
+            elif operation == ClusterOperation.SET_LIMITS and self.cluster_settings.versions.commands >= 1:
+                self.cluster_settings.limits = decode_set_limits(command, offset)
+                self.sessions.limit(self.cluster_settings.limits.sessions)
             else:
                 return _UNKNOWN_COMMAND
         except (IndexError, struct.error, InternalError):
@@ -259,12 +259,12 @@ class Replica:
         return _OK
 
     def _upgrade(self, wanted: Versions) -> None:
-        if not self.known.covers(wanted):
+        if not self.supported_versions.covers(wanted):
             raise self._stop_at(wanted)
-        now = self.governance.versions
-        self.governance.versions = now.raised(wanted)
-        if self.custom is not None and self.governance.versions.machine > now.machine:
-            self.custom.activate(self.governance.versions.machine)
+        current = self.cluster_settings.versions
+        self.cluster_settings.versions = current.raised(wanted)
+        if self.custom is not None and self.cluster_settings.versions.machine > current.machine:
+            self.custom.activate(self.cluster_settings.versions.machine)
             self.has_custom_state = True
 
     def _stop_at(self, wanted: Versions) -> UpgradeRequiredError:
@@ -272,22 +272,22 @@ class Replica:
         self.position -= 1  # the command counts as not applied
         return self.upgrade_required("the cluster uses", wanted)
 
-    def upgrade_required(self, found: str, wanted: Versions) -> UpgradeRequiredError:
+    def upgrade_required(self, subject: str, wanted: Versions) -> UpgradeRequiredError:
         """The error where these versions are needed, and this replica does not know all of them."""
-        known = self.known
+        supported = self.supported_versions
         undamaged = "its data on disk is undamaged"
-        if wanted.commands > known.commands:
+        if wanted.commands > supported.commands:
             return UpgradeRequiredError(
-                f"{found} commands of version {wanted.commands} of replikv, and this peer knows {known.commands}:"
+                f"{subject} commands of version {wanted.commands} of replikv, and this peer knows {supported.commands}:"
                 f" start this peer with the program that the others run; {undamaged}"
             )
-        if known.machine:
+        if supported.machine:
             return UpgradeRequiredError(
-                f"{found} version {wanted.machine} of its StateMachine, and this peer has {known.machine}:"
+                f"{subject} version {wanted.machine} of its StateMachine, and this peer has {supported.machine}:"
                 f" start this peer with the program that the others run; {undamaged}"
             )
         return UpgradeRequiredError(
-            f"{found} version {wanted.machine} of its StateMachine, and this peer has none:"
+            f"{subject} version {wanted.machine} of its StateMachine, and this peer has none:"
             f" start this peer with the machine= of the others; {undamaged}"
         )
 
@@ -309,7 +309,7 @@ class Replica:
     def _register(self, position: int, session_id: int, nonce: int, node_id: bytes) -> bytes:
         if session_id or len(node_id) > _NODE_ID_BYTES_MAX:
             return _FAILED + b"a registration belongs to no session, and its node id is at most 1024 bytes"
-        return _REGISTERED.pack(Status.OK, self.sessions.register(position, nonce, node_id))
+        return _REGISTERED.pack(ResultStatus.OK, self.sessions.register(position, nonce, node_id))
 
     def _seal(self, position: int, session_id: int, below: int, payload: bytes) -> bytes:
         if len(payload) != _NUMBER.size:
@@ -325,15 +325,17 @@ class Replica:
         iterator may be dropped before its end. With ``empty_chunks`` it yields an empty chunk where it found nothing
         for a millisecond, so that a time-sliced caller regains control. These are no part of the snapshot.
         """
-        upgraded = self.governance.versions != Versions(0, 0)
-        head = _HEAD.pack(_HEAD_SECTION, _FORMAT if upgraded else _FIRST_FORMAT, self.position, self.has_custom_state)
+        upgraded = self.cluster_settings.versions != Versions(0, 0)
+        header = _SNAPSHOT_HEADER.pack(
+            _HEADER_SECTION, _FORMAT if upgraded else _FIRST_FORMAT, self.position, self.has_custom_state
+        )
         sections = [(_SESSIONS_SECTION, self.sessions.snapshot()), (_MAP_SECTION, self.map.snapshot())]
         if upgraded:
-            sections.insert(0, (_GOVERNANCE_SECTION, iter([self.governance.encode()])))
+            sections.insert(0, (_SETTINGS_SECTION, iter([self.cluster_settings.encode()])))
             sections.insert(2, (_LEASES_SECTION, self.map.leases.snapshot()))
         if self.custom is not None and self.has_custom_state:
             sections.append((_CUSTOM_SECTION, split_chunks(self.custom.snapshot())))
-        chunks = _chunks(head, sections)
+        chunks = _chunks(header, sections)
         return chunks if empty_chunks else filter(None, chunks)
 
     def restorer(self) -> Restorer:
@@ -358,10 +360,10 @@ class Replica:
         """
         more = self.keyspace.trim(changes_max)
         self._trims += 1
-        if not self._trims % _TRIMS_PER_RENEWAL:
-            renew_cells(self.keyspace.recent)
+        if not self._trims % _TRIMS_PER_CACHE_CHECK:
+            clear_if_full(self.keyspace.value_cache)
         for keyspace in list(self._replaced):
-            for _ in range(_FREED_PARTS):
+            for _ in range(_FREE_STEPS):
                 if not keyspace.free(changes_max):
                     self._replaced.remove(keyspace)
                     break
@@ -380,8 +382,8 @@ def _unknown_command(_command: bytes, _offset: int) -> bytes:
     return _UNKNOWN_COMMAND
 
 
-def _chunks(head: bytes, sections: list[tuple[int, Iterator[bytes]]]) -> Iterator[bytes]:
-    yield head
+def _chunks(header: bytes, sections: list[tuple[int, Iterator[bytes]]]) -> Iterator[bytes]:
+    yield header
     count = 1
     for section, chunks in sections:
         prefix = bytes([section])
@@ -408,7 +410,7 @@ class Restorer:
         self._chunks = 0
         self._position = 0
         self._has_custom = False
-        self._governance = Governance()
+        self._cluster_settings = ReplicatedSettings()
         self._sessions = SessionsRestorer()
         self._leases = LeasesRestorer()
         self._map: KeyspaceRestorer = replica.map.restorer()
@@ -423,8 +425,8 @@ class Restorer:
             InternalError: this is no chunk of a snapshot of this version, or not the next one.
         """
         section = chunk[0] if chunk else 0
-        place = _ORDER.get(section, -1)
-        if place < _ORDER.get(self._section, 0) or (self._section == 0) != (section == _HEAD_SECTION):
+        rank = _ORDER.get(section, -1)
+        if rank < _ORDER.get(self._section, 0) or (self._section == 0) != (section == _HEADER_SECTION):
             raise InternalError(f"a chunk of section {section} behind one of section {self._section} in a snapshot")
         if section == _SESSIONS_SECTION:
             self._sessions.feed(chunk[1:])
@@ -434,11 +436,11 @@ class Restorer:
             self._custom.append(chunk[1:])
         elif section == _LEASES_SECTION:
             self._leases.feed(chunk[1:])
-        elif section == _GOVERNANCE_SECTION:
-            self._governance = Governance.decode(chunk[1:])
-            self._check_known()
-        elif section == _HEAD_SECTION:
-            self._head(chunk)
+        elif section == _SETTINGS_SECTION:
+            self._cluster_settings = ReplicatedSettings.decode(chunk[1:])
+            self._check_supported()
+        elif section == _HEADER_SECTION:
+            self._read_header(chunk)
         elif section != _END_SECTION or self._section == _END_SECTION or chunk != _END.pack(section, self._chunks):
             raise InternalError(f"an unexpected chunk of section {section} in a snapshot, after {self._chunks} chunks")
         self._section = section
@@ -455,19 +457,19 @@ class Restorer:
             raise InternalError(f"the snapshot ends after {self._chunks} chunks, in section {self._section}")
         replica = self._replica
         sessions, leases, keyspace = self._sessions.finish(), self._leases.finish(), self._map.finish()
-        if strange := keyspace.attachments.leases() - leases.table.keys():
+        if unknown := keyspace.attachments.leases() - leases.table.keys():
             raise InternalError(
-                f"the snapshot has keys attached to leases that it does not have: {sorted(strange)[:8]}"
+                f"the snapshot has keys attached to leases that it does not have: {sorted(unknown)[:8]}"
             )
         if self._has_custom and replica.custom is not None:
             self._restore_custom(replica.custom)
-        replica.notes.clear()
+        replica.digests.clear()
         replica.discard(replica.keyspace)
         replica.map.replace_keyspace(keyspace)
         replica.sessions, replica.position = sessions, self._position
         replica.map.leases = leases
         replica.has_custom_state = self._has_custom
-        replica.governance = replica.map.governance = self._governance
+        replica.cluster_settings = replica.map.cluster_settings = self._cluster_settings
 
     def abandon(self) -> None:
         """Have the replica free the incomplete state. Does nothing after ``finish``."""
@@ -476,21 +478,23 @@ class Restorer:
             self._replica.discard(keyspace)
 
     def _restore_custom(self, custom: StateMachine) -> None:
-        custom.activate(max(1, self._governance.versions.machine))
+        custom.activate(max(1, self._cluster_settings.versions.machine))
         try:
             custom.restore(iter(self._custom))
         except BaseException:
-            custom.activate(max(1, self._replica.governance.versions.machine))
+            custom.activate(max(1, self._replica.cluster_settings.versions.machine))
             raise
 
-    def _check_known(self) -> None:
-        if not self._replica.known.covers(self._governance.versions):
-            raise self._replica.upgrade_required("the snapshot is of a cluster that uses", self._governance.versions)
+    def _check_supported(self) -> None:
+        if not self._replica.supported_versions.covers(self._cluster_settings.versions):
+            raise self._replica.upgrade_required(
+                "the snapshot is of a cluster that uses", self._cluster_settings.versions
+            )
 
-    def _head(self, chunk: bytes) -> None:
-        if len(chunk) != _HEAD.size or not _FIRST_FORMAT <= chunk[1] <= _FORMAT:
+    def _read_header(self, chunk: bytes) -> None:
+        if len(chunk) != _SNAPSHOT_HEADER.size or not _FIRST_FORMAT <= chunk[1] <= _FORMAT:
             raise InternalError("a snapshot of a format that this replikv does not read: upgrade it")
-        _, _, self._position, has_custom = _HEAD.unpack(chunk)
+        _, _, self._position, has_custom = _SNAPSHOT_HEADER.unpack(chunk)
         self._has_custom = bool(has_custom)
         if self._has_custom and self._replica.custom is None:
             raise self._replica.upgrade_required("the snapshot has the state of", Versions(0, 1))

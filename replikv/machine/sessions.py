@@ -27,7 +27,7 @@ from typing import Final
 
 from replikv.errors import InternalError
 from replikv.machine.chunks import pack_chunks
-from replikv.machine.envelope import Status
+from replikv.machine.envelope import ResultStatus
 
 __all__ = ["RESULT_BYTES_MAX", "SESSIONS_MAX", "WINDOW", "Session", "Sessions", "SessionsRestorer"]
 
@@ -41,7 +41,7 @@ RESULT_BYTES_MAX: Final = 8 * 1024 * 1024
 """Bytes of results that are kept for a session. Above that, the client must acknowledge some first. Results may have
 values, as those of ``pop``."""
 
-_HEAD: Final = struct.Struct(">BIIQ")
+_HEADER: Final = struct.Struct(">BIIQ")
 """Version, sessions_max, window, result_bytes_max: the first chunk."""
 _VERSION: Final = 1
 _SESSION: Final = struct.Struct(">BQQQQI")
@@ -51,24 +51,24 @@ _RESULT: Final = struct.Struct(">BQI")
 _SESSION_ITEM: Final = 0
 _RESULT_ITEM: Final = 1
 
-_UNKNOWN_SESSION: Final = bytes([Status.UNKNOWN_SESSION])
-_STALE: Final = bytes([Status.STALE])
-_BEYOND_WINDOW: Final = bytes([Status.BEYOND_WINDOW])
-_SEALED: Final = bytes([Status.SEALED])
+_UNKNOWN_SESSION: Final = bytes([ResultStatus.UNKNOWN_SESSION])
+_STALE: Final = bytes([ResultStatus.STALE])
+_BEYOND_WINDOW: Final = bytes([ResultStatus.BEYOND_WINDOW])
+_SEALED: Final = bytes([ResultStatus.SEALED])
 
 
 class Session:
     """The state of one client."""
 
-    __slots__ = ("mark", "node_id", "nonce", "result_bytes", "results", "used")
+    __slots__ = ("last_used", "low_watermark", "node_id", "nonce", "result_bytes", "results")
 
-    def __init__(self, nonce: int, node_id: bytes, used: int) -> None:
+    def __init__(self, nonce: int, node_id: bytes, last_used: int) -> None:
         self.nonce = nonce
         self.node_id = node_id
         """The node that registered the session, and the number by which that node finds it."""
-        self.used = used
+        self.last_used = last_used
         """The position of its last command: grows, and differs from that of every other session."""
-        self.mark = 0
+        self.low_watermark = 0
         """The client has the results of all sequences below."""
         self.results: dict[int, bytes] = {}
         """sequence -> result, for sequences in [mark, mark + window)."""
@@ -78,15 +78,15 @@ class Session:
     def acknowledge(self, below: int) -> None:
         """Raise the mark. O(1) per sequence, amortised."""
         results = self.results
-        if below - self.mark <= len(results):
-            gone = 0
-            for sequence in range(self.mark, below):
-                gone += len(results.pop(sequence, b""))
-            self.result_bytes -= gone
+        if below - self.low_watermark <= len(results):
+            freed_bytes = 0
+            for sequence in range(self.low_watermark, below):
+                freed_bytes += len(results.pop(sequence, b""))
+            self.result_bytes -= freed_bytes
         else:
             for sequence in [sequence for sequence in results if sequence < below]:
                 self.result_bytes -= len(results.pop(sequence))
-        self.mark = below
+        self.low_watermark = below
 
     def keep(self, sequence: int, result: bytes) -> None:
         """Remember a result."""
@@ -95,8 +95,12 @@ class Session:
 
     def copy(self) -> Session:
         """An independent copy: a few microseconds, for a snapshot."""
-        other = Session(self.nonce, self.node_id, self.used)
-        other.mark, other.result_bytes, other.results = self.mark, self.result_bytes, self.results.copy()
+        other = Session(self.nonce, self.node_id, self.last_used)
+        other.low_watermark, other.result_bytes, other.results = (
+            self.low_watermark,
+            self.result_bytes,
+            self.results.copy(),
+        )
         return other
 
 
@@ -131,12 +135,12 @@ class Sessions:
         self.sessions_max = sessions_max
         self._evict(sessions_max)
 
-    def _evict(self, left: int) -> None:
-        excess = len(self.table) - left
+    def _evict(self, size_max: int) -> None:
+        excess = len(self.table) - size_max
         if excess == 1:
-            del self.table[min(self.table, key=lambda session: self.table[session].used)]
+            del self.table[min(self.table, key=lambda session: self.table[session].last_used)]
         elif excess > 0:
-            for session in sorted(self.table, key=lambda session: self.table[session].used)[:excess]:
+            for session in sorted(self.table, key=lambda session: self.table[session].last_used)[:excess]:
                 del self.table[session]
 
     def answer(
@@ -156,18 +160,18 @@ class Sessions:
         session = self.table.get(session_id)
         if session is None:
             return _UNKNOWN_SESSION
-        session.used = position
-        if acknowledged_below > session.mark:
+        session.last_used = position
+        if acknowledged_below > session.low_watermark:
             session.acknowledge(acknowledged_below)
         results = session.results
         if sequence in results:
             return results[sequence]
-        if sequence < session.mark:
+        if sequence < session.low_watermark:
             return _STALE
-        if sequence >= session.mark + self.window:
+        if sequence >= session.low_watermark + self.window:
             return _BEYOND_WINDOW
         # Not for the command at the mark: without its result the client could not raise the mark and make room.
-        if session.result_bytes > self.result_bytes_max and sequence > session.mark:
+        if session.result_bytes > self.result_bytes_max and sequence > session.low_watermark:
             return _BEYOND_WINDOW
         result = execute(command, offset)
         results[sequence] = result
@@ -183,14 +187,14 @@ class Sessions:
         session = self.table.get(session_id)
         if session is None:
             return _UNKNOWN_SESSION
-        session.used = position
-        if acknowledged_below > session.mark:
+        session.last_used = position
+        if acknowledged_below > session.low_watermark:
             session.acknowledge(acknowledged_below)
         result = session.results.get(target)
         if result is None:
-            if target < session.mark:
+            if target < session.low_watermark:
                 return _STALE
-            if target >= session.mark + self.window:
+            if target >= session.low_watermark + self.window:
                 return _BEYOND_WINDOW
             result = _SEALED
             session.keep(target, result)
@@ -209,19 +213,19 @@ class Sessions:
     def snapshot(self) -> Iterator[bytes]:
         """The table as of this call, in chunks. The call copies at most ``sessions_max`` windows of references."""
         copies = [(session_id, session.copy()) for session_id, session in self.table.items()]
-        head = _HEAD.pack(_VERSION, self.sessions_max, self.window, self.result_bytes_max)
-        return _chunks(head, copies)
+        header = _HEADER.pack(_VERSION, self.sessions_max, self.window, self.result_bytes_max)
+        return _chunks(header, copies)
 
 
-def _chunks(head: bytes, sessions: Iterable[tuple[int, Session]]) -> Iterator[bytes]:
-    yield head
+def _chunks(header: bytes, sessions: Iterable[tuple[int, Session]]) -> Iterator[bytes]:
+    yield header
     yield from pack_chunks(_items(sessions))
 
 
 def _items(sessions: Iterable[tuple[int, Session]]) -> Iterator[bytes]:
     for session_id, one in sessions:
-        head = _SESSION.pack(_SESSION_ITEM, session_id, one.mark, one.used, one.nonce, len(one.node_id))
-        yield head + one.node_id
+        header = _SESSION.pack(_SESSION_ITEM, session_id, one.low_watermark, one.last_used, one.nonce, len(one.node_id))
+        yield header + one.node_id
         for sequence in sorted(one.results):  # the order of execution would differ after a restore
             result = one.results[sequence]
             yield _RESULT.pack(_RESULT_ITEM, sequence, len(result)) + result
@@ -239,7 +243,7 @@ class SessionsRestorer:
         """Read one chunk. Raises InternalError for bytes that this version does not write."""
         try:
             if self._sessions is None:
-                version, sessions_max, window, result_bytes_max = _HEAD.unpack(chunk)
+                version, sessions_max, window, result_bytes_max = _HEADER.unpack(chunk)
                 if version != _VERSION:
                     raise InternalError(f"a session table of format {version} in the snapshot: upgrade this replikv")
                 self._sessions = Sessions(sessions_max=sessions_max, window=window, result_bytes_max=result_bytes_max)
@@ -258,11 +262,11 @@ class SessionsRestorer:
         position, end = 0, len(chunk)
         while position < end:
             if chunk[position] == _SESSION_ITEM:
-                _, session_id, mark, used, nonce, size = _SESSION.unpack_from(chunk, position)
+                _, session_id, low_watermark, last_used, nonce, size = _SESSION.unpack_from(chunk, position)
                 start = position + _SESSION.size
                 position = start + size
-                self._last = Session(nonce, chunk[start:position], used)
-                self._last.mark = mark
+                self._last = Session(nonce, chunk[start:position], last_used)
+                self._last.low_watermark = low_watermark
                 sessions.table[session_id] = self._last
             elif chunk[position] == _RESULT_ITEM and self._last is not None:
                 _, sequence, size = _RESULT.unpack_from(chunk, position)

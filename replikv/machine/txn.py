@@ -28,9 +28,9 @@ from typing import Any, Final, NamedTuple, TypeAlias, cast
 
 from sortedcontainers import SortedList
 
-from replikv.machine.commands import Operation, RefusedError
-from replikv.machine.envelope import Status
-from replikv.machine.keyspace import Keyspace, Write
+from replikv.machine.commands import CommandRejectedError, Operation
+from replikv.machine.envelope import ResultStatus
+from replikv.machine.keyspace import Keyspace, KeyWrite
 from replikv.machine.ranges import KeyRange
 from replikv.machine.record import Record, is_live, lease_of, pack_record, unpack_record, value_of
 from replikv.machine.values import decode_value
@@ -39,18 +39,18 @@ __all__ = [
     "DEPTH_MAX",
     "READ_BYTES_MAX",
     "UNLIMITED",
-    "Choice",
     "Comparison",
     "Delete",
-    "Found",
     "Get",
     "Put",
+    "RawKeyValue",
+    "RawTxn",
     "Relation",
     "Step",
     "StepKind",
     "Target",
     "TransactResult",
-    "Transacting",
+    "TxnExecutor",
     "decode_transact",
     "decode_transact_result",
     "encode_transact",
@@ -63,7 +63,7 @@ DEPTH_MAX: Final = 16
 UNLIMITED: Final = 0xFFFFFFFF
 """As the limit of a GET."""
 
-_HEAD: Final = struct.Struct(">III")
+_HEADER: Final = struct.Struct(">III")
 """A choice: numbers of comparisons, of steps to take if they hold, and of steps to take if not; then all of them."""
 _COMPARISON: Final = struct.Struct(">BB")
 """Target, relation; then the keys; then the operand."""
@@ -76,10 +76,10 @@ _KEYS: Final = struct.Struct(">BII")
 _ONE_KEY, _CLOSED_RANGE, _OPEN_RANGE = 0, 1, 2
 _PUT: Final = struct.Struct(">QII")
 """Behind its kind: lease, bytes of the key, bytes of the value; key, value."""
-_CHOICE_RESULT: Final = struct.Struct(">BI")
+_TXN_RESULT: Final = struct.Struct(">BI")
 """Of a choice: 1 if the comparisons held, number of steps taken; then the result of each, which begins with its kind:
 PUT nothing, DELETE and GET a number and then so many records, CHOICE the result of a choice."""
-_FOUND: Final = struct.Struct(">IIQQQQ")
+_KEY_VALUE: Final = struct.Struct(">IIQQQQ")
 """Bytes of the key, bytes of the value, create_revision, mod_revision, version, lease; key, value."""
 
 
@@ -114,7 +114,7 @@ class StepKind(enum.IntEnum):
     PUT = 1
     DELETE = 2
     GET = 3
-    CHOICE = 4
+    TXN = 4
 
 
 class Comparison(NamedTuple):
@@ -148,7 +148,7 @@ class Get(NamedTuple):
     limit: int = UNLIMITED
 
 
-class Choice(NamedTuple):
+class RawTxn(NamedTuple):
     """Takes the steps of ``then`` if all comparisons hold, else those of ``otherwise``. It can be a step itself."""
 
     compares: Sequence[Comparison]
@@ -156,10 +156,10 @@ class Choice(NamedTuple):
     otherwise: Sequence[Step]
 
 
-Step: TypeAlias = Put | Delete | Get | Choice
+Step: TypeAlias = Put | Delete | Get | RawTxn
 
 
-class Found(NamedTuple):
+class RawKeyValue(NamedTuple):
     """A record that a GET answers with."""
 
     key: str
@@ -173,26 +173,26 @@ class Found(NamedTuple):
 class TransactResult(NamedTuple):
     """Of a choice: whether its comparisons held, and the result of each step that was taken.
 
-    Put: None. Delete: the number of keys that were there. Get: a list of Found. Choice: its TransactResult.
+    Put: None. Delete: the number of keys that were there. Get: a list of RawKeyValue. RawTxn: its TransactResult.
     """
 
     succeeded: bool
-    results: list[int | list[Found] | TransactResult | None]
+    results: list[int | list[RawKeyValue] | TransactResult | None]
 
 
 # -- encoding ----------------------------------------------------------------------------------------------------------
 
 
-def encode_transact(choice: Choice) -> bytes:
+def encode_transact(txn: RawTxn) -> bytes:
     """TRANSACT: the payload. The caller checks ``DEPTH_MAX``."""
     parts = [bytes([Operation.TRANSACT])]
-    _encode_choice(choice, parts)
+    _encode_txn(txn, parts)
     return b"".join(parts)
 
 
-def _encode_choice(choice: Choice, parts: list[bytes]) -> None:
-    parts.append(_HEAD.pack(len(choice.compares), len(choice.then), len(choice.otherwise)))
-    for target, keys, relation, operand in choice.compares:
+def _encode_txn(txn: RawTxn, parts: list[bytes]) -> None:
+    parts.append(_HEADER.pack(len(txn.compares), len(txn.then), len(txn.otherwise)))
+    for target, keys, relation, operand in txn.compares:
         parts.append(_COMPARISON.pack(target, relation))
         _encode_keys(keys, parts)
         if isinstance(operand, int):
@@ -200,7 +200,7 @@ def _encode_choice(choice: Choice, parts: list[bytes]) -> None:
         else:
             value = operand or b""
             parts += (_SIZE.pack(len(value)), value)
-    for step in (*choice.then, *choice.otherwise):
+    for step in (*txn.then, *txn.otherwise):
         match step:
             case Put(name, value, lease):
                 key = name.encode()
@@ -212,9 +212,9 @@ def _encode_choice(choice: Choice, parts: list[bytes]) -> None:
                 parts.append(bytes([StepKind.GET]))
                 _encode_keys(keys, parts)
                 parts.append(_SIZE.pack(limit))
-            case Choice():
-                parts.append(bytes([StepKind.CHOICE]))
-                _encode_choice(step, parts)
+            case RawTxn():
+                parts.append(bytes([StepKind.TXN]))
+                _encode_txn(step, parts)
 
 
 def _encode_keys(keys: str | KeyRange, parts: list[bytes]) -> None:
@@ -232,19 +232,19 @@ def _encode_keys(keys: str | KeyRange, parts: list[bytes]) -> None:
 # -- decoding ----------------------------------------------------------------------------------------------------------
 
 
-def decode_transact(data: bytes, offset: int, operations_max: int) -> tuple[Choice, int]:
+def decode_transact(data: bytes, offset: int, operations_max: int) -> tuple[RawTxn, int]:
     """The transaction in the payload at ``offset``, to its end, and how many operations it has.
 
     Raises RefusedError, struct.error, IndexError and UnicodeDecodeError for bytes that :func:`encode_transact` does not
     write, and for a transaction that breaks rule 3 or 5.
     """
     reader = _Reader(data, offset + 1, operations_max)
-    choice = reader.choice(1)
+    txn = reader.txn(1)
     if reader.position != len(data):
-        raise RefusedError("the transaction is not as long as its parts say")
-    if (key := written_twice(choice)) is not None:
-        raise RefusedError(f"the transaction puts the key '{key[:100]}' twice, or deletes it as well")
-    return choice, reader.operations
+        raise CommandRejectedError("the transaction is not as long as its parts say")
+    if (key := written_twice(txn)) is not None:
+        raise CommandRejectedError(f"the transaction puts the key '{key[:100]}' twice, or deletes it as well")
+    return txn, reader.operations
 
 
 class _Reader:
@@ -256,14 +256,14 @@ class _Reader:
         self.operations = 0
         self._operations_max = operations_max
 
-    def choice(self, depth: int) -> Choice:
+    def txn(self, depth: int) -> RawTxn:
         if depth > DEPTH_MAX:
-            raise RefusedError(f"more than {DEPTH_MAX} transactions within each other")
-        compares, then, otherwise = self._unpack(_HEAD)
+            raise CommandRejectedError(f"more than {DEPTH_MAX} transactions within each other")
+        compares, then, otherwise = self._unpack(_HEADER)
         self.operations += compares + then + otherwise
         if self.operations > self._operations_max:
             raise _too_many(self._operations_max)
-        return Choice(
+        return RawTxn(
             [self._comparison() for _ in range(compares)],
             [self._step(depth) for _ in range(then)],
             [self._step(depth) for _ in range(otherwise)],
@@ -273,38 +273,38 @@ class _Reader:
         target, relation = self._unpack(_COMPARISON)
         target, relation = _TARGETS.get(target), _RELATIONS.get(relation)
         if target is None or relation is None or (target == Target.UNCHANGED and relation != Relation.EQUAL):
-            raise RefusedError("a comparison that no version of replikv makes")
+            raise CommandRejectedError("a comparison that no version of replikv makes")
         keys = self._keys()
         if target != Target.VALUE:
             return Comparison(target, keys, relation, self._unpack(_NUMBER)[0])
         (size,) = self._unpack(_SIZE)
-        return Comparison(target, keys, relation, self._take(size) or None)
+        return Comparison(target, keys, relation, self._read_bytes(size) or None)
 
     def _step(self, depth: int) -> Step:
         kind = self.data[self.position]
         self.position += 1
         if kind == StepKind.PUT:
             lease, key_size, value_size = self._unpack(_PUT)
-            key, value = self._take(key_size).decode(), self._take(value_size)
+            key, value = self._read_bytes(key_size).decode(), self._read_bytes(value_size)
             if not value:
-                raise RefusedError("the transaction puts a key without a value")
+                raise CommandRejectedError("the transaction puts a key without a value")
             return Put(key, value, lease)
         if kind == StepKind.DELETE:
             return Delete(self._keys())
         if kind == StepKind.GET:
             return Get(self._keys(), self._unpack(_SIZE)[0])
-        if kind == StepKind.CHOICE:
-            return self.choice(depth + 1)
-        raise RefusedError("a step of a transaction that no version of replikv makes")
+        if kind == StepKind.TXN:
+            return self.txn(depth + 1)
+        raise CommandRejectedError("a step of a transaction that no version of replikv makes")
 
     def _keys(self) -> str | KeyRange:
         form, size, stop_size = self._unpack(_KEYS)
         if form == _ONE_KEY and not stop_size:
-            return self._take(size).decode()
+            return self._read_bytes(size).decode()
         if form > _OPEN_RANGE or (stop_size and form != _CLOSED_RANGE):
-            raise RefusedError("keys in a form that no version of replikv writes")
-        start = self._take(size).decode(errors="surrogatepass")
-        stop = self._take(stop_size).decode(errors="surrogatepass")
+            raise CommandRejectedError("keys in a form that no version of replikv writes")
+        start = self._read_bytes(size).decode(errors="surrogatepass")
+        stop = self._read_bytes(stop_size).decode(errors="surrogatepass")
         return KeyRange(start, stop if form == _CLOSED_RANGE else None)
 
     def _unpack(self, layout: struct.Struct) -> tuple[Any, ...]:
@@ -312,25 +312,25 @@ class _Reader:
         self.position += layout.size
         return fields
 
-    def _take(self, size: int) -> bytes:
+    def _read_bytes(self, size: int) -> bytes:
         end = self.position + size
         if end > len(self.data):
-            raise RefusedError("the transaction ends before its parts do")
+            raise CommandRejectedError("the transaction ends before its parts do")
         part = self.data[self.position : end]
         self.position = end
         return part
 
 
-def written_twice(choice: Choice) -> str | None:
+def written_twice(txn: RawTxn) -> str | None:
     """A key that the transaction may put twice, or put and delete (rule 3); None if there is none."""
-    for steps in (choice.then, choice.otherwise):
-        found = _Footprint().add_all(steps)
+    for steps in (txn.then, txn.otherwise):
+        found = _WriteSet().add_all(steps)
         if found is not None:
             return found
     return None
 
 
-class _Footprint:
+class _WriteSet:
     """The keys that a sequence of steps may write."""
 
     def __init__(self) -> None:
@@ -348,8 +348,8 @@ class _Footprint:
                     return step.key
                 self.puts.add(step.key)
                 own_puts.append(step.key)
-            elif isinstance(step, Choice):
-                if (found := self._add_choice(step)) is not None:
+            elif isinstance(step, RawTxn):
+                if (found := self._add_txn(step)) is not None:
                     return found
             elif isinstance(step, Delete):
                 if not isinstance(step.keys, str):
@@ -358,47 +358,47 @@ class _Footprint:
                     return step.keys
                 else:
                     self.deletes.add(step.keys)
-        found = _hit(self.ranges, own_puts)
+        found = _key_in_ranges(self.ranges, own_puts)
         self.ranges += own_ranges
-        return found if found is not None else _hit(own_ranges, self.puts)
+        return found if found is not None else _key_in_ranges(own_ranges, self.puts)
 
-    def _add_choice(self, choice: Choice) -> str | None:
-        both = _Footprint()  # of both branches: only one of them is taken, together with the steps around the choice
-        for branch in (choice.then, choice.otherwise):
-            one = _Footprint()
+    def _add_txn(self, txn: RawTxn) -> str | None:
+        both = _WriteSet()  # of both branches: only one of them is taken, together with the steps around the choice
+        for branch in (txn.then, txn.otherwise):
+            one = _WriteSet()
             if (found := one.add_all(branch)) is not None:
                 return found
             both._join(one)
         common = self.puts & both.puts | self.puts & both.deletes | self.deletes & both.puts
-        found = min(common) if common else _hit(self.ranges, both.puts)
+        found = min(common) if common else _key_in_ranges(self.ranges, both.puts)
         if found is None:
-            found = _hit(both.ranges, self.puts)
+            found = _key_in_ranges(both.ranges, self.puts)
         self._join(both)
         return found
 
-    def _join(self, other: _Footprint) -> None:
+    def _join(self, other: _WriteSet) -> None:
         self.puts |= other.puts
         self.deletes |= other.deletes
         self.ranges += other.ranges
 
 
-def _hit(ranges: Sequence[KeyRange], puts: Collection[str]) -> str | None:
+def _key_in_ranges(ranges: Sequence[KeyRange], puts: Collection[str]) -> str | None:
     """A key that is in one of the ranges."""
     if ranges and puts:
         ordered = sorted(puts)
         for keys in ranges:
-            place = bisect.bisect_left(ordered, keys.start)
-            if place < len(ordered) and ordered[place] in keys:
-                return ordered[place]
+            index = bisect.bisect_left(ordered, keys.start)
+            if index < len(ordered) and ordered[index] in keys:
+                return ordered[index]
     return None
 
 
-def _too_many(limit: int) -> RefusedError:
+def _too_many(limit: int) -> CommandRejectedError:
     """For a transaction of more operations than the limit."""
-    return RefusedError(
+    return CommandRejectedError(
         f"the transaction has, or comes across, more than {limit} comparisons, steps and keys of ranges"
         " (operations_per_command_max): make it smaller",
-        Status.OVER_LIMIT,
+        ResultStatus.OVER_LIMIT,
     )
 
 
@@ -412,15 +412,15 @@ def decode_transact_result(data: bytes) -> tuple[int, TransactResult]:
 
 
 def _decode_result(data: bytes, position: int) -> tuple[TransactResult, int]:
-    succeeded, count = _CHOICE_RESULT.unpack_from(data, position)
-    position += _CHOICE_RESULT.size
-    results: list[int | list[Found] | TransactResult | None] = []
+    succeeded, count = _TXN_RESULT.unpack_from(data, position)
+    position += _TXN_RESULT.size
+    results: list[int | list[RawKeyValue] | TransactResult | None] = []
     for _ in range(count):
         kind = data[position]
         position += 1
         if kind == StepKind.PUT:
             results.append(None)
-        elif kind == StepKind.CHOICE:
+        elif kind == StepKind.TXN:
             nested, position = _decode_result(data, position)
             results.append(nested)
         else:
@@ -429,13 +429,13 @@ def _decode_result(data: bytes, position: int) -> tuple[TransactResult, int]:
             if kind == StepKind.DELETE:
                 results.append(number)
                 continue
-            found: list[Found] = []
+            found: list[RawKeyValue] = []
             for _ in range(number):
-                key_size, value_size, *numbers = _FOUND.unpack_from(data, position)
-                middle = position + _FOUND.size + key_size
-                key = data[position + _FOUND.size : middle].decode()
+                key_size, value_size, *numbers = _KEY_VALUE.unpack_from(data, position)
+                middle = position + _KEY_VALUE.size + key_size
+                key = data[position + _KEY_VALUE.size : middle].decode()
                 position = middle + value_size
-                found.append(Found(key, data[middle:position], *numbers))
+                found.append(RawKeyValue(key, data[middle:position], *numbers))
             results.append(found)
     return TransactResult(bool(succeeded), results), position
 
@@ -452,7 +452,7 @@ _ORDER: Final = decimal.Context(prec=28, traps=[])
 _FIELDS: Final = {Target.CREATE_REVISION: 1, Target.MOD_REVISION: 2, Target.VERSION: 3, Target.LEASE: 4}
 """Target -> its place in an unpacked record."""
 
-_NOTHING: Final = object()
+_MISSING: Final = object()
 """The value of a missing key: equal to itself alone, and without an order."""
 
 
@@ -463,7 +463,7 @@ class _Branches(NamedTuple):
     steps: list[Put | Delete | Get | _Branches]
 
 
-class Transacting:
+class TxnExecutor:
     """Runs one transaction. It only reads the keyspace; the caller commits :meth:`writes`."""
 
     def __init__(self, keyspace: Keyspace, operations: int, operations_max: int, version: int) -> None:
@@ -480,26 +480,28 @@ class Transacting:
         self._new: SortedList[str] = SortedList()
         """The written keys that the keyspace does not have."""
 
-    def run(self, choice: Choice) -> bytes:
+    def run(self, txn: RawTxn) -> bytes:
         """The result. Raises RefusedError, and EncodingError for operands that are no encoded values."""
         parts: list[bytes] = []
-        self._carry_out(self._decide(choice), parts)
+        self._execute(self._choose_branches(txn), parts)
         return b"".join(parts)
 
-    def writes(self) -> list[Write]:
+    def writes(self) -> list[KeyWrite]:
         """The writes to commit at the next revision. Each of them changes something."""
         return [
             (key, value_of(record) if is_live(record) else None, lease_of(record))
             for key, record in self._written.items()
         ]
 
-    def _decide(self, choice: Choice) -> _Branches:
-        succeeded = all(self._holds(comparison) for comparison in choice.compares)
-        steps = choice.then if succeeded else choice.otherwise
-        return _Branches(succeeded, [self._decide(step) if isinstance(step, Choice) else step for step in steps])
+    def _choose_branches(self, txn: RawTxn) -> _Branches:
+        succeeded = all(self._holds(comparison) for comparison in txn.compares)
+        steps = txn.then if succeeded else txn.otherwise
+        return _Branches(
+            succeeded, [self._choose_branches(step) if isinstance(step, RawTxn) else step for step in steps]
+        )
 
-    def _carry_out(self, branches: _Branches, parts: list[bytes]) -> None:
-        parts.append(_CHOICE_RESULT.pack(branches.succeeded, len(branches.steps)))
+    def _execute(self, branches: _Branches, parts: list[bytes]) -> None:
+        parts.append(_TXN_RESULT.pack(branches.succeeded, len(branches.steps)))
         for step in branches.steps:
             if isinstance(step, Put):
                 parts.append(bytes([StepKind.PUT]))
@@ -507,11 +509,11 @@ class Transacting:
             elif isinstance(step, Delete):
                 parts += (bytes([StepKind.DELETE]), _SIZE.pack(self._delete(step.keys)))
             elif isinstance(step, Get):
-                found = [self._answer(key, record) for key, record in self._get(step)]
+                found = [self._encode_record(key, record) for key, record in self._get(step)]
                 parts += (bytes([StepKind.GET]), _SIZE.pack(len(found)), *found)
             else:
-                parts.append(bytes([StepKind.CHOICE]))
-                self._carry_out(step, parts)
+                parts.append(bytes([StepKind.TXN]))
+                self._execute(step, parts)
 
     # -- comparisons, of the state before ------------------------------------------------------------------------------
 
@@ -522,24 +524,24 @@ class Transacting:
             return self._keyspace.unchanged_since(wanted, cast("int", operand))
         right: Any = operand
         if target == Target.VALUE:  # decoded once; raises for an operand that is no value, whatever the keys hold
-            right = _NOTHING if operand is None else decode_value(cast("bytes", operand))
+            right = _MISSING if operand is None else decode_value(cast("bytes", operand))
         if isinstance(keys, str):
-            return _related(self._part(target, self._keyspace.get(keys)), relation, right)
+            return _compare(self._target_value(target, self._keyspace.get(keys)), relation, right)
         empty = True
         for key in self._keyspace.iterate_keys(keys):
-            self._count_found()
+            self._count_range_key()
             empty = False
-            if not _related(self._part(target, self._keyspace.get(key)), relation, right):
+            if not _compare(self._target_value(target, self._keyspace.get(key)), relation, right):
                 return False
-        return not empty or _related(self._part(target, None), relation, right)
+        return not empty or _compare(self._target_value(target, None), relation, right)
 
-    def _part(self, target: Target, record: Record | None) -> Any:
+    def _target_value(self, target: Target, record: Record | None) -> Any:
         """The property of a record, or of a missing key, that is compared."""
         if target == Target.VALUE:
             if record is None:
-                return _NOTHING
+                return _MISSING
             value = value_of(record)
-            self._read(len(value))
+            self._count_read(len(value))
             return decode_value(value)
         if record is None:
             return 0
@@ -559,21 +561,21 @@ class Transacting:
         self._written[key] = pack_record(value, created, self._revision, version, lease)
 
     def _delete(self, keys: str | KeyRange) -> int:
-        there = [key for key, _ in self._look(keys)]
-        for key in there:
+        present = [key for key, _ in self._visible_records(keys)]
+        for key in present:
             self._written[key] = pack_record(None, 0, self._revision, 0, 0)
-        return len(there)
+        return len(present)
 
     def _get(self, step: Get) -> Iterator[tuple[str, Record]]:
         left = step.limit
         if left:
-            for key, record in self._look(step.keys):
+            for key, record in self._visible_records(step.keys):
                 yield key, record
                 left -= 1
                 if not left:
                     return
 
-    def _look(self, keys: str | KeyRange) -> Iterator[tuple[str, Record]]:
+    def _visible_records(self, keys: str | KeyRange) -> Iterator[tuple[str, Record]]:
         """The keys and records as this transaction has left them, in order."""
         if isinstance(keys, str):
             record = self._written.get(keys) or self._keyspace.get(keys)
@@ -581,45 +583,45 @@ class Transacting:
                 yield keys, record
             return
         for key in heapq.merge(self._keyspace.iterate_keys(keys), keys.iterate(self._new)):
-            self._count_found()
+            self._count_range_key()
             record = self._written.get(key) or self._keyspace.get(key)
             assert record is not None  # the key is from one of the two
             if is_live(record):
                 yield key, record
 
-    def _answer(self, key: str, record: Record) -> bytes:
+    def _encode_record(self, key: str, record: Record) -> bytes:
         value, created, modified, version, lease = unpack_record(record)
         assert value is not None  # live
         name = key.encode()
-        data = _FOUND.pack(len(name), len(value), created, modified, version, lease) + name + value
-        self._read(len(data))
+        data = _KEY_VALUE.pack(len(name), len(value), created, modified, version, lease) + name + value
+        self._count_read(len(data))
         return data
 
     # -- rule 5 --------------------------------------------------------------------------------------------------------
 
-    def _count_found(self) -> None:
+    def _count_range_key(self) -> None:
         self._operations += 1
         if self._operations <= self._operations_max:
             return
         if self._version < 2:
             raise _too_many(self._operations_max)
-        raise RefusedError(
+        raise CommandRejectedError(
             f"the ranges of the transaction have too many keys: with its operations more than {self._operations_max}"
             " (operations_per_command_max), and all of them would be one step; take smaller ranges, or raise it",
-            Status.RANGE_TOO_LARGE,
+            ResultStatus.RANGE_TOO_LARGE,
         )
 
-    def _read(self, size: int) -> None:
+    def _count_read(self, size: int) -> None:
         self._values_read += 1
         self._bytes_read += size
         if self._bytes_read > READ_BYTES_MAX and self._values_read > 1:
-            raise RefusedError(
+            raise CommandRejectedError(
                 f"the transaction reads more than {READ_BYTES_MAX} bytes: read less at once, or outside of it",
-                Status.OVER_LIMIT,
+                ResultStatus.OVER_LIMIT,
             )
 
 
-def _related(left: Any, relation: Relation, right: Any) -> bool:
+def _compare(left: Any, relation: Relation, right: Any) -> bool:
     if relation == Relation.EQUAL:
         return bool(left == right)
     if relation == Relation.NOT_EQUAL:

@@ -23,12 +23,12 @@ import cbor2
 
 from replikv.errors import EncodingError, ValueTooLargeError
 
-__all__ = ["DEPTH_MAX", "FOREIGN_KEYS_MAX", "decode_value", "encode_value"]
+__all__ = ["DEPTH_MAX", "NON_STR_KEYS_MAX", "decode_value", "encode_value"]
 
 DEPTH_MAX: Final = 64
 """Nested containers. JSON parsers: 20 (PHP's old default) to 512; deeper data is a mistake or an attack."""
 
-FOREIGN_KEYS_MAX: Final = 1024
+NON_STR_KEYS_MAX: Final = 1024
 """Dict keys that are no str, and set elements that are neither str nor bytes, in one value.
 
 The hashes of str and bytes are seeded per process; all others can be chosen to collide, and n colliding keys cost n²
@@ -39,7 +39,7 @@ DECIMAL_DIGITS_MAX: Final = 1000
 """Digits of one Decimal. Decoding takes the square of their number. IEEE 754 decimal128 has 34."""
 
 _KEY_BITS: Final = 512
-"""A key of so many bits counts as one more against FOREIGN_KEYS_MAX: comparisons of long keys cost more."""
+"""A key of so many bits counts as one more against NON_STR_KEYS_MAX: comparisons of long keys cost more."""
 
 # "First come, first served" numbers of the CBOR tag registry (RFC 8949, section 9.2): "rkv0", "rkv1" in ASCII.
 _NAIVE_DATETIME_TAG: Final = 0x726B7630
@@ -125,7 +125,7 @@ def decode_value(data: bytes) -> Any:
             allow_indefinite=False,
             allow_duplicate_keys=False,
             semantic_decoders=_TAGS,
-            tag_hook=_refuse_tag,
+            tag_hook=_reject_tag,
         ).decode()
     except Exception as exc:  # whatever the constructors of datetime, Decimal ... make of foreign bytes
         raise EncodingError(f"these {size} bytes are no value that replikv has put: {_reason(exc)}") from exc
@@ -145,10 +145,10 @@ def equal_values(left: bytes, right: bytes) -> bool:
 
 
 def _encode_checked(value: object, bytes_max: int) -> bytes:
-    walk = _Walk(bytes_max)
-    walk.check(value)
+    validator = _Validator(bytes_max)
+    validator.check(value)
     try:
-        data = cbor2.dumps(value, encoders=_ENCODERS if walk.needs_encoders else None)
+        data = cbor2.dumps(value, encoders=_ENCODERS if validator.needs_encoders else None)
     except UnicodeEncodeError as exc:
         raise _lone_surrogate(exc) from exc
     except Exception as exc:  # a tzinfo of the caller's own may raise anything
@@ -162,7 +162,7 @@ def _encode_checked(value: object, bytes_max: int) -> bytes:
     return data
 
 
-class _Walk:
+class _Validator:
     """One pass over a value that was not encoded yet, without recursion.
 
     ``size`` is a lower bound of the encoded size. The first byte of an item is counted with the container around it,
@@ -173,7 +173,7 @@ class _Walk:
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max
         self.size = 0
-        self.foreign_keys = 0
+        self.non_str_keys = 0
         self.needs_encoders = False
 
     def check(self, value: object) -> None:
@@ -229,7 +229,7 @@ class _Walk:
             self._grow(len(item))  # type: ignore[arg-type]  # as above
             bits = 8 * len(item)  # type: ignore[arg-type]  # as above
         elif kind not in _ATOMS:
-            raise EncodingError(_refusal(kind))
+            raise EncodingError(_unsupported_type_message(kind))
         else:
             self._grow(_BYTES_MIN[kind] - 1)
             if isinstance(item, decimal.Decimal):
@@ -256,10 +256,10 @@ class _Walk:
             raise _too_large(self.bytes_max)
 
     def _count_key(self, bits: int) -> None:
-        self.foreign_keys += 1 + bits // _KEY_BITS
-        if self.foreign_keys > FOREIGN_KEYS_MAX:
+        self.non_str_keys += 1 + bits // _KEY_BITS
+        if self.non_str_keys > NON_STR_KEYS_MAX:
             raise ValueTooLargeError(
-                f"more than {FOREIGN_KEYS_MAX} dict keys or set elements that are no str: use str keys, or a list"
+                f"more than {NON_STR_KEYS_MAX} dict keys or set elements that are no str: use str keys, or a list"
             )
 
 
@@ -305,11 +305,11 @@ others. No tag, no container, nothing behind them: the decoder's defaults are st
 time."""
 
 
-def _refuse(_value: object, _immutable: bool) -> object:
+def _reject(_value: object, _immutable: bool) -> object:
     raise ValueError("a tag that is not in the list of plain data")
 
 
-def _refuse_tag(tag: cbor2.CBORTag, _immutable: bool) -> object:
+def _reject_tag(tag: cbor2.CBORTag, _immutable: bool) -> object:
     raise ValueError(f"tag {tag.tag} is not in the list of plain data")
 
 
@@ -329,9 +329,9 @@ def _decode_decimal_text(text: str, _immutable: bool) -> decimal.Decimal:
 
 # What cbor2 would build on top of our list: shared references (cycles), bigfloats and rationals (2**2**31), regular
 # expressions, MIME messages, IP addresses, complex numbers.
-_FOREIGN_TAGS: Final = (1, 5, 25, 28, 29, 30, 35, 36, 52, 54, 100, 256, 260, 261, 43000, 55799)
+_UNSUPPORTED_TAGS: Final = (1, 5, 25, 28, 29, 30, 35, 36, 52, 54, 100, 256, 260, 261, 43000, 55799)
 _TAGS: Final[dict[int, Any]] = {
-    **dict.fromkeys(_FOREIGN_TAGS, _refuse),
+    **dict.fromkeys(_UNSUPPORTED_TAGS, _reject),
     _NAIVE_DATETIME_TAG: _decode_naive_datetime,
     _DECIMAL_TEXT_TAG: _decode_decimal_text,
 }
@@ -350,7 +350,7 @@ def _lone_surrogate(exc: UnicodeEncodeError) -> EncodingError:
     return EncodingError(f"a str with the lone surrogate {exc.object[exc.start]!r} has no UTF-8: store it as bytes")
 
 
-def _refusal(kind: type) -> str:
+def _unsupported_type_message(kind: type) -> str:
     name = kind.__qualname__ if kind.__module__ == "builtins" else f"{kind.__module__}.{kind.__qualname__}"
     base = next((plain for plain in kind.__mro__[1:] if plain in _ATOMS | _CONTAINERS), None)
     remedy = next((remedy for fits, remedy in _REMEDIES if fits(kind)), "")
@@ -367,27 +367,27 @@ def _refusal(kind: type) -> str:
     )
 
 
-def _having(*names: str) -> Callable[[type], bool]:
+def _has_any_attribute(*names: str) -> Callable[[type], bool]:
     return lambda kind: any(hasattr(kind, name) for name in names)
 
 
 _REMEDIES: Final[tuple[tuple[Callable[[type], bool], str], ...]] = (
     # Dataclasses, and the classes of attrs, msgspec and pydantic.
     (
-        _having("__dataclass_fields__", "__attrs_attrs__", "__struct_fields__", "model_fields"),
+        _has_any_attribute("__dataclass_fields__", "__attrs_attrs__", "__struct_fields__", "model_fields"),
         "store.typed(prefix, class) stores objects of such a class",
     ),
     (lambda kind: issubclass(kind, enum.Enum), "store its .value"),
     (lambda kind: kind is bytearray or kind is memoryview, "convert it with bytes()"),
-    (_having("to_pydatetime"), "convert it with .to_pydatetime()"),  # pandas.Timestamp
+    (_has_any_attribute("to_pydatetime"), "convert it with .to_pydatetime()"),  # pandas.Timestamp
     (lambda kind: issubclass(kind, datetime.datetime), "convert it with datetime.fromisoformat(value.isoformat())"),
-    (_having("to_dict"), "convert it with .to_dict()"),  # pandas.DataFrame, pandas.Series
+    (_has_any_attribute("to_dict"), "convert it with .to_dict()"),  # pandas.DataFrame, pandas.Series
     (lambda kind: hasattr(kind, "tolist") and not hasattr(kind, "__iter__"), "convert it with .item()"),
-    (_having("tolist"), "convert it with .tolist()"),  # numpy.ndarray, array.array, pandas.Index
-    (_having("__fspath__"), "convert it with str()"),
-    (_having("total_seconds"), "store its .total_seconds()"),
-    (_having("_asdict"), "convert it with ._asdict() or list()"),  # named tuples
-    (_having("__await__"), "put 'await' before it, and store the result"),
+    (_has_any_attribute("tolist"), "convert it with .tolist()"),  # numpy.ndarray, array.array, pandas.Index
+    (_has_any_attribute("__fspath__"), "convert it with str()"),
+    (_has_any_attribute("total_seconds"), "store its .total_seconds()"),
+    (_has_any_attribute("_asdict"), "convert it with ._asdict() or list()"),  # named tuples
+    (_has_any_attribute("__await__"), "put 'await' before it, and store the result"),
     (lambda kind: hasattr(kind, "keys") and hasattr(kind, "__getitem__"), "convert it with dict()"),
     (lambda kind: not issubclass(kind, str | bytes) and hasattr(kind, "__iter__"), "convert it with list()"),
 )

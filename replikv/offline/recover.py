@@ -173,12 +173,12 @@ class Recovery:
         self._check_directory()
         self._storage = DiskStorage(self._directory, filesystem=self._filesystem, prepare_ahead=False)
         try:
-            self._old = self._identity()
+            self._old_identity = self._identity()
             self._replica = Replica(machine or OpaqueMachine())
             self.survivor = self._replay()
             if machine is None and self._replica.has_custom_state:
                 raise _machine_missing(self._directory)
-            self._identity_after, self._snapshot = self._plan(members)
+            self._new_identity, self._snapshot = self._plan(members)
         except BaseException:
             self.close()
             raise
@@ -218,10 +218,10 @@ class Recovery:
         return Recovered(
             survivor=self.survivor,
             kept=replacement.kept,
-            cluster_id=self._identity_after.cluster_id,
+            cluster_id=self._new_identity.cluster_id,
             members=self.members,
-            address=self._identity_after.address,
-            listen=self._identity_after.listen,
+            address=self._new_identity.address,
+            listen=self._new_identity.listen,
             index=self._snapshot.index,
             term=self._snapshot.term,
             revision=self._replica.keyspace.revision,
@@ -259,8 +259,8 @@ class Recovery:
         membership = replay(self._storage, replica)
         return Survivor(
             directory=self._directory,
-            node_id=self._old.node_id,
-            cluster_id=self._old.cluster_id,
+            node_id=self._old_identity.node_id,
+            cluster_id=self._old_identity.cluster_id,
             members=membership,
             last_index=image.last_index(),
             last_term=image.term(image.last_index()),
@@ -272,7 +272,7 @@ class Recovery:
     # -- planning the new cluster --------------------------------------------------------------------------------------
 
     def _plan(self, members: Mapping[str, str | None]) -> tuple[Identity, SnapshotMetadata]:
-        node_id, survivor = self._old.node_id, self.survivor
+        node_id, survivor = self._old_identity.node_id, self.survivor
         index = survivor.last_index + 1
         # Not the last entry's term: this node may have voted in a later one.
         term = max(self._storage.image.hard_state.term, survivor.last_term) + 1
@@ -288,7 +288,7 @@ class Recovery:
                 raise ConfigurationError(f"{other!r} and {name!r} have the same address: {record.address}")
         address = records[node_id].address
         # The peer binds its new address, unless the old one had a separate listen address.
-        listen = address if self._old.listen == self._old.address else self._old.listen
+        listen = address if self._old_identity.listen == self._old_identity.address else self._old_identity.listen
         identity = Identity(uuid.uuid4().hex, node_id, uuid.uuid4().hex, address, listen)
         records[node_id] = dataclasses.replace(records[node_id], incarnation=identity.incarnation, bound_index=index)
         voters = frozenset({node_id})
@@ -297,8 +297,8 @@ class Recovery:
 
     def _record(self, node_id: str, address: str | None, count: int) -> MemberRecord:
         known = self.survivor.members.members.get(node_id, MemberRecord(""))
-        own = node_id == self._old.node_id
-        address = address or known.address or (self._old.address if own else "")
+        own = node_id == self._old_identity.node_id
+        address = address or known.address or (self._old_identity.address if own else "")
         if not node_id:
             raise ConfigurationError("a member has no node id: write it before the address, as in b=10.0.0.2:7001")
         if not address and not (own and count == 1):
@@ -325,7 +325,7 @@ class Recovery:
                 writer.commit()
             finally:
                 writer.abort()
-            storage.initialize(self._identity_after, self._snapshot)
+            storage.initialize(self._new_identity, self._snapshot)
 
 
 def replay(storage: Storage, replica: Replica) -> Membership:
@@ -341,7 +341,7 @@ def replay(storage: Storage, replica: Replica) -> Membership:
     membership = snapshot.membership
     for entry in image.entries(image.first_index(), image.last_index() + 1):
         if entry.kind == EntryKind.MEMBERSHIP:
-            membership = _changed(membership, entry)
+            membership = _apply_membership_entry(membership, entry)
         else:
             replica.apply_many(unpack_commands(entry.data))
     return membership
@@ -355,15 +355,15 @@ def _machine_missing(directory: Path) -> ConfigurationError:
     )
 
 
-def _changed(membership: Membership, entry: Entry) -> Membership:
+def _apply_membership_entry(membership: Membership, entry: Entry) -> Membership:
     try:
         return apply_change(membership, MembershipChange.decode(entry.data), entry.index)
     except InvalidChangeError as exc:
         raise InternalError(f"entry {entry.index} is in the log, but cannot be applied: {exc}") from exc
 
 
-_NEW: Final = ".recovering-"
-_KEPT: Final = ".before-recover-"
+_NEW_INFIX: Final = ".recovering-"
+_KEPT_INFIX: Final = ".before-recover-"
 
 
 class Replacement:
@@ -372,9 +372,9 @@ class Replacement:
     def __init__(self, filesystem: FileSystem, directory: Path, stamp: str) -> None:
         self._filesystem = filesystem
         self._directory = directory
-        self.new = directory.with_name(f"{directory.name}{_NEW}{stamp}")
+        self.new = directory.with_name(f"{directory.name}{_NEW_INFIX}{stamp}")
         """The path at which the new directory is written. Its files must be closed before :meth:`swap`."""
-        self.kept = directory.with_name(f"{directory.name}{_KEPT}{stamp}")
+        self.kept = directory.with_name(f"{directory.name}{_KEPT_INFIX}{stamp}")
         """The path of the old directory afterwards."""
 
     def swap(self) -> None:
@@ -448,7 +448,7 @@ def check_replaceable(directory: Path) -> None:
 
 
 def _stamps(filesystem: FileSystem, directory: Path) -> list[str]:
-    start = f"{directory.name}{_NEW}"
+    start = f"{directory.name}{_NEW_INFIX}"
     return [name.removeprefix(start) for name in filesystem.list_directory(directory.parent) if name.startswith(start)]
 
 

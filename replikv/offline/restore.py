@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from replikv.errors import ConfigurationError, EncodingError
-from replikv.machine.jsonlines import Lines, count_leased, export_lines
+from replikv.machine.jsonlines import ExportReader, count_leased, export_lines
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.record import pack_record
 from replikv.machine.replica import Replica
@@ -155,8 +155,8 @@ def begin_cluster(
     if len(members) == 1:
         cluster_id = uuid.uuid4().hex
     else:
-        who = [f"{name}={members[name]}" for name in sorted(members)]
-        cluster_id = cluster_id_of(["restored", replica.digest().hex(), *who], cluster_name)
+        initial_members = [f"{name}={members[name]}" for name in sorted(members)]
+        cluster_id = cluster_id_of(["restored", replica.digest().hex(), *initial_members], cluster_name)
     snapshot = SnapshotMetadata(_FIRST_INDEX, _FIRST_TERM, Membership.of_voters(members))
     settings = settings if settings is not None else Settings()
     _check_empty(path)
@@ -165,7 +165,7 @@ def begin_cluster(
         contextlib.closing(DiskStorage(path, segment_bytes=settings.wal_segment_bytes, prepare_ahead=False)) as storage,
     ):
         if storage.identity is not None:
-            raise _taken(path, storage.identity)
+            raise _already_initialized(path, storage.identity)
         identity = Identity(cluster_id, node_id, storage.draw_incarnation(), address, listen or address)
         writer = storage.create_snapshot(snapshot)
         try:
@@ -206,10 +206,10 @@ def check_new(directory: str | os.PathLike[str]) -> None:
     path = Path(directory).absolute()
     _check_empty(path)
     if path.is_dir() and (identity := read_meta(OsFileSystem(), path)) is not None:
-        raise _taken(path, identity)
+        raise _already_initialized(path, identity)
 
 
-def _taken(directory: Path, identity: Identity) -> ConfigurationError:
+def _already_initialized(directory: Path, identity: Identity) -> ConfigurationError:
     return ConfigurationError(
         f"{directory} belongs to {identity.node_id!r} of cluster {identity.cluster_id}: choose a directory that is"
         " empty or does not exist yet"
@@ -220,15 +220,15 @@ def _check_empty(directory: Path) -> None:
     """Raise ConfigurationError for a directory with files of others. The storage checks the files of replikv."""
     if directory.exists() and not directory.is_dir():
         raise ConfigurationError(f"{directory} is not a directory: choose one that is empty or does not exist yet")
-    strange = {path.name for path in directory.iterdir()} - _OURS if directory.is_dir() else set()
-    if strange:
+    unknown = {path.name for path in directory.iterdir()} - _KNOWN_FILES if directory.is_dir() else set()
+    if unknown:
         raise ConfigurationError(
-            f"{directory} is not empty, it has {min(strange)!r} in it: choose a directory that is empty or does not"
+            f"{directory} is not empty, it has {min(unknown)!r} in it: choose a directory that is empty or does not"
             " exist yet"
         )
 
 
-_OURS: Final = frozenset(
+_KNOWN_FILES: Final = frozenset(
     {
         "lock",
         "meta",
@@ -319,7 +319,7 @@ def import_map(
     Raises EncodingError with the number of the line, and the errors of :func:`replikv.offline.restore.restore`.
     """
     settings = settings if settings is not None else Settings()
-    read = Lines(lines, key_bytes_max=settings.key_bytes_max, value_bytes_max=settings.value_bytes_max)
+    read = ExportReader(lines, key_bytes_max=settings.key_bytes_max, value_bytes_max=settings.value_bytes_max)
     return import_items(read, directory, node_id, address=address, listen=listen, settings=settings)
 
 

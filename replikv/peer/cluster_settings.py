@@ -11,7 +11,7 @@ Rules:
 3. The limits are those in the settings of the leader. It proposes them once per term, if other limits are in force.
 4. The leader proposes nothing before its replica has applied the entries of earlier terms: until then it does not know
    which versions and limits are in force.
-5. A version above ``USUAL_VERSION`` takes effect only when a member asks for it.
+5. A version above ``DEFAULT_VERSION`` takes effect only when a member asks for it.
 
 An UPGRADE never lowers a version, and both commands may be repeated. So they belong to no session, and a lost one is
 proposed again at the next tick or by the next leader.
@@ -22,7 +22,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from replikv.machine.cluster_settings import USUAL_VERSION, Limits, Versions, encode_set_limits, encode_upgrade
+from replikv.machine.cluster_settings import DEFAULT_VERSION, Limits, Versions, encode_set_limits, encode_upgrade
 from replikv.machine.envelope import CommandKind, Envelope, pack_commands
 from replikv.machine.replica import Replica
 from replikv.peer.membership.admission import ANNOUNCEMENT_PREFIX, COMMANDS, GRANTED, MACHINE, Admission
@@ -85,12 +85,14 @@ class ClusterSettingsKeeper:
         if self._looked == look or not self._caught_up():
             return
         self._looked = look
-        now = self._replica.governance.versions
-        wanted = now if now.covers(self._replica.known) else now.raised(self._known_by_all())
+        now = self._replica.cluster_settings.versions
+        wanted = now if now.covers(self._replica.supported_versions) else now.raised(self._known_by_all())
         upgrade = wanted != now and self._upgrade_proposed != (term, wanted)
         # Limits take effect only after an UPGRADE, which may be in the same proposal.
         limits = (
-            wanted.commands > 0 and self._replica.governance.limits != self._limits and self._limits_proposed != term
+            wanted.commands > 0
+            and self._replica.cluster_settings.limits != self._limits
+            and self._limits_proposed != term
         )
         payloads = [encode_upgrade(wanted)] if upgrade else []
         if limits:
@@ -117,17 +119,17 @@ class ClusterSettingsKeeper:
 
     def _wanted(self) -> Versions:
         """The versions that are to take effect if all members know them."""
-        known = self._replica.known
+        known = self._replica.supported_versions
         if any(
             ANNOUNCEMENT_PREFIX + NEEDS_COMMANDS in record.attributes
             for record in self._admission.membership.members.values()
         ):
             return known
-        return known.capped(Versions(USUAL_VERSION, known.machine))
+        return known.capped(Versions(DEFAULT_VERSION, known.machine))
 
     def _known_by_all(self) -> Versions:
         known = self._wanted()
-        first = self._replica.governance.versions == _FIRST
+        first = self._replica.cluster_settings.versions == _FIRST
         for versions in self._announced().values():
             if versions is not None:
                 known = known.capped(versions)
@@ -146,7 +148,7 @@ class ClusterSettingsKeeper:
 
     def too_old(self, attributes: Mapping[str, str]) -> str | None:
         """Why a joining peer with these attributes would stop at once; None if it knows all versions in use."""
-        versions, now = versions_in(attributes) or _FIRST, self._replica.governance.versions
+        versions, now = versions_in(attributes) or _FIRST, self._replica.cluster_settings.versions
         if versions.commands < now.commands:
             return (
                 f"the cluster uses version {now.commands} of replikv's commands, and the new peer knows"
@@ -167,7 +169,7 @@ class ClusterSettingsKeeper:
         their snapshots lack its state.
         """
         versions = versions_in(hello.attributes)
-        machine = self._replica.governance.versions.machine
+        machine = self._replica.cluster_settings.versions.machine
         if versions is None or versions.machine or not machine or hello.node_id not in self._admission.membership.ids:
             return None
         return (
@@ -177,7 +179,7 @@ class ClusterSettingsKeeper:
 
     def blocking_members(self) -> dict[str, str]:
         """Members that block a version that this peer knows: node id -> the reason. For the doctor, on any peer."""
-        known, now = self._wanted(), self._replica.governance.versions
+        known, now = self._wanted(), self._replica.cluster_settings.versions
         if now.covers(known):
             return {}
         reasons = {}

@@ -55,7 +55,7 @@ class DivergenceCheck:
 
     def tick(self) -> None:
         """Send the newest digest, and compare at the positions reached since. Raises InternalError, by rule 3."""
-        notes = self._replica.notes
+        notes = self._replica.digests
         if notes.newest != self._sent and self._node_id in self._admission.membership.voters:
             self._sent = notes.newest
             self._send_own(self._sent)
@@ -76,7 +76,7 @@ class DivergenceCheck:
             self._ahead.setdefault(position, {})[sender] = received.digest
 
     def _send_own(self, position: int) -> None:
-        digest = self._replica.notes.get(position)
+        digest = self._replica.digests.get(position)
         if digest is None:
             return
         frame = encode_digest(Digest(FORMAT, position, digest))
@@ -86,7 +86,7 @@ class DivergenceCheck:
                 self._transport.send(node_id, frame)
 
     def _remember(self, position: int, digests: dict[str, StateDigest]) -> None:
-        own = self._replica.notes.get(position)
+        own = self._replica.digests.get(position)
         if own is None:
             return  # too long ago, or the digest there was of a state that a snapshot has replaced
         known = self._behind.setdefault(position, {})

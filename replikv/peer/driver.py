@@ -322,12 +322,12 @@ class Driver:
         Called before the first turn, until it returns False. So after a clean stop, the replica is at once as new as it
         was. This is safe without a leader: committed entries never change, and the commit index was written after the
         entries that it covers, or together with them. The only voter continues to the end of its log: see
-        :meth:`Raft.commit_alone`.
+        :meth:`Raft.commit_as_sole_voter`.
         """
         self._handle_ready()
         self._apply()
         if not self.applier.behind and not self.node.has_ready():
-            self.node.commit_alone()
+            self.node.commit_as_sole_voter()
         return self.applier.behind or self.node.has_ready()
 
     def save_commit(self) -> None:
@@ -344,7 +344,7 @@ class Driver:
             await self._woken.wait()
             if self._failure is not None:
                 raise self._failure
-            if self.node.raft.commit_untold and not self.proposals.waiting:
+            if self.node.raft.commit_unsent and not self.proposals.waiting:
                 # Tasks that have their results now may propose more. Their entries carry the commit index.
                 await trio.lowlevel.checkpoint()
             await trio.lowlevel.checkpoint_if_cancelled()  # no turn without the transport
@@ -365,7 +365,7 @@ class Driver:
         """Handle all input, and do what follows from it. ``on_arrival``: nothing else has requested this turn."""
         node = self.node
         raft = node.raft
-        commit_untold = raft.commit_untold
+        commit_unsent = raft.commit_unsent
         self.placement.turns += 1
         if not self._take_input() and on_arrival and not self._commit_awaited():
             return
@@ -373,7 +373,7 @@ class Driver:
         if self.snapshots.inbox and not self.outdated:
             self.snapshots.step_received()
         if self._gone:  # after its last frames
-            node.report_gone(self._gone)
+            node.report_down(self._gone)
             self._gone = NO_NODE
         ticked = self._ticks_due
         if ticked:
@@ -383,8 +383,8 @@ class Driver:
         if raft.role is Role.LEADER and not self.quiescence.skips_sweep:
             self.settings_keeper.propose_due(self.ticks)
         self._proposer.hand_over()
-        if (commit_untold and not on_arrival) or self._commit_awaited():
-            node.tell_commit()
+        if (commit_unsent and not on_arrival) or self._commit_awaited():
+            node.send_commit()
             self._told_index = raft.log.committed
         self._begin_reads()
         self._handle_ready()
@@ -397,7 +397,7 @@ class Driver:
 
     def _commit_awaited(self) -> bool:
         """Whether callers on followers wait for a commit index that was not sent. They propose nothing more before."""
-        return self.node.raft.commit_untold and self._proposer.forwarded_index > self._told_index
+        return self.node.raft.commit_unsent and self._proposer.forwarded_index > self._told_index
 
     def _take_input(self) -> bool:
         """Handle the frames and the completed writes; whether there is more to do now.
@@ -406,7 +406,7 @@ class Driver:
         """
         if self.settings.lease_reads and self.admission.vote_leases_match:
             # All input has arrived before this reading of the clock.
-            self.node.tell_time(self._clock.now())
+            self.node.set_time(self._clock.now())
         others = self._take_frames() if self._frames else False
         if self.persister.completed:
             others |= self._take_completed()
@@ -481,9 +481,9 @@ class Driver:
         if not self.persister.outstanding:
             self._written_ticks = self.ticks
         if self.bootstrapping:
-            self.node.raft.leader_silence += 1  # with lease_reads, it grants no vote for an election timeout
+            self.node.raft.leader_contact_elapsed += 1  # with lease_reads, it grants no vote for an election timeout
         elif not self.outdated:
-            self.node.tick(quiet=self.quiescence.skips_sweep)
+            self.node.tick(idle=self.quiescence.skips_sweep)
         now, election_ticks = trio.current_time(), self.settings.election_ticks
         leads = self.node.raft.role is Role.LEADER
         if leads:
@@ -641,7 +641,7 @@ class Driver:
                 listener()
             if self.applier.behind or self.node.has_ready():
                 self._woken.set()
-        if self.node.raft.commit_untold:
+        if self.node.raft.commit_unsent:
             self._woken.set()
         self.barriers.release(self.applier.index)
         self.lease_messages.answer(self.applier.index)

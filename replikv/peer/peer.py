@@ -121,7 +121,7 @@ class Peer:
 
     async def _wait_versions(self, wanted: Versions, rule: str) -> None:
         deadline = self.supervisor.driver.deadline()
-        while not self.replica.governance.versions.covers(wanted):
+        while not self.replica.cluster_settings.versions.covers(wanted):
             self.check_open()
             if trio.current_time() >= deadline:
                 without = self.supervisor.driver.settings_keeper.blocking_members()

@@ -17,7 +17,7 @@ import trio
 
 from replikv.raft.core import Raft
 from replikv.raft.entries import NO_NODE
-from replikv.raft.replication import resting_learner_ticks, resting_voter_ticks
+from replikv.raft.replication import idle_learner_ticks, idle_voter_ticks
 from replikv.raft.roles import Role
 from replikv.settings import Settings
 
@@ -85,8 +85,8 @@ class Quiescence:
     async def sleep(self) -> tuple[int, float]:
         """Quiesce a follower right after a tick. Returns the number of ticks to replay and the time of the next one."""
         raft, settings, tick_s = self._raft, self._settings, self._settings.heartbeat_interval_s
-        interval = resting_voter_ticks if raft.membership.is_voter(raft.id) else resting_learner_ticks
-        timeout_ticks, elapsed_ticks = interval(settings.election_ticks) + SLACK_TICKS, raft.leader_silence + 1
+        interval = idle_voter_ticks if raft.membership.is_voter(raft.id) else idle_learner_ticks
+        timeout_ticks, elapsed_ticks = interval(settings.election_ticks) + SLACK_TICKS, raft.leader_contact_elapsed + 1
         self.last_heartbeat_at = now = trio.current_time()
         if not elapsed_ticks < timeout_ticks < settings.election_ticks:
             return 0, now + tick_s

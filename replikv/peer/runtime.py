@@ -265,7 +265,7 @@ class Runtime:
     def lost(self) -> bool:
         """Whether no leader was known for an election timeout, or the cluster has not started."""
         raft = self.driver.node.raft
-        silent = raft.leader == NO_NODE and raft.leader_silence >= self.settings.election_ticks
+        silent = raft.leader == NO_NODE and raft.leader_contact_elapsed >= self.settings.election_ticks
         return self.driver.bootstrapping or silent
 
     def record_hello(self, hello: Hello) -> None:
@@ -325,7 +325,9 @@ class Runtime:
 
     def _look_around(self) -> None:
         driver, raft = self.driver, self.driver.node.raft
-        self.address_book.tick(driver.ticks, raft.leader, 0 if raft.role is Role.LEADER else raft.leader_silence)
+        self.address_book.tick(
+            driver.ticks, raft.leader, 0 if raft.role is Role.LEADER else raft.leader_contact_elapsed
+        )
         self.address_book.dial_senders(driver.voter_manager.last_contact)
         self.try_bootstrap()
         if self._campaigns_first:
@@ -402,7 +404,7 @@ def core_config(node_id: str, settings: Settings, applied: int) -> Config:
         read_lease=settings.lease_reads,
         message_bytes_max=settings.message_bytes_max,
         uncommitted_bytes_max=settings.uncommitted_bytes_max,
-        commit_rides_along=True,
+        piggyback_commit=True,
         inflight_messages_max=settings.inflight_messages_max,
         inflight_bytes_max=settings.inflight_bytes_max,
         entry_bytes_max=entry_bytes_max(settings),

@@ -176,9 +176,9 @@ class Supervisor:
             VERSION: __version__,
             STORAGE: VOLATILE if isinstance(self.storage, VolatileStorage) else "",
             LEASE: f"{settings.election_ticks} {settings.heartbeat_interval_s:g}" if settings.lease_reads else "",
-            COMMANDS: str(self.replica.known.commands),
+            COMMANDS: str(self.replica.supported_versions.commands),
             NAME: settings.cluster_name,
-            MACHINE: str(self.replica.known.machine) if has_machine else "",
+            MACHINE: str(self.replica.supported_versions.machine) if has_machine else "",
             EPHEMERAL: "yes" if config.ephemeral else "",
             RUN: f"{self._random.getrandbits(64):x}" if config.ephemeral and config.directory else "",
             RECOVERS: f"{dns_staleness_max_s(settings):.3f}" if config.recovers_quorum else "",
@@ -356,7 +356,7 @@ class Supervisor:
                     await trio.sleep_forever()
                 finally:
                     self.access.is_open = False
-                    self.replica.keyspace.recent.clear()  # the reads of these values do not check whether it is open
+                    self.replica.keyspace.value_cache.clear()  # cached reads do not check whether it is open
                     self.lease_blocks.cut_off()
                     self._callers.fail_all(self.access.closed_error)
 
@@ -497,7 +497,7 @@ class Supervisor:
     def after_fork_in_child(self) -> None:
         """This process is a forked child: the peer stays with the parent."""
         self.access.is_open = False
-        self.replica.keyspace.recent.clear()
+        self.replica.keyspace.value_cache.clear()
         self._nursery = None
 
     async def barrier(self) -> None:

@@ -42,11 +42,11 @@ def simple(membership: Membership, changes: Collection[MemberChange], *, index: 
     """Make the changes in one step; they may change at most one voter."""
     if membership.joint:
         raise InvalidChangeError("the configuration is joint: leave it before the next change")
-    after = _Sets(membership)
-    after.take(changes)
+    after = _MutableMembership(membership)
+    after.apply(changes)
     if len(after.voters ^ membership.voters) > 1:
         raise InvalidChangeError(
-            f"more than one voter changes ({_listed(after.voters ^ membership.voters)}):"
+            f"more than one voter changes ({_format_ids(after.voters ^ membership.voters)}):"
             " that needs a joint configuration"
         )
     return after.membership(membership, changes, index)
@@ -60,9 +60,9 @@ def enter_joint(
         raise InvalidChangeError("the configuration is already joint: leave it before the next change")
     if not membership.voters:
         raise InvalidChangeError("a configuration without voters cannot become joint")
-    after = _Sets(membership)
+    after = _MutableMembership(membership)
     after.outgoing = set(membership.voters)
-    after.take(changes)
+    after.apply(changes)
     after.auto_leave = auto_leave
     return after.membership(membership, changes, index)
 
@@ -71,7 +71,7 @@ def leave_joint(membership: Membership) -> Membership:
     """Leave the joint configuration: the outgoing voters are removed, or become learners."""
     if not membership.joint:
         raise InvalidChangeError("the configuration is not joint: there is nothing to leave, and no change is given")
-    after = _Sets(membership)
+    after = _MutableMembership(membership)
     after.learners |= after.learners_next
     after.learners_next = set()
     after.outgoing = set()
@@ -79,7 +79,7 @@ def leave_joint(membership: Membership) -> Membership:
     return after.membership(membership, (), 0)
 
 
-class _Sets:
+class _MutableMembership:
     """A membership's sets while changes are made to them."""
 
     def __init__(self, membership: Membership) -> None:
@@ -89,7 +89,7 @@ class _Sets:
         self.learners_next = set(membership.learners_next)
         self.auto_leave = membership.auto_leave
 
-    def take(self, changes: Iterable[MemberChange]) -> None:
+    def apply(self, changes: Iterable[MemberChange]) -> None:
         """Make the changes, in order. Changes without a node id and removals of unknown nodes are ignored."""
         for change in changes:
             if change.node_id == NO_NODE:
@@ -132,10 +132,10 @@ class _Sets:
 
 
 def _voters_changed(membership: Membership, changes: Iterable[MemberChange]) -> int:
-    after = _Sets(membership)
-    after.take(changes)
+    after = _MutableMembership(membership)
+    after.apply(changes)
     return len(after.voters ^ membership.voters)
 
 
-def _listed(node_ids: Iterable[str]) -> str:
+def _format_ids(node_ids: Iterable[str]) -> str:
     return ", ".join(sorted(node_ids))

@@ -20,7 +20,7 @@ from replikv.errors import ConfigurationError, InternalError
 from replikv.raft import elections, failover, leader, reads, reconfiguration, replication, transfer
 from replikv.raft.entries import NO_NODE, EntryKind, HardState, SnapshotMetadata
 from replikv.raft.errors import ProposalDroppedError
-from replikv.raft.histories import TWO_HISTORIES, two_leaders
+from replikv.raft.histories import DIVERGED_LOGS_ADVICE, two_leaders
 from replikv.raft.log import RaftLog
 from replikv.raft.membership import Membership
 from replikv.raft.messages import (
@@ -67,14 +67,14 @@ class Config:
     """Serve reads without a round of heartbeats while a majority has promised not to vote (thesis 6.4.1). Needs
     ``check_quorum``, and the same value on every member: the promise of a member without it ends with a restart.
 
-    The lease depends on clocks (reads.py states the assumptions) and on ``RawNode.tell_time``. Without a time or
+    The lease depends on clocks (reads.py states the assumptions) and on ``RawNode.set_time``. Without a time or
     without a lease, reads use ReadIndex."""
     message_bytes_max: int | None = None
     entry_bytes_max: int | None = None
     """A larger entry that is applied is not sent as an entry: a follower receives it in a snapshot."""
     uncommitted_bytes_max: int | None = None
-    commit_rides_along: bool = False
-    """Send a new commit index with the next entries, or when ``RawNode.tell_commit`` is called, and do not answer a
+    piggyback_commit: bool = False
+    """Send a new commit index with the next entries, or when ``RawNode.send_commit`` is called, and do not answer a
     message that has nothing else. False: send it at once, and answer everything."""
     inflight_messages_max: int = 256
     inflight_bytes_max: int | None = None
@@ -141,11 +141,11 @@ class Raft:
         self.election_elapsed = 0
         # Ticks since this node last answered any leader. That leader may hold a lease that depends on the answer, so a
         # restart counts as an answer, and a new term does not reset this.
-        self.leader_silence = 0
+        self.leader_contact_elapsed = 0
         # The leader of this term whose process seems to have ended, the ticks since then, and the last request for a
         # pre-vote that this node has ignored in this tick: see failover.py.
-        self.gone_leader = NO_NODE
-        self.gone_ticks = 0
+        self.suspected_leader = NO_NODE
+        self.suspected_ticks = 0
         self.ignored_request: RequestVote | None = None
         # The (term, index) up to which this node has acknowledged entries since the last tick.
         self.acknowledged = (0, 0)
@@ -172,11 +172,11 @@ class Raft:
         # The number of heartbeat rounds: learners receive heartbeats in turn.
         self.heartbeats = 0
         # Whether nothing has happened for a while, as the runtime has told with the last tick.
-        self.quiet = False
+        self.idle = False
         self.reads = ReadQueue()
         self.lease = ReadLease(config.election_ticks)
         # Whether the followers have not been sent the newest commit index yet.
-        self.commit_untold = False
+        self.commit_unsent = False
         # A member needs a snapshot at this index or later, because the newest one does not serve it. 0: no member does.
         self.snapshot_wanted_index = 0
 
@@ -230,7 +230,7 @@ class Raft:
         self.role = role
         if term != self.term:
             self.term = term
-            self.vote = self.gone_leader = NO_NODE
+            self.vote = self.suspected_leader = NO_NODE
         self.leader = NO_NODE
         self.election_elapsed = 0
         self.randomized_election_ticks = self.random.randint(
@@ -247,7 +247,7 @@ class Raft:
         self.uncommitted_bytes = 0
         self.reads = ReadQueue()
         self.lease = ReadLease(self.config.election_ticks)
-        self.commit_untold = False
+        self.commit_unsent = False
         self.snapshot_wanted_index = 0
 
     # -- time ----------------------------------------------------------------------------------------------------------
@@ -255,21 +255,21 @@ class Raft:
     def tick(self) -> None:
         """One unit of time has passed."""
         self.election_elapsed += 1
-        self.leader_silence += 1
+        self.leader_contact_elapsed += 1
         self.acknowledged = (0, 0)
         if self.role is Role.LEADER:
             leader.tick(self)
         elif self.election_elapsed >= self.randomized_election_ticks and elections.promotable(self):
             self.election_elapsed = 0
             elections.campaign(self)
-        elif self.leader_silence >= 2 * self.config.election_ticks and (
+        elif self.leader_contact_elapsed >= 2 * self.config.election_ticks and (
             self.id in self.membership.learners or elections.lacks_log(self)
         ):
             self.leader = NO_NODE  # a voter has campaigned by now, and so has given up its leader
         else:
             failover.tick(self)
 
-    def commit_alone(self) -> None:
+    def commit_as_sole_voter(self) -> None:
         """On the only voter, commit the durable log, up to the next membership change.
 
         This is safe without messages and without a write. The configuration in force is applied, so it is committed,
@@ -295,7 +295,7 @@ class Raft:
         self.log.commit_to(index)
         if self.role is Role.LEADER:
             replication.maybe_commit(self)  # for acknowledgements that arrived during the write
-            leader.pass_on_commit(self)
+            leader.on_commit_advanced(self)
 
     # -- messages ------------------------------------------------------------------------------------------------------
 
@@ -314,20 +314,20 @@ class Raft:
 
     def step(self, message: Message) -> None:
         """Handle a message of another node, or a message to this node itself that is durable now."""
-        if message.term not in (0, self.term) and not self._take_term(message):
+        if message.term not in (0, self.term) and not self._handle_term(message):
             return
         if isinstance(message, RequestVote):
             elections.handle_request(self, message)
-            failover.answered(self, message)
+            failover.on_vote_answered(self, message)
         elif self.role is Role.LEADER:
             leader.step(self, message)
         else:
             self._step_follower_or_candidate(message)
 
-    def _take_term(self, message: Message) -> bool:
+    def _handle_term(self, message: Message) -> bool:
         """Follow a newer term, reject an older one (paper 5.1). Whether to handle the message."""
         if message.term > self.term:
-            return self._take_newer_term(message)
+            return self._handle_newer_term(message)
         if isinstance(message, AppendEntries | Heartbeat | InstallSnapshot):
             # The members ignore a leader of an older term. The answer tells it the newer term. Otherwise a node with a
             # higher term than its leader could neither follow nor become leader.
@@ -338,11 +338,11 @@ class Raft:
             self.send(RequestVoteResponse(to=message.sender, reject=True, pre_vote=True))
         return False
 
-    def _take_newer_term(self, message: Message) -> bool:
+    def _handle_newer_term(self, message: Message) -> bool:
         if message.term - self.term > TERMS_AHEAD_MAX:
             return False  # damaged data: to follow it would use up the terms on every disk
         if isinstance(message, RequestVote):
-            if not message.transfer and elections.sticks_to_leader(self):
+            if not message.transfer and elections.in_leader_lease(self):
                 self.ignored_request = message if message.pre_vote else None
                 return False
             if message.pre_vote:
@@ -360,9 +360,9 @@ class Raft:
             elif self.leader not in (NO_NODE, message.sender):
                 raise InternalError(two_leaders(self.term, self.leader, message.sender))
             self.election_elapsed = 0
-            self.leader_silence = 0
+            self.leader_contact_elapsed = 0
             self.leader = message.sender
-            self.gone_leader = NO_NODE
+            self.suspected_leader = NO_NODE
             if isinstance(message, AppendEntries):
                 self._handle_append(message)
             elif isinstance(message, Heartbeat):
@@ -407,7 +407,7 @@ class Raft:
             # A message without entries tells the commit index, or repeats a question whose answer was lost. The leader
             # repeats such questions after heartbeats, so one answer per tick is enough.
             acknowledged = (self.term, response.index)
-            if self.config.commit_rides_along and not message.entries and acknowledged == self.acknowledged:
+            if self.config.piggyback_commit and not message.entries and acknowledged == self.acknowledged:
                 return
             self.acknowledged = acknowledged
         self.send(response)
@@ -418,7 +418,7 @@ class Raft:
             if first_index <= entry.index <= committed and not self.log.matches(entry.index, entry.term):
                 raise InternalError(
                     f"the leader {message.sender} has another entry {entry.index} than the one that is committed here:"
-                    f" {TWO_HISTORIES}"
+                    f" {DIVERGED_LOGS_ADVICE}"
                 )
 
     def _handle_snapshot(self, message: InstallSnapshot) -> None:
@@ -474,4 +474,4 @@ class Raft:
     def applied_to(self, index: int) -> None:
         """Entries up to ``index`` are applied."""
         self.log.applied_to(max(index, self.log.applied))
-        reconfiguration.leave_if_due(self)
+        reconfiguration.maybe_leave_joint(self)

@@ -52,7 +52,7 @@ def unapplied_membership_change(raft: Raft) -> bool:
     return raft.log.changes_membership(raft.log.applied + 1, raft.log.committed)
 
 
-def sticks_to_leader(raft: Raft) -> bool:
+def in_leader_lease(raft: Raft) -> bool:
     """Whether to ignore candidates of newer terms, because a leader sent a message lately (thesis 4.2.3)."""
     return (
         raft.config.check_quorum and raft.leader != NO_NODE and raft.election_elapsed < raft.config.election_ticks
@@ -65,7 +65,7 @@ def promised_not_to_vote(raft: Raft) -> bool:
     Unlike leader stickiness, the promise lasts beyond a restart and beyond a newer term. After both, this node knows no
     leader, but the leader that it answered may still use the lease.
     """
-    return raft.config.read_lease and raft.leader_silence < raft.config.election_ticks
+    return raft.config.read_lease and raft.leader_contact_elapsed < raft.config.election_ticks
 
 
 def _request_votes(raft: Raft, *, pre_vote: bool = False, transfer: bool = False) -> None:
@@ -105,14 +105,14 @@ def handle_request(raft: Raft, message: RequestVote) -> None:
         raft.awaits_log = False
     # A vote for another candidate of this term stays, and so does a known leader. A pre-vote of a later term is no
     # promise: the node may grant it to several candidates.
-    free = (
+    can_vote = (
         raft.vote == message.sender
         or (raft.vote == NO_NODE and raft.leader == NO_NODE)
         or (message.pre_vote and message.term > raft.term)
     )
     if not message.transfer and promised_not_to_vote(raft) and raft.vote != message.sender:
         return
-    granted = free and raft.log.is_up_to_date(message.last_index, message.last_term)
+    granted = can_vote and raft.log.is_up_to_date(message.last_index, message.last_term)
     if not granted:
         _learn_commit(raft, message)
     elif not message.pre_vote:

@@ -31,41 +31,41 @@ if TYPE_CHECKING:
 __all__: list[str] = []
 
 
-def report_gone(raft: Raft, node_id: str) -> None:
+def report_down(raft: Raft, node_id: str) -> None:
     """A new connection to the node has failed."""
     if raft.role is not Role.FOLLOWER or node_id != raft.leader or not elections.promotable(raft):
         return
     if raft.config.read_lease or not raft.config.pre_vote:
         return
-    raft.leader, raft.gone_leader, raft.gone_ticks = NO_NODE, node_id, 0
+    raft.leader, raft.suspected_leader, raft.suspected_ticks = NO_NODE, node_id, 0
     request, raft.ignored_request = raft.ignored_request, None
-    if _place(raft, raft.id) == 0:
+    if _campaign_rank(raft, raft.id) == 0:
         elections.campaign(raft)
     elif request is not None:
         raft.step(request)
 
 
-def answered(raft: Raft, request: RequestVote) -> None:
+def on_vote_answered(raft: Raft, request: RequestVote) -> None:
     """This node has answered a request for a vote."""
-    if raft.gone_leader == NO_NODE or not request.pre_vote:
+    if raft.suspected_leader == NO_NODE or not request.pre_vote:
         return
     if raft.log.is_up_to_date(request.last_index, request.last_term):
-        raft.gone_ticks = 0  # that candidate gets its time
-    elif _place(raft, raft.id) == _place(raft, request.sender) + 1:
+        raft.suspected_ticks = 0  # that candidate gets its time
+    elif _campaign_rank(raft, raft.id) == _campaign_rank(raft, request.sender) + 1:
         elections.campaign(raft)
 
 
 def tick(raft: Raft) -> None:
     """Campaign if it is the turn of this node."""
     raft.ignored_request = None
-    if raft.leader_silence >= raft.config.election_ticks:
-        raft.gone_leader = NO_NODE
-    if raft.gone_leader != NO_NODE:
-        raft.gone_ticks += 1
-        if raft.gone_ticks == _place(raft, raft.id) + 1:
+    if raft.leader_contact_elapsed >= raft.config.election_ticks:
+        raft.suspected_leader = NO_NODE
+    if raft.suspected_leader != NO_NODE:
+        raft.suspected_ticks += 1
+        if raft.suspected_ticks == _campaign_rank(raft, raft.id) + 1:
             elections.campaign(raft)
 
 
-def _place(raft: Raft, node_id: str) -> int:
+def _campaign_rank(raft: Raft, node_id: str) -> int:
     """The number of voters that campaign before this one."""
-    return len([voter for voter in raft.tracker.voters() if voter < node_id and voter != raft.gone_leader])
+    return len([voter for voter in raft.tracker.voters() if voter < node_id and voter != raft.suspected_leader])

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = ["TWO_HISTORIES", "two_leaders"]
+__all__ = ["DIVERGED_LOGS_ADVICE", "two_leaders"]
 
-TWO_HISTORIES: Final = (
+DIVERGED_LOGS_ADVICE: Final = (
     "a member has lost entries that it had acknowledged, or it runs twice, on copies of one data directory; stop the"
     " copy, remove that member, and let it join again with an empty directory"
 )
@@ -18,4 +18,4 @@ TWO_HISTORIES: Final = (
 
 def two_leaders(term: int, one: str, other: str) -> str:
     """The error text for two leaders of one term."""
-    return f"two leaders in term {term}: {one} and {other}: {TWO_HISTORIES}"
+    return f"two leaders in term {term}: {one} and {other}: {DIVERGED_LOGS_ADVICE}"

@@ -2,7 +2,7 @@
 
 :class:`Invariants` checks the cores of one cluster. The test or simulator that runs them calls ``observe`` after each
 step of a core, ``observe_sent`` for each message, ``observe_applied`` for the entries that a state machine receives,
-``read_asked`` and ``read_answered`` for reads, and ``restarted`` for a node that has lost its state in memory. A
+``read_requested`` and ``read_answered`` for reads, and ``restarted`` for a node that has lost its state in memory. A
 violation raises InternalError, whose message begins with the name of the invariant. The checks also remember nodes that
 are gone, so they detect violations that no node can.
 
@@ -46,7 +46,7 @@ from replikv.raft.reads import ReadState
 from replikv.raft.roles import Role
 from replikv.raft.stable import StableStorage
 
-__all__ = ["Invariants", "majorities_meet"]
+__all__ = ["Invariants", "quorums_overlap"]
 
 
 _DURABLE: Final = (AppendEntriesResponse, RequestVote, RequestVoteResponse)
@@ -54,7 +54,7 @@ _DURABLE: Final = (AppendEntriesResponse, RequestVote, RequestVoteResponse)
 
 
 @dataclasses.dataclass(slots=True)
-class _Seen:
+class _Observation:
     """The state of a core at its last observation, since its start."""
 
     # If this is unchanged, there is nothing to check.
@@ -80,7 +80,7 @@ class Invariants:
 
     def __init__(self) -> None:
         # Node id -> its last observation.
-        self._seen: dict[str, _Seen] = {}
+        self._seen: dict[str, _Observation] = {}
         # Term -> its leader.
         self._leaders: dict[int, str] = {}
         # (node id, term) -> the candidate that it voted for, which may be itself.
@@ -98,13 +98,13 @@ class Invariants:
         # (node id, context) of a pending read -> the highest commit index when it began.
         self._reads: dict[tuple[str, int], int] = {}
         # (leader, follower) -> the term, the match index and the follower's observation of the last successful check.
-        self._believed: dict[tuple[str, str], tuple[int, int, _Seen]] = {}
+        self._verified_matches: dict[tuple[str, str], tuple[int, int, _Observation]] = {}
         # (leader, member) -> its progress, and its highest match index so far.
         self._matches: dict[tuple[str, str], tuple[Progress, int]] = {}
         # Index of a change, or of the first snapshot -> the membership from that index on.
         self._memberships: dict[int, Membership] = {}
         # Node id -> the index of the first entry that records its address.
-        self._addressed: dict[str, int] = {}
+        self._address_indexes: dict[str, int] = {}
 
     # -- observations --------------------------------------------------------------------------------------------------
 
@@ -137,13 +137,13 @@ class Invariants:
         if seen is not None and seen.first == first and seen.end == last_entry_id:
             terms = seen.terms  # nothing was appended: logs with the same end are equal
         else:
-            terms = self._note_log(raft, seen)
-        self._note_membership(raft, seen)
-        self._note_committed(raft, seen)
+            terms = self._record_log(raft, seen)
+        self._record_membership(raft, seen)
+        self._record_committed(raft, seen)
         if raft.role is Role.LEADER:
             self._check_leader(raft, elected=seen is None or seen.role is not Role.LEADER or seen.term != raft.term)
             self._check_progress(raft)
-        self._seen[raft.id] = _Seen(
+        self._seen[raft.id] = _Observation(
             key,
             raft,
             raft.role,
@@ -176,18 +176,18 @@ class Invariants:
         else:
             candidate = NO_NODE
             if not message.reject and message.index > storage.last_index():
-                _broken(
+                _violated(
                     "durable before sent",
                     f"{sender} acknowledges entry {message.index}, but its disk ends at {storage.last_index()}",
                 )
         if hard_state.term < message.term:
-            _broken("durable before sent", f"{sender} sends term {message.term}, but its disk has {hard_state.term}")
+            _violated("durable before sent", f"{sender} sends term {message.term}, but its disk has {hard_state.term}")
         self._sent_term[sender] = max(self._sent_term.get(sender, 0), message.term)
         if candidate == NO_NODE:
             return
         if hard_state.term == message.term and hard_state.vote != candidate:
-            _broken("durable before sent", f"{sender} votes for {candidate}, but its disk has {hard_state.vote!r}")
-        self._note_vote(sender, message.term, candidate)
+            _violated("durable before sent", f"{sender} votes for {candidate}, but its disk has {hard_state.vote!r}")
+        self._record_vote(sender, message.term, candidate)
 
     def observe_applied(self, node_id: str, entries: Iterable[Entry]) -> None:
         """Check the entries that a state machine receives."""
@@ -195,36 +195,36 @@ class Invariants:
             if entry.kind == EntryKind.MEMBERSHIP:
                 for change in MembershipChange.decode(entry.data).changes:
                     if change.address is not None:
-                        self._addressed.setdefault(change.node_id, entry.index)
+                        self._address_indexes.setdefault(change.node_id, entry.index)
             if self._committed.get(entry.index) != entry.term:
-                _broken(
+                _violated(
                     "state machine safety",
                     f"{node_id} applies entry {entry.index} of term {entry.term}, but the committed one is of term"
                     f" {self._committed.get(entry.index)}",
                 )
             known = self._entries.get((entry.index, entry.term))
             if known is not None and known[1] != entry:
-                _broken("state machine safety", f"{node_id} applies another entry {entry.index} than other nodes")
+                _violated("state machine safety", f"{node_id} applies another entry {entry.index} than other nodes")
 
-    def read_asked(self, node_id: str, context: int) -> None:
+    def read_requested(self, node_id: str, context: int) -> None:
         """A read begins on the node."""
         self._reads[node_id, context] = self._committed_index
 
     def read_answered(self, node_id: str, read: ReadState) -> bool:
         """Check the index that a read is answered at; whether the read was pending."""
-        asked = self._reads.pop((node_id, read.context), None)
-        if asked is not None and not asked <= read.index <= self._committed_index:
-            _broken(
+        at_start = self._reads.pop((node_id, read.context), None)
+        if at_start is not None and not at_start <= read.index <= self._committed_index:
+            _violated(
                 "linearizable reads",
-                f"{node_id} answers read {read.context} at {read.index}; the commit index was {asked} when it began,"
+                f"{node_id} answers read {read.context} at {read.index}; the commit index was {at_start} when it began,"
                 f" and is {self._committed_index} now",
             )
-        return asked is not None
+        return at_start is not None
 
     def restarted(self, node_id: str) -> None:
         """The node has lost its state in memory and its pending reads: it starts from its disk."""
         self._seen.pop(node_id, None)
-        self._reads = {read: asked for read, asked in self._reads.items() if read[0] != node_id}
+        self._reads = {read: at_start for read, at_start in self._reads.items() if read[0] != node_id}
 
     def replaced(self, node_id: str) -> None:
         """The node was removed, and its disk deleted: a new node with the same id has made no promises."""
@@ -236,58 +236,63 @@ class Invariants:
 
     def _check_start(self, raft: Raft) -> None:
         if raft.term < self._sent_term.get(raft.id, 0):
-            _broken(
+            _violated(
                 "durable before sent",
                 f"{raft.id} starts in term {raft.term}, but has sent term {self._sent_term[raft.id]}",
             )
-        told = self._votes.get((raft.id, raft.term))
-        if told is not None and told != raft.vote:
-            _broken("one vote per term", f"{raft.id} starts with a vote for {raft.vote!r}, but has voted for {told}")
+        recorded_vote = self._votes.get((raft.id, raft.term))
+        if recorded_vote is not None and recorded_vote != raft.vote:
+            _violated(
+                "one vote per term",
+                f"{raft.id} starts with a vote for {raft.vote!r}, but has voted for {recorded_vote}",
+            )
 
-    def _check_change(self, raft: Raft, seen: _Seen) -> None:
+    def _check_change(self, raft: Raft, seen: _Observation) -> None:
         if raft.term < seen.term:
-            _went_back("term", raft, seen.term, raft.term)
+            _regressed("term", raft, seen.term, raft.term)
         if raft.log.committed < seen.committed:
-            _went_back("commit index", raft, seen.committed, raft.log.committed)
+            _regressed("commit index", raft, seen.committed, raft.log.committed)
         if raft.log.applied < seen.applied:
-            _went_back("applied index", raft, seen.applied, raft.log.applied)
+            _regressed("applied index", raft, seen.applied, raft.log.applied)
         if raft.membership_index < seen.membership_index:
-            _went_back("membership index", raft, seen.membership_index, raft.membership_index)
+            _regressed("membership index", raft, seen.membership_index, raft.membership_index)
         if seen.term != raft.term:
             return
         if seen.vote not in (NO_NODE, raft.vote):
-            _broken(
+            _violated(
                 "one vote per term", f"{raft.id} changes its vote of term {raft.term} from {seen.vote} to {raft.vote!r}"
             )
         if NO_NODE not in (seen.leader, raft.leader) and seen.leader != raft.leader:
-            _broken("election safety", f"{raft.id} knows two leaders of term {raft.term}: {seen.leader}, {raft.leader}")
+            _violated(
+                "election safety", f"{raft.id} knows two leaders of term {raft.term}: {seen.leader}, {raft.leader}"
+            )
         last = seen.first + len(seen.terms) - 1
-        leads_on = seen.role is raft.role is Role.LEADER and last >= raft.log.first_index() and seen.terms
-        if leads_on and not raft.log.matches(last, seen.terms[-1]):
-            _broken("leader append-only", f"the leader {raft.id} has lost its entry {last} of term {seen.terms[-1]}")
+        still_leader = seen.role is raft.role is Role.LEADER and last >= raft.log.first_index() and seen.terms
+        if still_leader and not raft.log.matches(last, seen.terms[-1]):
+            _violated("leader append-only", f"the leader {raft.id} has lost its entry {last} of term {seen.terms[-1]}")
 
     def _check_state(self, raft: Raft) -> None:
         log = raft.log
         if not log.applied <= log.applying <= log.committed <= log.last_index():
-            _broken("monotonic positions", f"of {raft.id} are out of order: {log}")
+            _violated("monotonic positions", f"of {raft.id} are out of order: {log}")
         membership = raft.membership
         if membership.learners & (membership.voters | membership.outgoing):
-            _broken("voters and learners", f"{raft.id} has members that are both: {membership}")
+            _violated("voters and learners", f"{raft.id} has members that are both: {membership}")
         if not membership.learners_next <= membership.outgoing:
-            _broken("voters and learners", f"{raft.id} has next learners that are no outgoing voters: {membership}")
+            _violated("voters and learners", f"{raft.id} has next learners that are no outgoing voters: {membership}")
         if raft.tracker.progress.keys() != membership.ids:
-            _broken(
+            _violated(
                 "voters and learners",
                 f"{raft.id} has progress of other nodes than its members: {sorted(raft.tracker.progress)}",
             )
         if raft.role in (Role.CANDIDATE, Role.PRE_CANDIDATE) and not membership.is_voter(raft.id):
-            _broken("voters and learners", f"{raft.id} campaigns, but is no voter")
+            _violated("voters and learners", f"{raft.id} campaigns, but is no voter")
         if (raft.role is Role.LEADER) is not (raft.leader == raft.id):
-            _broken("election safety", f"{raft.id} is {raft.role}, but its leader is {raft.leader!r}")
+            _violated("election safety", f"{raft.id} is {raft.role}, but its leader is {raft.leader!r}")
 
     # -- logs ----------------------------------------------------------------------------------------------------------
 
-    def _note_log(self, raft: Raft, seen: _Seen | None) -> list[int]:
+    def _record_log(self, raft: Raft, seen: _Observation | None) -> list[int]:
         """Check the new entries of the log; the terms of all its entries."""
         log = raft.log
         first, last = log.first_index(), log.last_index()
@@ -304,26 +309,28 @@ class Invariants:
             mine = (previous_term, entry)
             other = self._entries.setdefault((entry.index, entry.term), mine)
             if other != mine:
-                _broken(
+                _violated(
                     "log matching",
                     f"{raft.id} has an entry {entry.index} of term {entry.term} after one of term {previous_term}; in"
                     f" another log the entry differs, or follows one of term {other[0]}",
                 )
             if entry.term < previous_term or entry.term > raft.term:
-                _broken("log matching", f"{raft.id}, in term {raft.term}, has term {entry.term} after {previous_term}")
+                _violated(
+                    "log matching", f"{raft.id}, in term {raft.term}, has term {entry.term} after {previous_term}"
+                )
             if entry.kind == EntryKind.MEMBERSHIP and raft.role is Role.LEADER and entry.term == raft.term:
-                _check_change_alone(raft, entry.index)
+                _check_one_change_at_a_time(raft, entry.index)
             known.append(entry.term)
             previous_term = entry.term
         return known
 
-    def _note_committed(self, raft: Raft, seen: _Seen | None) -> None:
+    def _record_committed(self, raft: Raft, seen: _Observation | None) -> None:
         log = raft.log
         start = max(log.first_index() - 1, 1) if seen is None else max(seen.committed + 1, log.first_index() - 1, 1)
         for index in range(start, log.committed + 1):
             term = log.term(index)
             if self._committed.setdefault(index, term) != term:
-                _broken(
+                _violated(
                     "state machine safety",
                     f"{raft.id} has committed {index} of term {term}, another node of term {self._committed[index]}",
                 )
@@ -332,34 +339,36 @@ class Invariants:
 
     # -- leaders -------------------------------------------------------------------------------------------------------
 
-    def _note_vote(self, voter: str, term: int, candidate: str) -> None:
-        told = self._votes.setdefault((voter, term), candidate)
-        if told != candidate:
-            _broken("one vote per term", f"{voter} votes for {candidate} in term {term}, after {told}")
+    def _record_vote(self, voter: str, term: int, candidate: str) -> None:
+        recorded_vote = self._votes.setdefault((voter, term), candidate)
+        if recorded_vote != candidate:
+            _violated("one vote per term", f"{voter} votes for {candidate} in term {term}, after {recorded_vote}")
 
     def _check_leader(self, raft: Raft, *, elected: bool) -> None:
         leader = self._leaders.setdefault(raft.term, raft.id)
         if leader != raft.id:
-            _broken("election safety", f"{leader} and {raft.id} lead in term {raft.term}")
+            _violated("election safety", f"{leader} and {raft.id} lead in term {raft.term}")
         if elected:
             index = max((index for term, index in self._committed_in.items() if term < raft.term), default=0)
             if index >= raft.log.first_index() and not raft.log.matches(index, self._committed[index]):
-                _broken("leader completeness", f"{raft.id} leads term {raft.term} without the committed entry {index}")
+                _violated(
+                    "leader completeness", f"{raft.id} leads term {raft.term} without the committed entry {index}"
+                )
 
     def _check_progress(self, raft: Raft) -> None:
         """Check the leader's progress of the members that are in its term."""
-        leader, term, seen, believed = raft.id, raft.term, self._seen, self._believed
+        leader, term, seen, verified = raft.id, raft.term, self._seen, self._verified_matches
         for node_id, progress in raft.tracker.progress.items():
             match = progress.match
             if not match < progress.next:
-                _broken(
+                _violated(
                     "true acknowledgements", f"{leader} sends {node_id} entry {progress.next}, which it has already"
                 )
             same, before = self._matches.get((leader, node_id), (None, 0))
             if same is not progress or match > before:
                 self._matches[leader, node_id] = progress, match
             elif match < before:
-                _broken(
+                _violated(
                     "monotonic positions",
                     f"the match index of {node_id} on {leader} decreases from {before} to {match}",
                 )
@@ -367,27 +376,27 @@ class Invariants:
             if match == 0 or follower is None or follower.term != term:
                 continue
             # If neither has changed, there is nothing to check: a leader only appends.
-            known = believed.get((leader, node_id))
+            known = verified.get((leader, node_id))
             if known is not None and known[2] is follower and known[1] == match and known[0] == term:
                 continue
-            believed[leader, node_id] = (term, match, follower)
+            verified[leader, node_id] = (term, match, follower)
             core = follower.core
             if core.log.stable_index() < progress.match:
-                _broken(
+                _violated(
                     "true acknowledgements",
                     f"{node_id} has no entry {progress.match} on disk, its match index on {raft.id}",
                 )
             if progress.match >= max(core.log.first_index(), raft.log.first_index()) and not core.log.matches(
                 progress.match, raft.log.term(progress.match)
             ):
-                _broken(
+                _violated(
                     "true acknowledgements",
                     f"{node_id} has another entry than {raft.id} at its match index {progress.match}",
                 )
 
     # -- configurations ------------------------------------------------------------------------------------------------
 
-    def _note_membership(self, raft: Raft, seen: _Seen | None) -> None:
+    def _record_membership(self, raft: Raft, seen: _Observation | None) -> None:
         if seen is not None and seen.membership is raft.membership and seen.membership_index == raft.membership_index:
             return
         index, membership = raft.membership_index, raft.membership
@@ -396,11 +405,13 @@ class Invariants:
             self._memberships[index] = membership
         elif not self.is_membership_at(index, membership):  # a snapshot repeats that of the last change
             if before == index or max(self._memberships) > index:
-                _broken(
+                _violated(
                     "one configuration", f"{raft.id} has {membership} from entry {index} on, other nodes have another"
                 )
-            if not majorities_meet(self._memberships[before], membership):
-                _broken("quorum overlap", f"majorities may not overlap at entry {index}: {membership} follows {before}")
+            if not quorums_overlap(self._memberships[before], membership):
+                _violated(
+                    "quorum overlap", f"majorities may not overlap at entry {index}: {membership} follows {before}"
+                )
             self._memberships[index] = membership
 
     def is_membership_at(self, index: int, membership: Membership) -> bool:
@@ -410,32 +421,32 @@ class Invariants:
         """
 
         def agreed(one: Membership) -> Membership:
-            given = [name for name in one.members if self._addressed.get(name, index + 1) > index]
+            given = [name for name in one.members if self._address_indexes.get(name, index + 1) > index]
             return one.with_records({name: dataclasses.replace(one.members[name], address="") for name in given})
 
         since = max((known for known in self._memberships if known <= index), default=None)
         return since is None or agreed(self._memberships[since]) == agreed(membership)
 
 
-def _check_change_alone(raft: Raft, index: int) -> None:
+def _check_one_change_at_a_time(raft: Raft, index: int) -> None:
     """Check that the leader has applied all earlier changes. It may have done so since it appended this one."""
     low = max(raft.log.applied + 1, raft.log.first_index())
     before = raft.log.slice(low, index) if low < index else []
     pending = [entry.index for entry in before if entry.kind == EntryKind.MEMBERSHIP]
     if pending:
-        _broken(
+        _violated(
             "one change at a time",
             f"{raft.id} changes the membership in entry {index}, but has not applied the change in entry {pending[0]}",
         )
 
 
-def majorities_meet(one: Membership, other: Membership) -> bool:
+def quorums_overlap(one: Membership, other: Membership) -> bool:
     """Whether each quorum of one configuration has a node in common with each quorum of the other."""
-    return _majorities_meet(one.voters, one.outgoing, other.voters, other.outgoing)
+    return _quorums_overlap(one.voters, one.outgoing, other.voters, other.outgoing)
 
 
 @functools.lru_cache(maxsize=1024)
-def _majorities_meet(
+def _quorums_overlap(
     voters: frozenset[str], outgoing: frozenset[str], other_voters: frozenset[str], other_outgoing: frozenset[str]
 ) -> bool:
     # Two quorums are disjoint if and only if one is in the complement of the other.
@@ -451,9 +462,9 @@ def _majorities_meet(
     return True
 
 
-def _went_back(what: str, raft: Raft, before: int, now: int) -> None:
-    _broken("monotonic positions", f"the {what} of {raft.id} decreases from {before} to {now}")
+def _regressed(what: str, raft: Raft, before: int, now: int) -> None:
+    _violated("monotonic positions", f"the {what} of {raft.id} decreases from {before} to {now}")
 
 
-def _broken(invariant: str, what: str) -> None:
+def _violated(invariant: str, what: str) -> None:
     raise InternalError(f"{invariant}: {what}")

@@ -13,7 +13,7 @@ from replikv.errors import InternalError
 from replikv.raft import reads, reconfiguration, replication, transfer
 from replikv.raft.entries import NO_NODE, Entry, EntryKind
 from replikv.raft.errors import ProposalDroppedError
-from replikv.raft.histories import TWO_HISTORIES, two_leaders
+from replikv.raft.histories import DIVERGED_LOGS_ADVICE, two_leaders
 from replikv.raft.messages import (
     AppendEntries,
     AppendEntriesResponse,
@@ -45,7 +45,7 @@ def tick(raft: Raft) -> None:
         raft.transferee = NO_NODE
     replication.heartbeat_voters(raft)
     replication.heartbeat_learners(raft)
-    reconfiguration.leave_if_due(raft)
+    reconfiguration.maybe_leave_joint(raft)
     if not raft.tracker.membership.is_voter(raft.id):
         # Repeated: a successor that had not applied this membership change has ignored the first one.
         transfer.send_timeout_now(raft)
@@ -135,11 +135,11 @@ def _handle_reject(raft: Raft, progress: Progress, message: AppendEntriesRespons
         replication.send_append(raft, message.sender)
 
 
-def pass_on_commit(raft: Raft) -> None:
+def on_commit_advanced(raft: Raft) -> None:
     """The commit index has grown: begin postponed reads, and send it to the followers."""
-    reads.take_postponed(raft)
-    raft.commit_untold = True
-    if not raft.config.commit_rides_along:
+    reads.release_postponed(raft)
+    raft.commit_unsent = True
+    if not raft.config.piggyback_commit:
         replication.broadcast_append(raft)
 
 
@@ -148,12 +148,12 @@ def _handle_acknowledgement(raft: Raft, progress: Progress, message: AppendEntri
     if message.index > last_index:
         raise InternalError(
             f"{message.sender} acknowledges entry {message.index}, but the log of the leader {raft.id} ends at"
-            f" {last_index}: {TWO_HISTORIES}"
+            f" {last_index}: {DIVERGED_LOGS_ADVICE}"
         )
     was_paused = progress.is_paused()
     # An answer to a probe shows where the logs match, even if it repeats a known index.
-    found = progress.match == message.index and progress.state is ProgressState.PROBE
-    if not progress.maybe_update(message.index) and not found:
+    probe_matched = progress.match == message.index and progress.state is ProgressState.PROBE
+    if not progress.maybe_update(message.index) and not probe_matched:
         return
     if progress.state is ProgressState.PROBE:
         progress.become_replicate()
@@ -166,7 +166,7 @@ def _handle_acknowledgement(raft: Raft, progress: Progress, message: AppendEntri
     # An acknowledgement of what is committed already, as from the slowest follower, commits nothing more.
     committed = message.index > raft.log.committed and replication.maybe_commit(raft)
     if committed:
-        pass_on_commit(raft)
+        on_commit_advanced(raft)
     if message.sender == raft.id:
         return
     if was_paused and not committed:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 
 from replikv.errors import InternalError
 from replikv.raft.entries import Entry, EntryKind, SnapshotMetadata
-from replikv.raft.histories import TWO_HISTORIES
+from replikv.raft.histories import DIVERGED_LOGS_ADVICE
 from replikv.raft.stable import CompactedIndexError, StableStorage, UnavailableIndexError, limit_size
 from replikv.raft.unstable import Unstable
 
@@ -118,7 +118,7 @@ class RaftLog:
             if conflict <= self.committed:
                 raise InternalError(
                     f"the leader's entry {conflict} conflicts with a committed one (committed: {self.committed}):"
-                    f" {TWO_HISTORIES}"
+                    f" {DIVERGED_LOGS_ADVICE}"
                 )
             self.append(entries[conflict - previous_index - 1 :])
         last_new = previous_index + len(entries)
@@ -234,18 +234,18 @@ class RaftLog:
         Raises CompactedIndexError for ``low < first_index()``, InternalError for invalid bounds.
         """
         unstable = self.unstable
-        seam = unstable.offset
-        if low >= seam:
+        offset = unstable.offset
+        if low >= offset:
             found = unstable.slice(low, high)
         elif unstable.snapshot is not None:
             raise CompactedIndexError(low)
         elif low > high:
             raise InternalError(f"entries [{low}, {high}): the first bound is above the second")
         else:
-            found = self.storage.entries(low, min(high, seam), bytes_max)
-            if high <= seam or len(found) < seam - low:
+            found = self.storage.entries(low, min(high, offset), bytes_max)
+            if high <= offset or len(found) < offset - low:
                 return found
-            found = found + unstable.slice(seam, high)
+            found = found + unstable.slice(offset, high)
         return found if bytes_max is None else limit_size(found, bytes_max)
 
     def scan(self, low: int, high: int, page_bytes: int, visit: Callable[[list[Entry]], bool]) -> None:
@@ -263,12 +263,12 @@ class RaftLog:
         """Whether an entry of [low, high] changes the membership. Compacted entries are applied, and do not count."""
         found = False
 
-        def look(entries: list[Entry]) -> bool:
+        def visit(entries: list[Entry]) -> bool:
             nonlocal found
             found = any(entry.kind == EntryKind.MEMBERSHIP for entry in entries)
             return not found
 
-        self.scan(max(low, self.first_index()), high + 1, SCAN_PAGE_BYTES, look)
+        self.scan(max(low, self.first_index()), high + 1, SCAN_PAGE_BYTES, visit)
         return found
 
     def snapshot(self) -> SnapshotMetadata:

@@ -59,14 +59,14 @@ class RawNode:
         # Whether to write the commit index even without other data. This is so after a membership change: a removed
         # member may end soon, and without the commit index a restarted node could still need its vote.
         self._commit_unsaved = False
-        # The newest time that tell_time was called with.
-        self._told = -math.inf
+        # The newest time that set_time was called with.
+        self._last_time = -math.inf
 
     # -- input ---------------------------------------------------------------------------------------------------------
 
-    def tick(self, *, quiet: bool = False) -> None:
-        """A tick has passed: one heartbeat interval. The leader of a ``quiet`` cluster sends fewer heartbeats."""
-        self.raft.quiet = quiet
+    def tick(self, *, idle: bool = False) -> None:
+        """A tick has passed: one heartbeat interval. The leader of a ``idle`` cluster sends fewer heartbeats."""
+        self.raft.idle = idle
         self.raft.tick()
 
     def step(self, message: Message) -> None:
@@ -114,33 +114,33 @@ class RawNode:
         """The best voter to transfer leadership to; NO_NODE if there is none, or if this node does not lead."""
         return transfer.successor(self.raft, unreachable) if self.raft.role is Role.LEADER else NO_NODE
 
-    def tell_time(self, now: float) -> None:
+    def set_time(self, now: float) -> None:
         """Set the time of the following input, in ticks of a monotonic clock. Only ``Config.read_lease`` needs it.
 
         The time is valid until the next ``ready``. Read the clock *after* that input has arrived, both reads of this
         node and messages. A read that arrived before ``now`` may be answered under a lease that is valid at ``now``,
         even if the process is stopped in between. Raises InternalError if the time goes back.
         """
-        if now < self._told:
-            raise InternalError(f"{self.raft.id}: the time went back from {self._told} to {now}")
-        self.raft.now = self._told = now
+        if now < self._last_time:
+            raise InternalError(f"{self.raft.id}: the time went back from {self._last_time} to {now}")
+        self.raft.now = self._last_time = now
 
     def read_index(self, context: int) -> bool:
         """Ask for a linearizable read position. Its ReadState has the same ``context``. False: no leader is known."""
         return self.raft.read_index(context)
 
-    def commit_alone(self) -> None:
+    def commit_as_sole_voter(self) -> None:
         """On the only voter, before it leads: commit the durable log. Does nothing on other nodes."""
-        self.raft.commit_alone()
+        self.raft.commit_as_sole_voter()
 
     def save_commit(self) -> None:
         """Let the next ``ready`` write the commit index, unless it is written already, for the next restart."""
         if self.raft.log.committed > self._hard_state.commit:
             self._commit_unsaved = True
 
-    def tell_commit(self) -> None:
+    def send_commit(self) -> None:
         """Send the commit index to the followers now, unless entries have carried it already."""
-        if self.raft.commit_untold:
+        if self.raft.commit_unsent:
             replication.broadcast_append(self.raft)
 
     @property
@@ -154,9 +154,9 @@ class RawNode:
         if self.raft.role is Role.LEADER:
             replication.report_unreachable(self.raft, node_id)
 
-    def report_gone(self, node_id: str) -> None:
+    def report_down(self, node_id: str) -> None:
         """A new connection to the node has failed: its process may have ended (failover.py)."""
-        failover.report_gone(self.raft, node_id)
+        failover.report_down(self.raft, node_id)
 
     def report_commit(self, index: int, term: int) -> None:
         """A peer of this cluster knows that the entry with this index and term is committed."""

@@ -56,7 +56,7 @@ class PendingRead(NamedTuple):
 
     position: int
     commit: int
-    asker: str
+    requester: str
     context: int
 
 
@@ -74,10 +74,10 @@ class ReadQueue:
         # Node id -> the highest position it acknowledged. Only grows.
         self.acknowledged: dict[str, int] = {}
 
-    def add(self, commit: int, asker: str, context: int) -> int:
+    def add(self, commit: int, requester: str, context: int) -> int:
         """Queue a read at the commit index; its position."""
         self.position += 1
-        self.pending.append(PendingRead(self.position, commit, asker, context))
+        self.pending.append(PendingRead(self.position, commit, requester, context))
         return self.position
 
     def acknowledge(self, node_id: str, position: int) -> None:
@@ -116,7 +116,7 @@ class ReadLease:
         """Until when no other leader can have been elected. Only :meth:`revoke` moves it back."""
         # Whether the leader has sent TimeoutNow: the promises of others do not bind that node, and the leader does not
         # know when it campaigns.
-        self._ended = False
+        self._disabled = False
 
     def sent(self, position: int, now: float) -> None:
         """A round of heartbeats is sent, not before ``now``."""
@@ -130,43 +130,43 @@ class ReadLease:
 
     def holds(self, now: float | None) -> bool:
         """Whether a read that arrived before ``now`` may be served; never when the time is not known."""
-        return now is not None and now < self.expires and not self._ended
+        return now is not None and now < self.expires and not self._disabled
 
     def revoke(self) -> None:
         """The voters have changed: the members that promised may no longer be a majority. New rounds count again."""
         self._rounds.clear()
         self.expires = -math.inf
 
-    def end(self) -> None:
+    def disable(self) -> None:
         """There is no lease any more in this leadership."""
-        self._ended = True
+        self._disabled = True
 
 
 # -- answering ---------------------------------------------------------------------------------------------------------
 
 
-def add_read(raft: Raft, asker: str, context: int) -> None:
+def add_read(raft: Raft, requester: str, context: int) -> None:
     """Answer a read under the lease. Without a lease, queue it and send a round of heartbeats."""
     if not replication.committed_in_own_term(raft):
         if len(raft.reads.postponed) < POSTPONED_READS_MAX:
-            raft.reads.postponed.append((asker, context))
+            raft.reads.postponed.append((requester, context))
     elif raft.lease.holds(raft.now):
-        _answer(raft, asker, context, raft.log.committed)
+        _answer(raft, requester, context, raft.log.committed)
     else:
-        position = raft.reads.add(raft.log.committed, asker, context)
+        position = raft.reads.add(raft.log.committed, requester, context)
         raft.reads.acknowledge(raft.id, position)
         replication.broadcast_heartbeat(raft)
         _answer_confirmed(raft)
 
 
-def take_postponed(raft: Raft) -> None:
+def release_postponed(raft: Raft) -> None:
     """Begin the postponed reads, once an entry of the leader's own term is committed."""
     if not raft.reads.postponed or not replication.committed_in_own_term(raft):
         return
     position = 0
     while raft.reads.postponed:
-        asker, context = raft.reads.postponed.popleft()
-        position = raft.reads.add(raft.log.committed, asker, context)
+        requester, context = raft.reads.postponed.popleft()
+        position = raft.reads.add(raft.log.committed, requester, context)
     raft.reads.acknowledge(raft.id, position)
     replication.broadcast_heartbeat(raft)
     _answer_confirmed(raft)
@@ -174,7 +174,7 @@ def take_postponed(raft: Raft) -> None:
 
 def quorum_changed(raft: Raft) -> None:
     """The voters have changed: earlier answers may be a quorum now, and no further answer may arrive."""
-    take_postponed(raft)
+    release_postponed(raft)
     _answer_confirmed(raft)
 
 
@@ -194,11 +194,11 @@ def _confirmed_position(raft: Raft) -> int:
 def _answer_confirmed(raft: Raft) -> None:
     if raft.reads.pending:
         for read in raft.reads.confirmed(_confirmed_position(raft)):
-            _answer(raft, read.asker, read.context, read.commit)
+            _answer(raft, read.requester, read.context, read.commit)
 
 
-def _answer(raft: Raft, asker: str, context: int, index: int) -> None:
-    if asker == raft.id:
+def _answer(raft: Raft, requester: str, context: int, index: int) -> None:
+    if requester == raft.id:
         raft.read_states.append(ReadState(context, index))
     else:
-        raft.send(ReadIndexResponse(to=asker, context=context, index=index))
+        raft.send(ReadIndexResponse(to=requester, context=context, index=index))

@@ -58,7 +58,7 @@ def apply(raft: Raft, entry: Entry) -> Membership:
     raft.membership_index = entry.index
     if raft.role is Role.LEADER:
         for node_id in sorted(before.ids - after.ids - {raft.id}):
-            replication.tell_commit(raft, node_id)  # the last message to the node: it learns of its removal
+            replication.send_commit(raft, node_id)  # the last message to the node: it learns of its removal
     # The last entry, not the end of the log, so that the first probe of a new member has an entry (as in etcd).
     raft.tracker.switch(after, max(raft.log.last_index(), 1))
     if raft.role is not Role.LEADER:
@@ -67,15 +67,15 @@ def apply(raft: Raft, entry: Entry) -> Membership:
         return after
     if (after.voters, after.outgoing) != (before.voters, before.outgoing):
         raft.lease.revoke()
-    transfer.abandon_unless_voter(raft)
+    transfer.abort_unless_voter(raft)
     if not after.is_voter(raft.id):
-        _step_aside(raft)
+        _begin_step_down(raft)
     elif after.ids != before.ids or after.voters != before.voters or after.outgoing != before.outgoing:
-        _follow_up(raft)
+        _on_members_changed(raft)
     return after
 
 
-def _follow_up(raft: Raft) -> None:
+def _on_members_changed(raft: Raft) -> None:
     """Commit what a smaller quorum allows, and send entries to new members without waiting for the next proposal."""
     if replication.maybe_commit(raft):
         replication.broadcast_append(raft)
@@ -86,13 +86,13 @@ def _follow_up(raft: Raft) -> None:
     reads.quorum_changed(raft)
 
 
-def _step_aside(raft: Raft) -> None:
+def _begin_step_down(raft: Raft) -> None:
     """This leader is no voter any more: it sends the commit index, and transfers leadership (thesis 4.2.2).
 
     It leads, without counting itself, until the successor campaigns, but for an election timeout at most. A leader that
     stepped down at once could be the only member that knows the commit of its removal.
     """
-    if replication.maybe_commit(raft) or raft.commit_untold:
+    if replication.maybe_commit(raft) or raft.commit_unsent:
         replication.broadcast_append(raft)
     if raft.transferee != NO_NODE:
         return
@@ -100,7 +100,7 @@ def _step_aside(raft: Raft) -> None:
         raft.become_follower(raft.term, NO_NODE)
 
 
-def leave_if_due(raft: Raft) -> None:
+def maybe_leave_joint(raft: Raft) -> None:
     """Propose to leave the joint configuration, if it leaves automatically and no change or transfer is under way.
 
     Every leader does this after it has applied entries, and at each heartbeat. The leader that entered the joint

@@ -16,7 +16,7 @@ from replikv.raft.stable import CompactedIndexError
 if TYPE_CHECKING:
     from replikv.raft.core import Raft
 
-__all__ = ["resting_learner_ticks", "resting_voter_ticks"]
+__all__ = ["idle_learner_ticks", "idle_voter_ticks"]
 
 LEARNER_HEARTBEATS = 3
 """Heartbeats per election timeout to a learner that lacks entries. It counts as alive if it answers one of them."""
@@ -63,7 +63,7 @@ def committed_in_own_term(raft: Raft) -> bool:
 
 def broadcast_append(raft: Raft) -> None:
     """Send each member the entries that it lacks, as far as its flow control allows."""
-    raft.commit_untold = False
+    raft.commit_unsent = False
     for node_id in raft.tracker.progress:
         if node_id != raft.id:
             send_append(raft, node_id)
@@ -81,19 +81,19 @@ def broadcast_heartbeat(raft: Raft) -> None:
             send_heartbeat(raft, node_id)
 
 
-def resting_voter_ticks(election_ticks: int) -> int:
+def idle_voter_ticks(election_ticks: int) -> int:
     """The ticks between the heartbeats to the voters of a quiet cluster. An election timeout has at least five."""
     return 2 if election_ticks >= 10 else 1
 
 
 def heartbeat_voters(raft: Raft) -> None:
     """Send the heartbeats of a tick to the voters. In a quiet cluster, they are most of the work of all peers."""
-    rests = raft.quiet and not raft.config.read_lease
-    if not rests or raft.heartbeats % resting_voter_ticks(raft.config.election_ticks) == 0:
+    throttled = raft.idle and not raft.config.read_lease
+    if not throttled or raft.heartbeats % idle_voter_ticks(raft.config.election_ticks) == 0:
         broadcast_heartbeat(raft)
 
 
-def resting_learner_ticks(election_ticks: int) -> int:
+def idle_learner_ticks(election_ticks: int) -> int:
     """The ticks between the heartbeats to a learner that has the whole log. Less than an election timeout."""
     return max(1, election_ticks * 7 // 10)
 
@@ -104,15 +104,15 @@ def heartbeat_learners(raft: Raft) -> None:
     A learner that is being probed receives every heartbeat, as a voter does: its answer triggers the next probe.
     Those with the whole log receive the fewest, and all at one tick, which wakes the leader least often.
     """
-    turns = max(1, raft.config.election_ticks // LEARNER_HEARTBEATS)
+    stride = max(1, raft.config.election_ticks // LEARNER_HEARTBEATS)
     raft.heartbeats += 1
     all_due, last_index = (
-        raft.heartbeats % resting_learner_ticks(raft.config.election_ticks) == 0,
+        raft.heartbeats % idle_learner_ticks(raft.config.election_ticks) == 0,
         raft.log.last_index(),
     )
-    for place, (node_id, progress) in enumerate(raft.tracker.progress.items()):
-        in_turn = progress.match < last_index and (raft.heartbeats + place) % turns == 0
-        due = all_due or in_turn or progress.state is not ProgressState.REPLICATE
+    for offset, (node_id, progress) in enumerate(raft.tracker.progress.items()):
+        scheduled = progress.match < last_index and (raft.heartbeats + offset) % stride == 0
+        due = all_due or scheduled or progress.state is not ProgressState.REPLICATE
         if due and node_id != raft.id and not raft.tracker.membership.is_voter(node_id):
             send_heartbeat(raft, node_id)
 
@@ -123,7 +123,7 @@ def send_heartbeat(raft: Raft, node_id: str) -> None:
     raft.send(Heartbeat(to=node_id, commit=commit, read_position=raft.reads.position))
 
 
-def tell_commit(raft: Raft, node_id: str) -> None:
+def send_commit(raft: Raft, node_id: str) -> None:
     """Send one member the commit index, even if its flow control is paused."""
     if not send_append(raft, node_id):
         send_heartbeat(raft, node_id)

@@ -47,12 +47,12 @@ def send_timeout_now(raft: Raft) -> bool:
     if progress is None or progress.match != raft.log.last_index():
         return False
     # The votes for the successor break the promises behind the lease, as soon as this message arrives.
-    raft.lease.end()
+    raft.lease.disable()
     raft.send(TimeoutNow(to=raft.transferee))
     return True
 
 
-def abandon_unless_voter(raft: Raft) -> None:
+def abort_unless_voter(raft: Raft) -> None:
     """Cancel the transfer if the successor is no voter in the new configuration."""
     if raft.transferee not in raft.tracker.membership.voters:
         raft.transferee = NO_NODE

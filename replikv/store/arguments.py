@@ -13,7 +13,7 @@ from replikv.errors import (
     RangeTooLargeError,
     ReplikvError,
 )
-from replikv.machine.envelope import Status
+from replikv.machine.envelope import ResultStatus
 from replikv.machine.ranges import KeyRange
 
 __all__ = ["RAISE", "check_count", "check_key", "check_text", "range_of", "refusal", "shown"]
@@ -64,9 +64,9 @@ def range_of(scope: str, prefix: str | None, start: str | None, stop: str | None
 
 
 _ERRORS: dict[int, type[ReplikvError]] = {
-    Status.NO_LEASE: LeaseExpiredError,
-    Status.OVER_LIMIT: QuotaExceededError,
-    Status.RANGE_TOO_LARGE: RangeTooLargeError,
+    ResultStatus.NO_LEASE: LeaseExpiredError,
+    ResultStatus.OVER_LIMIT: QuotaExceededError,
+    ResultStatus.RANGE_TOO_LARGE: RangeTooLargeError,
 }
 
 

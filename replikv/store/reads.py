@@ -6,8 +6,8 @@ from collections.abc import ItemsView, Iterator, KeysView, Mapping, ValuesView
 from typing import Any
 
 from replikv.machine.keyspace import Keyspace
-from replikv.machine.recent import fill_cell, keep_cell
 from replikv.machine.record import Record, value_of
+from replikv.machine.value_cache import fill_cell, reserve_cell
 from replikv.machine.values import decode_value
 from replikv.process.forks import ProcessLocal
 from replikv.store.arguments import RAISE, check_count, check_key, range_of
@@ -31,7 +31,7 @@ class LocalReads(Hints, ProcessLocal):
 
     def __init__(self, replicator: Replicator, prefix: str) -> None:
         self._replicator = replicator
-        self._recent = replicator.replica.keyspace.recent
+        self._recent = replicator.replica.keyspace.value_cache
         self._prefix = prefix
         """The scope: the prefix of every key of this map in the map of the whole cluster."""
 
@@ -183,7 +183,7 @@ class LocalReads(Hints, ProcessLocal):
     def revision(self) -> int:
         """The newest revision that this replica has applied, 0 before the first. Scopes have that of the whole map."""
         keyspace = self._keyspace()
-        if keyspace.turn & 1:
+        if keyspace.sequence & 1:
             settle(self._replicator, keyspace)
         return keyspace.revision
 
@@ -209,10 +209,10 @@ class LocalReads(Hints, ProcessLocal):
         return self._replicator.replica.keyspace
 
     def _read(self, key: object, default: Any) -> Any:
-        """The value under a key, or the default; KeyError if that is RAISE. ``machine/recent.py`` has the rules."""
+        """The value under a key, or the default; KeyError if that is RAISE. See ``machine/value_cache.py``."""
         name = self._prefix + key if isinstance(key, str) else ""
         cell = self._recent.get(name)
-        fills = cell is not None and not cell and not self._replicator.replica.keyspace.turn & 1
+        fills = cell is not None and not cell and not self._replicator.replica.keyspace.sequence & 1
         record = self._record(key)
         if record is None:
             if default is RAISE:
@@ -220,7 +220,7 @@ class LocalReads(Hints, ProcessLocal):
             return default
         data = value_of(record)
         if cell is None:
-            keep_cell(self._recent, name, data)
+            reserve_cell(self._recent, name, data)
         elif fills:
             fill_cell(self._recent, cell, data)
         return decode_value(data)
@@ -232,11 +232,11 @@ class LocalReads(Hints, ProcessLocal):
             if not isinstance(key, str):
                 return None
             keyspace = replicator.replica.keyspace
-            turn = keyspace.turn
-            if turn & 1:
+            sequence = keyspace.sequence
+            if sequence & 1:
                 return record_during_change(replicator, self._prefix + key)
             record = keyspace.get(self._prefix + key)
-            if keyspace.turn == turn and replicator.replica.keyspace is keyspace:  # no change came between
+            if keyspace.sequence == sequence and replicator.replica.keyspace is keyspace:  # no change came between
                 return record
 
     def _scan(

@@ -35,7 +35,7 @@ class Replicator(Protocol):
     def check_open(self) -> None:
         """Raise ClusterClosedError unless the cluster is open. From any thread.
 
-        When the cluster closes, this raises first, and then ``replica.keyspace.recent`` is cleared.
+        When the cluster closes, this raises first, and then ``replica.keyspace.value_cache`` is cleared.
         """
         ...
 

@@ -1,6 +1,6 @@
 """Reads of the replica in any thread, while the thread of the event loop changes it.
 
-There is no lock: the event loop never waits for a reader. A reader compares ``Keyspace.turn`` before and after, and
+There is no lock: the event loop never waits for a reader. A reader compares ``Keyspace.sequence`` before and after, and
 reads again if there was a change. That is rare: a read takes a fraction of a millisecond, and the interpreter switches
 threads every five. This needs the interpreter's lock, without which no cluster starts.
 
@@ -57,7 +57,7 @@ def settle(replicator: Replicator, keyspace: Keyspace) -> bool:
         replicator.check_thread()
     except WrongThreadError:
         for _ in range(PAUSES_MAX):
-            if not keyspace.turn & 1:
+            if not keyspace.sequence & 1:
                 return True
             replicator.check_open()
             time.sleep(PAUSE_S)
@@ -80,21 +80,21 @@ def read_settled(
         if replica is None:
             replicator.check_open()
             replica = replicator.replica.keyspace
-        turn = replica.turn
-        if turn & 1 and settle(replicator, replica):
+        sequence = replica.sequence
+        if sequence & 1 and settle(replicator, replica):
             continue
         try:
-            found = interrupting(replica) if turn & 1 else read(replica)
+            found = interrupting(replica) if sequence & 1 else read(replica)
         except Exception:
-            if _settled(replicator, replica, turn, keyspace):
+            if _settled(replicator, replica, sequence, keyspace):
                 raise
         else:
-            if _settled(replicator, replica, turn, keyspace):
+            if _settled(replicator, replica, sequence, keyspace):
                 return found
 
 
-def _settled(replicator: Replicator, read: Keyspace, turn: int, wanted: Keyspace | None) -> bool:
-    return read.turn == turn and (wanted is not None or replicator.replica.keyspace is read)
+def _settled(replicator: Replicator, read: Keyspace, sequence: int, wanted: Keyspace | None) -> bool:
+    return read.sequence == sequence and (wanted is not None or replicator.replica.keyspace is read)
 
 
 def record_during_change(replicator: Replicator, key: str) -> Record | None:

@@ -736,9 +736,9 @@ class Store(LocalReads):
         leases would apply it, and the others would reject it.
         """
         number = lease_id(lease)
-        if number and not self._replicator.replica.governance.versions.commands:
+        if number and not self._replicator.replica.cluster_settings.versions.commands:
             await self._replicator.barrier()  # perhaps only this replica has not applied the UPGRADE
-            if not self._replicator.replica.governance.versions.commands:
+            if not self._replicator.replica.cluster_settings.versions.commands:
                 raise LeaseExpiredError(no_lease(number))
         return number
 
@@ -764,7 +764,7 @@ class Store(LocalReads):
 
     def _operations_max(self) -> int:
         """Changes in one command: the limit of the cluster, which may differ from the settings of this peer."""
-        return self._replicator.replica.governance.limits.operations
+        return self._replicator.replica.cluster_settings.limits.operations
 
     def _check_count(self, count: int) -> None:
         """Raise ValueTooLargeError for an update of too many keys."""

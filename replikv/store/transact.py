@@ -23,7 +23,7 @@ from replikv.machine.envelope import CommandKind
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.ranges import KeyRange
 from replikv.machine.record import Record, lease_of, mod_revision_of, value_of
-from replikv.machine.txn import Choice, Comparison, Relation, Target, decode_transact_result, encode_transact
+from replikv.machine.txn import Comparison, RawTxn, Relation, Target, decode_transact_result, encode_transact
 from replikv.machine.values import decode_value
 from replikv.process.results import Raised, Result, Returned
 from replikv.settings import Settings
@@ -256,7 +256,7 @@ class Transaction:
             Comparison(Target.MOD_REVISION, key, Relation.EQUAL, revision) for key, revision in self._keys_read.items()
         ]
         compares += [Comparison(Target.UNCHANGED, keys, Relation.EQUAL, self._revision) for keys in self._ranges_read]
-        payload = encode_transact(Choice(compares, list(self._writes.values()), ()))
+        payload = encode_transact(RawTxn(compares, list(self._writes.values()), ()))
         self._check_size(len(payload))
         return payload
 

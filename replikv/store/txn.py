@@ -13,7 +13,7 @@ from replikv.machine.commands import encode_key
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.ranges import KeyRange
 from replikv.machine.record import lease_of
-from replikv.machine.txn import DEPTH_MAX, Choice, Comparison, Found, Relation, Target, TransactResult
+from replikv.machine.txn import DEPTH_MAX, Comparison, RawKeyValue, RawTxn, Relation, Target, TransactResult
 from replikv.machine.values import decode_value, encode_value
 from replikv.settings import Settings
 from replikv.store.arguments import check_count, check_key, range_of
@@ -260,7 +260,7 @@ class Lowering:
         self._operations = 0
         self._value_bytes = 0
 
-    def lower(self, txn: Txn) -> tuple[Choice, Txn]:
+    def lower(self, txn: Txn) -> tuple[RawTxn, Txn]:
         """The converted transaction; and the given one with its parts in tuples, for :func:`raise_result`."""
         choice, kept = self._choice(txn, 1)
         if (key := machine_txn.written_twice(choice)) is not None:
@@ -274,7 +274,7 @@ class Lowering:
             self._count(len(self.kept) + 1)
             if self._depth == DEPTH_MAX:
                 raise _too_deep()
-            choice = Choice(self.kept, [choice], ())
+            choice = RawTxn(self.kept, [choice], ())
         return choice, kept
 
     def key(self, key: str) -> str:
@@ -309,7 +309,7 @@ class Lowering:
             self.kept.append(Comparison(Target.VERSION, name, Relation.GREATER, 0))
         return lease
 
-    def _choice(self, txn: Txn, depth: int) -> tuple[Choice, Txn]:
+    def _choice(self, txn: Txn, depth: int) -> tuple[RawTxn, Txn]:
         if depth > DEPTH_MAX:
             raise _too_deep()
         self._depth = max(self._depth, depth)
@@ -328,7 +328,7 @@ class Lowering:
                 else:
                     lowered[-1].append(self._step(operation))
                 kept[-1].append(operation)
-        choice = Choice([self._comparison(compare) for compare in compares], lowered[0], lowered[1])
+        choice = RawTxn([self._comparison(compare) for compare in compares], lowered[0], lowered[1])
         return choice, Txn(compares, tuple(kept[0]), tuple(kept[1]))
 
     def _comparison(self, compare: Compare) -> Comparison:
@@ -419,7 +419,7 @@ def raise_result(txn: Txn, result: TransactResult, revision: int, scope: str) ->
     return TxnResult(result.succeeded, revision, tuple(results))
 
 
-def _entry(found: Found, scope_length: int) -> Entry:
+def _entry(found: RawKeyValue, scope_length: int) -> Entry:
     return Entry(
         found.key[scope_length:],
         decode_value(found.value),

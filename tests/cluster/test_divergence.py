@@ -15,7 +15,7 @@ from support.clusters import HEALED_S, Peers, id_of, peer_of, running
 from support.tiers import slow
 
 from replikv import Cluster, InternalError, Settings, StateMachine
-from replikv.machine.digests import INTERVAL, NOTES_MAX
+from replikv.machine.digests import DIGESTS_MAX, INTERVAL
 
 SMALL = Settings(snapshot_log_entries=20, trailing_entries=5)
 
@@ -214,6 +214,6 @@ async def test_the_number_of_kept_digests_is_bounded(autojump_clock: trio.abc.Cl
     async with Cluster("a") as cluster:
         replica = peer_of(cluster).replica
         await cluster.store.put("k", 1)
-        for _ in range(NOTES_MAX + 10):
+        for _ in range(DIGESTS_MAX + 10):
             replica.apply_many([b"no command"] * INTERVAL)
-        assert NOTES_MAX == len(replica.notes)
+        assert DIGESTS_MAX == len(replica.digests)

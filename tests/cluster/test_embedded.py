@@ -45,7 +45,7 @@ async def test_followers_at_rest_count_the_whole_silence_of_their_leader(autojum
         await trio.sleep(rested_s)
         peers.network.set_faults(loss=1.0)
         await trio.sleep(0.95)
-        assert 9 <= peer_of(follower).supervisor.driver.node.raft.leader_silence <= 11
+        assert 9 <= peer_of(follower).supervisor.driver.node.raft.leader_contact_elapsed <= 11
         await trio.sleep(1.05)
         assert follower.status().leader is None
         with trio.fail_after(10.01), pytest.raises(UnavailableError):

@@ -33,7 +33,7 @@ async def a_follower(peers: Peers) -> Cluster:
 
 
 def limits(cluster: Cluster) -> Limits:
-    return peer_of(cluster).replica.governance.limits
+    return peer_of(cluster).replica.cluster_settings.limits
 
 
 @pytest.mark.parametrize("name", WRITES)

@@ -13,7 +13,7 @@ from support.tiers import examples
 from replikv.machine import commands
 from replikv.machine.base import StateMachine
 from replikv.machine.cluster_settings import Versions, encode_upgrade
-from replikv.machine.digests import INTERVAL, NO_DIGEST, NOTES_MAX, Notes, StateDigest
+from replikv.machine.digests import DIGESTS_MAX, INTERVAL, NO_DIGEST, DigestHistory, StateDigest
 from replikv.machine.envelope import CommandKind, Envelope
 from replikv.machine.replica import Replica
 
@@ -56,7 +56,7 @@ class Fixed(StateMachine):
 def noted(replica: Replica, log: list[bytes]) -> dict[int, StateDigest | None]:
     """Apply the log, and return the digests by position."""
     replica.apply_many(log)
-    return {position: replica.notes.get(position) for position in range(replica.position + 1)}
+    return {position: replica.digests.get(position) for position in range(replica.position + 1)}
 
 
 LOG = [UPGRADE, REGISTER, *map(put, range(3 * INTERVAL))]
@@ -86,10 +86,10 @@ def test_digests_do_not_depend_on_entry_boundaries(upgrade_at: int, cuts: list[i
             cut.restore(chunks)
             restored = cut.position
         cut.apply_many(log[cut.position : cut.position + (cuts.pop() if cuts else 64)])
-    assert (whole.digest(), whole.governance.chain) == (cut.digest(), cut.governance.chain)
+    assert (whole.digest(), whole.cluster_settings.checksum) == (cut.digest(), cut.cluster_settings.checksum)
     for position in range(restored + 1, len(log) + 1):
-        assert whole.notes.get(position) == cut.notes.get(position)
-    assert [] == [position for position in range(restored + 1) if restored and cut.notes.get(position) is not None]
+        assert whole.digests.get(position) == cut.digests.get(position)
+    assert [] == [position for position in range(restored + 1) if restored and cut.digests.get(position) is not None]
 
 
 def test_digests_of_a_replaced_state_are_dropped() -> None:
@@ -97,10 +97,10 @@ def test_digests_of_a_replaced_state_are_dropped() -> None:
     source, restored, ahead = Replica(), Replica(), Replica()
     for replica in (source, restored, ahead):
         replica.apply_many(LOG)
-        assert 3 == len(replica.notes)
+        assert 3 == len(replica.digests)
     restored.restore(list(source.snapshot()))
     ahead.advance(1000)
-    assert [0, 0] == [len(restored.notes), len(ahead.notes)]
+    assert [0, 0] == [len(restored.digests), len(ahead.digests)]
 
 
 @pytest.mark.parametrize(
@@ -131,7 +131,7 @@ def test_any_difference_changes_the_next_digest(odd: bytes) -> None:
         pytest.param(lambda replica: setattr(replica.map.leases, "next_id", 1), id="which lease is granted next"),
         pytest.param(lambda replica: replica.map.leases.table.clear(), id="the leases"),
         pytest.param(lambda replica: setattr(replica.keyspace, "state_bytes", 0), id="how large it is"),
-        pytest.param(lambda replica: setattr(replica.governance, "chain", 0), id="what was answered before"),
+        pytest.param(lambda replica: setattr(replica.cluster_settings, "checksum", 0), id="what was answered before"),
     ],
 )
 def test_a_lost_part_of_the_state_changes_the_digest(lose: Callable[[Replica], object]) -> None:
@@ -142,8 +142,8 @@ def test_a_lost_part_of_the_state_changes_the_digest(lose: Callable[[Replica], o
     assert one.apply_many(log[:60]) == other.apply_many(log[:60])
     lose(other)
     assert one.apply_many(log[60:]) == other.apply_many(log[60:])
-    assert one.notes.get(INTERVAL) is not None
-    assert one.notes.get(INTERVAL) != other.notes.get(INTERVAL)
+    assert one.digests.get(INTERVAL) is not None
+    assert one.digests.get(INTERVAL) != other.digests.get(INTERVAL)
 
 
 @pytest.mark.parametrize(
@@ -200,9 +200,9 @@ def test_machines_with_digests_are_compared() -> None:
 
 def test_notes_are_bounded_and_forgotten_with_the_state() -> None:
     """The oldest digest is dropped first, and a restore drops all."""
-    notes = Notes()
-    for number in range(NOTES_MAX + 5):
-        notes.add(number, ONE)
-    assert (NOTES_MAX, None, ONE, NOTES_MAX + 4) == (len(notes), notes.get(4), notes.get(5), notes.newest)
-    notes.clear()
-    assert (0, None, 0) == (len(notes), notes.get(5), notes.newest)
+    digests = DigestHistory()
+    for number in range(DIGESTS_MAX + 5):
+        digests.add(number, ONE)
+    assert (DIGESTS_MAX, None, ONE, DIGESTS_MAX + 4) == (len(digests), digests.get(4), digests.get(5), digests.newest)
+    digests.clear()
+    assert (0, None, 0) == (len(digests), digests.get(5), digests.newest)

@@ -92,7 +92,7 @@ def test_a_golden_snapshot_is_readable(name: str) -> None:
     restored, replica = Replica(Lines()), made(LOGS[name])
     restored.restore(written(name))
     assert replica.digest() == restored.digest()
-    assert replica.governance.limits == restored.governance.limits
+    assert replica.cluster_settings.limits == restored.cluster_settings.limits
     more = [envelope(CommandKind.MAP, commands.encode_increment(b"a", b"\x05"), 1, number, 2) for number in range(80)]
     assert replica.apply_many(more) == restored.apply_many(more)
     assert replica.digest() == restored.digest()

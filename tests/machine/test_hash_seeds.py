@@ -11,7 +11,7 @@ import pytest
 PROGRAM = """
 import hashlib, random, sys
 from replikv.machine import commands
-from replikv.machine.txn import Choice, Delete, Get, Put, encode_transact
+from replikv.machine.txn import RawTxn, Delete, Get, Put, encode_transact
 from replikv.machine.envelope import CommandKind, Envelope
 from replikv.machine.cluster_settings import Limits, Versions, encode_set_limits, encode_upgrade
 from replikv.machine.ranges import KeyRange
@@ -44,7 +44,7 @@ for _ in range(1500):
         payload = commands.encode_update({key().encode(): value for _ in range(8)}, lease)
     elif kind == 4:
         steps = [Put(key(), value, lease), Get(KeyRange(prefix="key/"), 3), Delete(KeyRange(key(), key()))]
-        payload = encode_transact(Choice([], steps, []))
+        payload = encode_transact(RawTxn([], steps, []))
     elif kind == 5:
         payload = commands.encode_compact(max(0, replica.keyspace.revision - 20))
     else:
@@ -54,7 +54,8 @@ for _ in range(1500):
         other = Replica()
         other.restore(list(replica.snapshot()))
         replica = other
-print(results.hexdigest(), replica.digest().hex(), replica.notes.get(replica.notes.newest), replica.keyspace.revision)
+newest = replica.digests.get(replica.digests.newest)
+print(results.hexdigest(), replica.digest().hex(), newest, replica.keyspace.revision)
 """
 
 

@@ -19,7 +19,7 @@ from support.tiers import examples
 
 from replikv.errors import EncodingError, ValueTooLargeError
 from replikv.machine.json_values import from_json, to_json
-from replikv.machine.jsonlines import Lines, export_lines
+from replikv.machine.jsonlines import ExportReader, export_lines
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.values import decode_value, encode_value
 
@@ -122,7 +122,7 @@ def exported(items: dict[str, Any]) -> list[bytes]:
 
 
 def read(lines: list[bytes], limit: int = MIB) -> dict[str, Any]:
-    found = Lines(lines, key_bytes_max=100, value_bytes_max=limit)
+    found = ExportReader(lines, key_bytes_max=100, value_bytes_max=limit)
     return {key: decode_value(data) for key, data in found.items()}
 
 
@@ -140,7 +140,7 @@ def test_an_export_has_a_header_and_one_line_per_key() -> None:
     assert {"key": "a", "value": "ü", "create_revision": 2, "mod_revision": 2, "version": 1} == json.loads(lines[1])
     assert all(line.endswith(b"\n") and line.count(b"\n") == 1 for line in lines)
     assert {"b": 1, "a": "ü", "line\nfeed\u2028": [b"x"]} == read(lines)
-    assert 3 == Lines(lines, key_bytes_max=100, value_bytes_max=100).revision
+    assert 3 == ExportReader(lines, key_bytes_max=100, value_bytes_max=100).revision
 
 
 def test_lines_that_were_written_by_hand_are_accepted() -> None:
@@ -252,7 +252,7 @@ def test_keys_with_a_lease_are_left_out() -> None:
 
 def test_an_export_of_a_version_that_had_leased_keys_in_it() -> None:
     """The lines that name a lease are counted and left out."""
-    found = Lines(
+    found = ExportReader(
         [
             b'{"format": "replikv-export", "format-version": 1, "revision": 3, "keys": 3}\n',
             b'{"key": "a", "value": 1, "create_revision": 1, "mod_revision": 1, "version": 1}\n',

@@ -15,7 +15,7 @@ from support.tiers import examples
 
 from replikv.errors import CompactedError, InternalError
 from replikv.machine.history import KeyspaceRestorer, keyspace_chunks
-from replikv.machine.keyspace import CHANGE_BYTES, Keyspace, Pin, Write
+from replikv.machine.keyspace import CHANGE_BYTES, Keyspace, KeyWrite, Pin
 from replikv.machine.ranges import KeyRange
 from replikv.machine.record import Record, digest_of, is_live, mod_revision_of, pack_record, unpack_record, value_of
 
@@ -73,7 +73,7 @@ class KeyspaceComparison(RuleBasedStateMachine):
         if changes:
             self.maps.append(after)
             self.changes.append(changes)
-        given: list[Write] = [(key, value, lease) for key, value in writes.items()]
+        given: list[KeyWrite] = [(key, value, lease) for key, value in writes.items()]
         if len(given) == 1 and given[0][1] is not None:
             assert revision == self.keyspace.put(given[0][0], given[0][1], lease)
         else:
@@ -187,7 +187,7 @@ class KeyspaceComparison(RuleBasedStateMachine):
         )
         assert sum(digest_of(key, record) for key, record in self.maps[-1].items()) % 2**64 == keyspace.digest_sum
         if keyspace.physical_floor == keyspace.revision:
-            assert (0, {}) == (keyspace.pinned_bytes, keyspace._marks)
+            assert (0, {}) == (keyspace.pinned_bytes, keyspace._skip_index)
             assert all(is_live(record) for record in records_of(keyspace).values())
 
 
@@ -362,7 +362,7 @@ def test_trimming_is_spread_over_commands() -> None:
     while keyspace.trim(100):
         pass
 
-    assert (1500, 0, {}, {}) == (keyspace.physical_floor, keyspace.pinned_bytes, keyspace._log, keyspace._marks)
+    assert (1500, 0, {}, {}) == (keyspace.physical_floor, keyspace.pinned_bytes, keyspace._log, keyspace._skip_index)
 
 
 def test_a_hot_key_keeps_no_stale_versions() -> None:
@@ -375,12 +375,12 @@ def test_a_hot_key_keeps_no_stale_versions() -> None:
     assert [b"%d" % (at - 1) for at in range(1999, 3001)] == [
         value_of(record) for at in range(1999, 3001) if (record := keyspace.get_at("hot", at))
     ]
-    assert 1002 * 16 >= len(keyspace._marks["hot"])
+    assert 1002 * 16 >= len(keyspace._skip_index["hot"])
     keyspace.compact(3000)
     while keyspace.trim(100):
         pass
 
-    assert {} == keyspace._marks
+    assert {} == keyspace._skip_index
 
 
 @settings(max_examples=examples(60))
@@ -480,7 +480,7 @@ def test_a_keyspace_is_freed_in_steps() -> None:
     assert steps > 1000 // 100 + len(keyspace._records)
     assert ({}, {}, {}, 0, []) == (
         records_of(keyspace),
-        keyspace._marks,
+        keyspace._skip_index,
         keyspace._log,
         len(keyspace),
         list(keyspace._dead),
@@ -507,7 +507,7 @@ def test_the_garbage_collector_has_nothing_to_walk(build: Callable[[int], Keyspa
     assert 20_000 == len(keyspace)
     assert 1000 == len(keyspace._log)
     assert 0.01 * len(keyspace) > len(gc.get_objects()) - before
-    things = [*records_of(keyspace).values(), *keyspace._marks.values(), *keyspace._log.values()]
+    things = [*records_of(keyspace).values(), *keyspace._skip_index.values(), *keyspace._log.values()]
     assert [] == [thing for thing in things if gc.is_tracked(thing)]
 
 
@@ -516,7 +516,7 @@ def test_records_are_not_tracked_by_the_garbage_collector() -> None:
     """Dicts with an entry per key stay untracked after puts, deletes, trims and restores."""
     keyspace = grown(200)
     for one in (keyspace, restored(keyspace)):
-        assert [] == [shard for shard in (*one._records, one._marks) if gc.is_tracked(shard)]
+        assert [] == [shard for shard in (*one._records, one._skip_index) if gc.is_tracked(shard)]
 
 
 def test_loading_into_a_map_that_has_history_is_a_bug() -> None:

@@ -10,8 +10,8 @@ from support.tiers import examples
 
 from replikv.errors import EncodingError, InternalError, ValueTooLargeError
 from replikv.machine import commands
-from replikv.machine.envelope import Status
-from replikv.machine.keyvalue import KeyValue
+from replikv.machine.envelope import ResultStatus
+from replikv.machine.keyvalue import KeyValueMachine
 from replikv.machine.record import unpack_record, value_of
 from replikv.machine.values import decode_value, encode_value
 
@@ -24,7 +24,7 @@ class Map:
     """A KeyValue that takes and returns plain values."""
 
     def __init__(self, contents: Mapping[str, object] | None = None) -> None:
-        self.machine = KeyValue()
+        self.machine = KeyValueMachine()
         for _ in range(9):
             self.machine.leases.grant(ttl_ms=10_000)
         for key, value in (contents or {}).items():
@@ -36,7 +36,7 @@ class Map:
     def refusal(self, command: bytes) -> str:
         before = list(self.machine.snapshot())
         result = self.machine.execute(command, 0)
-        assert Status.FAILED == result[0]
+        assert ResultStatus.FAILED == result[0]
         assert before == list(self.machine.snapshot())
         return result[1:].decode()
 
@@ -218,7 +218,7 @@ def test_every_truncation_is_refused(command: bytes) -> None:
     for end in range(len(command)):
         kv = Map({"a": "x", "n": 1})
         result = kv.machine.execute(command[:end], 0)
-        assert Status.FAILED == result[0] or command[0] in {
+        assert ResultStatus.FAILED == result[0] or command[0] in {
             commands.Operation.REPLACE,  # truncated values are not decoded here
             commands.Operation.COMPARE_AND_SET,
             commands.Operation.PUT,
@@ -236,7 +236,7 @@ def test_garbage_never_raises(command: bytes, data: st.DataObject) -> None:
     before = list(kv.machine.snapshot())
     result = kv.machine.execute(bytes(noise), 0)
 
-    assert result[0] == Status.OK or before == list(kv.machine.snapshot())
+    assert result[0] == ResultStatus.OK or before == list(kv.machine.snapshot())
 
 
 @pytest.mark.parametrize(
@@ -286,7 +286,7 @@ def test_snapshot_carries_the_history() -> None:
     kv.run(commands.encode_delete(b"k0001"))
     kv.run(commands.encode_update({f"k{index:04}".encode(): cbor(-index) for index in range(300)}))
     chunks = list(kv.machine.snapshot())
-    other = KeyValue()
+    other = KeyValueMachine()
     other.restore(chunks)
 
     assert chunks == list(other.snapshot())

@@ -12,7 +12,7 @@ from support.tiers import examples
 from replikv.errors import InternalError
 from replikv.machine import commands
 from replikv.machine.cluster_settings import KNOWN_VERSION, Limits, Versions, encode_set_limits, encode_upgrade
-from replikv.machine.envelope import CommandKind, Envelope, Status
+from replikv.machine.envelope import CommandKind, Envelope, ResultStatus
 from replikv.machine.leases import ID_MAX, NUMBERS, Leases, LeasesRestorer
 from replikv.machine.record import lease_of
 from replikv.machine.replica import Replica
@@ -37,7 +37,7 @@ def run(replica: Replica, payload: bytes) -> bytes:
 
 def ok(replica: Replica, payload: bytes) -> bytes:
     result = run(replica, payload)
-    assert Status.OK == result[0], result
+    assert ResultStatus.OK == result[0], result
     return result[1:]
 
 
@@ -89,7 +89,7 @@ def test_revoking_a_lease_deletes_its_keys() -> None:
     replica = upgraded()
     first, second = grant(replica), grant(replica)
     for key, lease in ((b"a", first), (b"b", second), (b"c", first), (b"d", first), (b"e", first)):
-        assert Status.OK == put(replica, key, lease)[0]
+        assert ResultStatus.OK == put(replica, key, lease)[0]
     put(replica, b"d", 0)
     put(replica, b"e", second)
     revision = replica.keyspace.revision
@@ -125,7 +125,7 @@ def test_a_lease_that_is_not_there_is_answered_as_such() -> None:
         commands.encode_revoke(gone),
     ):
         result = run(replica, payload)
-        assert Status.NO_LEASE == result[0], payload
+        assert ResultStatus.NO_LEASE == result[0], payload
         assert b"it has expired, was revoked, or was never granted" in result
     assert (revision, ["there"]) == (replica.keyspace.revision, keys(replica))
 
@@ -175,8 +175,8 @@ def test_a_large_lease_ends_in_several_commands() -> None:
         put(replica, b"%d" % number, lease)
     assert (9, 3, True) == revoke(replica, lease)
     assert ({lease}, {lease: 0}) == (replica.map.leases.ending, replica.map.leases.table)
-    assert Status.NO_LEASE == put(replica, b"new", lease)[0]
-    assert Status.NO_LEASE == run(replica, commands.encode_attach(b"7", lease))[0]
+    assert ResultStatus.NO_LEASE == put(replica, b"new", lease)[0]
+    assert ResultStatus.NO_LEASE == run(replica, commands.encode_attach(b"7", lease))[0]
     ok(replica, commands.encode_attach(b"3", 0))
     assert (11, 3, True) == revoke(replica, lease)
     assert (12, 1, False) == revoke(replica, lease)
@@ -189,7 +189,7 @@ def test_leases_have_a_limit() -> None:
     replica = upgraded(Limits(leases=2))
     grant(replica)
     grant(replica)
-    assert Status.OVER_LIMIT == run(replica, commands.encode_grant(1000))[0]
+    assert ResultStatus.OVER_LIMIT == run(replica, commands.encode_grant(1000))[0]
     revoke(replica, 1)
     assert 3 == grant(replica)
 
@@ -211,7 +211,7 @@ def test_a_malformed_command_fails(payload: bytes) -> None:
     replica = upgraded()
     grant(replica)
     put(replica, b"key", 1)
-    assert Status.FAILED == run(replica, payload)[0]
+    assert ResultStatus.FAILED == run(replica, payload)[0]
     assert {1: 10_000} == replica.map.leases.table
     assert ["key"] == replica.keyspace.attachments.keys(1)
 
@@ -221,7 +221,7 @@ def test_before_the_upgrade_there_are_no_leases() -> None:
     replica = Replica()
     for payload in (commands.encode_grant(1000), commands.encode_revoke(1), commands.encode_attach(b"key", 0)):
         result = run(replica, payload)
-        assert Status.FAILED == result[0]
+        assert ResultStatus.FAILED == result[0]
         assert b"upgrade this cluster" in result
 
 
@@ -247,13 +247,13 @@ def test_granted_ids_never_collide_with_chosen_ids() -> None:
     revoke(replica, 2)
     assert NUMBERS.start + 1 == grant(replica)
     for lease in (0, NUMBERS.start, NUMBERS.stop - 1):
-        assert Status.FAILED == run(replica, commands.encode_grant_chosen(lease, 1000))[0]
+        assert ResultStatus.FAILED == run(replica, commands.encode_grant_chosen(lease, 1000))[0]
     assert [1, NUMBERS.start + 1] == list(replica.map.leases.table)
 
 
 def test_the_largest_ids_can_be_chosen_from_version_3_on() -> None:
     """Members that know version 2 only refuse them."""
-    assert Status.FAILED == run(upgraded(version=2), commands.encode_grant_chosen(ID_MAX + 1, 1000))[0]
+    assert ResultStatus.FAILED == run(upgraded(version=2), commands.encode_grant_chosen(ID_MAX + 1, 1000))[0]
     assert all(choose(upgraded(version=3), lease) for lease in (ID_MAX + 1, 2**64 - 1))
 
 
@@ -265,23 +265,23 @@ def test_a_late_revocation_spares_a_new_lease_with_the_same_id() -> None:
     put(replica, b"key", 77)
     assert (2, 1, False) == revoke(replica, number)
     choose(replica, 77)
-    assert Status.NO_LEASE == run(replica, commands.encode_revoke(number))[0]
+    assert ResultStatus.NO_LEASE == run(replica, commands.encode_revoke(number))[0]
     assert [77] == list(replica.map.leases.table)
 
 
 def test_chosen_ids_count_as_leases() -> None:
     """The limit of leases and the check of the time to live apply to them, too."""
     replica = upgraded(Limits(leases=1))
-    assert Status.FAILED == run(replica, commands.encode_grant_chosen(77, 0))[0]
+    assert ResultStatus.FAILED == run(replica, commands.encode_grant_chosen(77, 0))[0]
     assert choose(replica, 77)
-    assert Status.OVER_LIMIT == run(replica, commands.encode_grant_chosen(78, 1000))[0]
-    assert Status.OVER_LIMIT == run(replica, commands.encode_grant(1000))[0]
+    assert ResultStatus.OVER_LIMIT == run(replica, commands.encode_grant_chosen(78, 1000))[0]
+    assert ResultStatus.OVER_LIMIT == run(replica, commands.encode_grant(1000))[0]
 
 
 def test_ids_cannot_be_chosen_before_version_2() -> None:
     """The command has no effect before the UPGRADE to version 2."""
     result = run(upgraded(version=1), commands.encode_grant_chosen(77, 1000))
-    assert Status.FAILED == result[0]
+    assert ResultStatus.FAILED == result[0]
     assert b"upgrade this cluster" in result
 
 
@@ -311,7 +311,7 @@ def test_a_snapshot_has_the_leases_at_the_time_of_the_call() -> None:
     leases = Leases()
     for _ in range(10_000):
         leases.grant(7)
-    leases.begin_end(5)
+    leases.begin_revoke(5)
     chunks = leases.snapshot()
     expected = dict(leases.table)
     leases.grant(7)
@@ -386,7 +386,7 @@ class LeasesMachine(RuleBasedStateMachine):
     @rule(key=KEYS, lease=LEASES)
     def put(self, key: bytes, lease: int) -> None:
         done = not lease or lease in self.alive
-        assert (Status.OK if done else Status.NO_LEASE) == put(self.replica, key, lease)[0]
+        assert (ResultStatus.OK if done else ResultStatus.NO_LEASE) == put(self.replica, key, lease)[0]
         if done:
             self.attached[key.decode()] = lease
 
@@ -394,7 +394,7 @@ class LeasesMachine(RuleBasedStateMachine):
     def update(self, first: bytes, second: bytes, lease: int) -> None:
         done = not lease or lease in self.alive
         result = run(self.replica, commands.encode_update({first: VALUE, second: VALUE}, lease))
-        assert (Status.OK if done else Status.NO_LEASE) == result[0]
+        assert (ResultStatus.OK if done else ResultStatus.NO_LEASE) == result[0]
         if done:
             self.attached |= {first.decode(): lease, second.decode(): lease}
 
@@ -402,7 +402,7 @@ class LeasesMachine(RuleBasedStateMachine):
     def attach(self, key: bytes, lease: int) -> None:
         result = run(self.replica, commands.encode_attach(key, lease))
         if lease and lease not in self.alive:
-            assert Status.NO_LEASE == result[0]
+            assert ResultStatus.NO_LEASE == result[0]
             return
         assert (key.decode() in self.attached) == commands.decode_outcome_result(result[1:]).done
         if key.decode() in self.attached:
@@ -425,7 +425,7 @@ class LeasesMachine(RuleBasedStateMachine):
         result = run(self.replica, commands.encode_revoke(lease))
         lease = next((each for each, number in self.numbers.items() if number == lease), lease)
         if lease not in self.alive | self.ending:
-            assert Status.NO_LEASE == result[0]
+            assert ResultStatus.NO_LEASE == result[0]
             return
         doomed = sorted(key for key, other in self.attached.items() if other == lease)
         _, deleted, more = commands.decode_delete_prefix_result(result[1:])

@@ -9,12 +9,12 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 from support.tiers import examples
 
 from replikv.machine import commands
-from replikv.machine.cluster_settings import Governance, Limits, Versions
-from replikv.machine.envelope import Status
+from replikv.machine.cluster_settings import Limits, ReplicatedSettings, Versions
+from replikv.machine.envelope import ResultStatus
 from replikv.machine.keyspace import KEY_BYTES
-from replikv.machine.keyvalue import KeyValue
+from replikv.machine.keyvalue import KeyValueMachine
 from replikv.machine.record import value_of
-from replikv.machine.txn import Choice, Delete, Put, encode_transact
+from replikv.machine.txn import Delete, Put, RawTxn, encode_transact
 from replikv.machine.values import encode_value
 
 KEYS = st.sampled_from(["a", "b", "ü", "key"])
@@ -34,19 +34,19 @@ class LimitedMap(RuleBasedStateMachine):
 
     @initialize(state_bytes=BYTES, keys=COUNTS)
     def start(self, state_bytes: int, keys: int) -> None:
-        self.governance = Governance(Versions(1, 0), Limits(state_bytes=state_bytes, keys=keys))
-        self.map = KeyValue(self.governance)
+        self.cluster_settings = ReplicatedSettings(Versions(1, 0), Limits(state_bytes=state_bytes, keys=keys))
+        self.map = KeyValueMachine(self.cluster_settings)
         self.map.leases.grant(10_000)
         self.contents: dict[str, bytes] = {}
 
     def write(self, command: bytes, changes: dict[str, bytes | None]) -> None:
         """The command makes these changes, or is rejected and changes nothing."""
         wanted = {key: value for key, value in (self.contents | changes).items() if value is not None}
-        limits = self.governance.limits
+        limits = self.cluster_settings.limits
         size, before = size_of(wanted), size_of(self.contents)
         fits = size <= max(before, limits.state_bytes) and len(wanted) <= max(len(self.contents), limits.keys)
         revision = self.map.keyspace.revision
-        assert (Status.OK if fits else Status.OVER_LIMIT) == self.map.execute(command, 0)[0]
+        assert (ResultStatus.OK if fits else ResultStatus.OVER_LIMIT) == self.map.execute(command, 0)[0]
         assert revision + fits == self.map.keyspace.revision
         if fits:
             self.contents = wanted
@@ -85,7 +85,7 @@ class LimitedMap(RuleBasedStateMachine):
     def exchange(self, put: str, value: bytes, delete: str) -> None:
         """The room of deleted keys can be used at once."""
         if put != delete:
-            choice = Choice([], [Put(put, value, 0), Delete(delete)], [])
+            choice = RawTxn([], [Put(put, value, 0), Delete(delete)], [])
             self.write(encode_transact(choice), {delete: None, put: value})
 
     @rule(key=KEYS)
@@ -96,7 +96,7 @@ class LimitedMap(RuleBasedStateMachine):
     @rule(state_bytes=BYTES, keys=COUNTS)
     def limit(self, state_bytes: int, keys: int) -> None:
         """If a limit is lowered below the present size, the data stays."""
-        self.governance.limits = Limits(state_bytes=state_bytes, keys=keys)
+        self.cluster_settings.limits = Limits(state_bytes=state_bytes, keys=keys)
 
     @invariant()
     def what_is_there_is_counted(self) -> None:

@@ -11,10 +11,10 @@ from replikv.errors import InternalError, UpgradeRequiredError
 from replikv.machine import commands
 from replikv.machine.base import StateMachine
 from replikv.machine.cluster_settings import Limits, Versions, encode_set_limits, encode_upgrade
-from replikv.machine.envelope import CommandKind, Envelope, Status
+from replikv.machine.envelope import CommandKind, Envelope, ResultStatus
 from replikv.machine.ranges import KeyRange
 from replikv.machine.replica import Replica
-from replikv.machine.txn import Choice, Comparison, Delete, Get, Put, Relation, Target, encode_transact
+from replikv.machine.txn import Comparison, Delete, Get, Put, RawTxn, Relation, Target, encode_transact
 from replikv.machine.values import encode_value
 
 
@@ -90,7 +90,7 @@ some_payload = st.one_of(
     st.builds(commands.encode_attach, some_key, some_lease),
     st.builds(
         lambda keys, revision, steps, others: encode_transact(
-            Choice([Comparison(Target.UNCHANGED, keys, Relation.EQUAL, revision)], steps, others)
+            RawTxn([Comparison(Target.UNCHANGED, keys, Relation.EQUAL, revision)], steps, others)
         ),
         some_keys,
         st.integers(0, 20),
@@ -185,7 +185,7 @@ def test_garbage_has_a_result(command: bytes) -> None:
     replica = Replica()
     result = replica.apply(command)
 
-    assert result[0] in {status.value for status in Status}
+    assert result[0] in {status.value for status in ResultStatus}
     assert 1 == replica.position
     assert replica.keyspace.revision == len(list(replica.keyspace.changes_since(0)))
 
@@ -195,10 +195,10 @@ def test_garbage_has_a_result(command: bytes) -> None:
     [
         (b"", b"\x01the command is shorter than its header"),
         (b"\x09" + REGISTER[1:], b"\x01the command is of another version of replikv: upgrade this cluster"),
-        (envelope(200, b""), bytes([Status.UNKNOWN_COMMAND])),
-        (envelope(200, b"", session=5), bytes([Status.UNKNOWN_SESSION])),
-        (seal(0, 5), bytes([Status.UNKNOWN_SESSION])),
-        (put("a", 1, session=5), bytes([Status.UNKNOWN_SESSION])),
+        (envelope(200, b""), bytes([ResultStatus.UNKNOWN_COMMAND])),
+        (envelope(200, b"", session=5), bytes([ResultStatus.UNKNOWN_SESSION])),
+        (seal(0, 5), bytes([ResultStatus.UNKNOWN_SESSION])),
+        (put("a", 1, session=5), bytes([ResultStatus.UNKNOWN_SESSION])),
         (envelope(CommandKind.REGISTER, b"a", session=5), b"\x01a registration belongs to no session"),
         (envelope(CommandKind.REGISTER, b"a" * 1025), b"\x01a registration belongs to no session"),
         (envelope(CommandKind.SEAL, b"short", session=5), b"\x01a seal names one sequence of eight bytes"),
@@ -220,7 +220,7 @@ def test_a_repeated_command_is_applied_once() -> None:
     session = int.from_bytes(answer[1:], "big")
     first, again = replica.apply_many([put("a", 1, session, 4), put("a", 1, session, 4)])
 
-    assert (Status.OK, 2) == (answer[0], session)
+    assert (ResultStatus.OK, 2) == (answer[0], session)
     assert b"\0" + (2).to_bytes(8, "big") == first == again
     assert (4, 2) == (replica.position, replica.keyspace.revision)
     assert session == replica.sessions.find(77, "node")
@@ -235,7 +235,7 @@ def test_a_failure_is_recorded_too() -> None:
     failure = replica.apply(increment)
     replica.apply(put("a", 1))
 
-    assert Status.FAILED == failure[0]
+    assert ResultStatus.FAILED == failure[0]
     assert failure == replica.apply(increment)
 
 
@@ -445,6 +445,6 @@ def test_positions_and_revisions_can_be_skipped() -> None:
     assert source.digest() == target.digest()
     for replica in (source, target):
         assert (1002, 1001) == (replica.position, replica.keyspace.revision)
-        assert bytes([Status.OK]) + (1).to_bytes(8) == replica.apply(put("a", 2, 1, 0))
-        assert bytes([Status.OK]) + (1002).to_bytes(8) == replica.apply(put("a", 2, 1, 1))
-        assert bytes([Status.OK]) + (1005).to_bytes(8) == replica.apply(REGISTER)
+        assert bytes([ResultStatus.OK]) + (1).to_bytes(8) == replica.apply(put("a", 2, 1, 0))
+        assert bytes([ResultStatus.OK]) + (1002).to_bytes(8) == replica.apply(put("a", 2, 1, 1))
+        assert bytes([ResultStatus.OK]) + (1005).to_bytes(8) == replica.apply(REGISTER)

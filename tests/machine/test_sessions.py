@@ -8,13 +8,13 @@ from hypothesis import strategies as st
 from support.tiers import examples
 
 from replikv.errors import InternalError
-from replikv.machine.envelope import Status
+from replikv.machine.envelope import ResultStatus
 from replikv.machine.sessions import Sessions, SessionsRestorer
 
-UNKNOWN = bytes([Status.UNKNOWN_SESSION])
-STALE = bytes([Status.STALE])
-BEYOND = bytes([Status.BEYOND_WINDOW])
-SEALED = bytes([Status.SEALED])
+UNKNOWN = bytes([ResultStatus.UNKNOWN_SESSION])
+STALE = bytes([ResultStatus.STALE])
+BEYOND = bytes([ResultStatus.BEYOND_WINDOW])
+SEALED = bytes([ResultStatus.SEALED])
 
 
 class Client:
@@ -269,7 +269,7 @@ def test_a_restored_table_gives_the_same_answers(steps: list[tuple[str, int, int
             assert one.seal(session, sequence, below) == other.seal(session, sequence, below)
         for kept in one.sessions.table.values():
             assert sum(map(len, kept.results.values())) == kept.result_bytes
-            assert all(kept.mark <= sequence < kept.mark + 6 for sequence in kept.results)
+            assert all(kept.low_watermark <= sequence < kept.low_watermark + 6 for sequence in kept.results)
     assert len(one.sessions.table) <= 3
     assert list(one.sessions.snapshot()) == list(other.sessions.snapshot())
 

@@ -19,7 +19,7 @@ from replikv.machine.sorted_keys import SortedKeys
 
 pytestmark = pytest.mark.interpreted  # sets the sizes
 
-BLOCK_KEYS, SHELF_BLOCKS = sorted_keys.BLOCK_KEYS, sorted_keys.SHELF_BLOCKS
+BLOCK_KEYS, PAGE_BLOCKS = sorted_keys.BLOCK_KEYS, sorted_keys.PAGE_BLOCKS
 """As they are meant to be."""
 
 few = st.text("abc\ud7ff\U0010ffff", max_size=3)
@@ -28,20 +28,20 @@ bounds = st.none() | few
 
 def check(keys: SortedKeys) -> None:
     """Check the invariants that the module states."""
-    shelves = list(zip(keys._fences, keys._shelves, strict=True))
-    assert "" == shelves[0][0]
-    fences = [fence for _, shelf in shelves for fence in shelf.fences]
-    blocks = [block for _, shelf in shelves for block in shelf.blocks]
+    pages = list(zip(keys._fences, keys._pages, strict=True))
+    assert "" == pages[0][0]
+    fences = [fence for _, page in pages for fence in page.fences]
+    blocks = [block for _, page in pages for block in page.blocks]
     assert len(fences) == len(blocks)
     assert all(lower < upper for lower, upper in itertools.pairwise(fences))
     for fence, block, stop in zip(fences, blocks, [*fences[1:], None], strict=True):
         assert list(block) == sorted(set(block))
         assert all(fence <= key and (stop is None or key < stop) for key in block)
         assert len(block) <= sorted_keys.BLOCK_KEYS
-    for fence, shelf in shelves:
-        assert fence == shelf.fences[0]
-        assert shelf.count == sum(map(len, shelf.blocks))
-        assert len(shelf.fences) == len(shelf.blocks) <= sorted_keys.SHELF_BLOCKS
+    for fence, page in pages:
+        assert fence == page.fences[0]
+        assert page.count == sum(map(len, page.blocks))
+        assert len(page.fences) == len(page.blocks) <= sorted_keys.PAGE_BLOCKS
     assert len(keys) == sum(map(len, blocks))
     assert () not in blocks or [()] == blocks
 
@@ -51,7 +51,7 @@ def small() -> Iterator[None]:
     """Reduce the sizes, so that hundreds of keys fill many blocks."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(sorted_keys, "BLOCK_KEYS", 4)
-        patch.setattr(sorted_keys, "SHELF_BLOCKS", 4)
+        patch.setattr(sorted_keys, "PAGE_BLOCKS", 4)
         yield
 
 
@@ -133,10 +133,10 @@ def test_blocks_are_merged_when_keys_are_removed(count: int, randomness: random.
     for index, name in enumerate(names):
         keys.remove(name)
         check(keys)
-        blocks = sum(len(shelf.blocks) for shelf in keys._shelves)
+        blocks = sum(len(page.blocks) for page in keys._pages)
         assert blocks <= 1 + (count - index)
 
-    assert ([], 0, 1) == (list(keys), len(keys), len(keys._shelves))
+    assert ([], 0, 1) == (list(keys), len(keys), len(keys._pages))
 
 
 def test_keys_are_freed_one_shelf_at_a_time() -> None:
@@ -144,12 +144,12 @@ def test_keys_are_freed_one_shelf_at_a_time() -> None:
     keys = SortedKeys()
     for number in range(200):
         keys.add(f"{number:04}")
-    shelves = len(keys._shelves)
+    pages = len(keys._pages)
     steps = 1
     while keys.free():
         steps += 1
 
-    assert (shelves, 0, []) == (steps, len(keys), list(keys))
+    assert (pages, 0, []) == (steps, len(keys), list(keys))
     keys.add("again")
     assert ["again"] == list(keys)
 
@@ -157,12 +157,12 @@ def test_keys_are_freed_one_shelf_at_a_time() -> None:
 def test_the_garbage_collector_does_not_walk_the_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     """The number of tracked objects grows with the blocks, not with the keys."""
     monkeypatch.setattr(sorted_keys, "BLOCK_KEYS", BLOCK_KEYS)
-    monkeypatch.setattr(sorted_keys, "SHELF_BLOCKS", SHELF_BLOCKS)
+    monkeypatch.setattr(sorted_keys, "PAGE_BLOCKS", PAGE_BLOCKS)
     keys = SortedKeys()
     for number in range(50_000):
         keys.add(f"{number * 7919 % 50_000:06}")
     for _ in range(3):
         gc.collect()
 
-    assert [] == [block for shelf in keys._shelves for block in shelf.blocks if gc.is_tracked(block)]
-    assert 50_000 / BLOCK_KEYS * 2 > sum(len(shelf.blocks) for shelf in keys._shelves)
+    assert [] == [block for page in keys._pages for block in page.blocks if gc.is_tracked(block)]
+    assert 50_000 / BLOCK_KEYS * 2 > sum(len(page.blocks) for page in keys._pages)

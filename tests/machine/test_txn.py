@@ -13,20 +13,20 @@ from hypothesis import strategies as st
 from support.tiers import examples
 
 from replikv.machine import commands
-from replikv.machine.cluster_settings import Governance, Limits, Versions
-from replikv.machine.envelope import Status
-from replikv.machine.keyvalue import KeyValue
+from replikv.machine.cluster_settings import Limits, ReplicatedSettings, Versions
+from replikv.machine.envelope import ResultStatus
+from replikv.machine.keyvalue import KeyValueMachine
 from replikv.machine.ranges import KeyRange
 from replikv.machine.record import lease_of, value_of
 from replikv.machine.txn import (
     DEPTH_MAX,
     READ_BYTES_MAX,
-    Choice,
     Comparison,
     Delete,
-    Found,
     Get,
     Put,
+    RawKeyValue,
+    RawTxn,
     Relation,
     Step,
     Target,
@@ -45,28 +45,28 @@ def cbor(value: object) -> bytes:
     return encode_value(value, 1 << 23)
 
 
-def machine(contents: Mapping[str, object] | None = None, **limits: int) -> KeyValue:
+def machine(contents: Mapping[str, object] | None = None, **limits: int) -> KeyValueMachine:
     """A map in which each key was put at its own revision, in order."""
-    kv = KeyValue(Governance(Versions(1, 0), Limits(**limits)))
+    kv = KeyValueMachine(ReplicatedSettings(Versions(1, 0), Limits(**limits)))
     kv.leases.grant(10_000)
     for key, value in (contents or {}).items():
         kv.apply(0, commands.encode_put(key.encode(), cbor(value)))
     return kv
 
 
-def run(kv: KeyValue, choice: Choice) -> tuple[int, TransactResult]:
+def run(kv: KeyValueMachine, choice: RawTxn) -> tuple[int, TransactResult]:
     return decode_transact_result(kv.apply(0, encode_transact(choice)))
 
 
-def do(kv: KeyValue, *steps: Step) -> list[Any]:
-    return run(kv, Choice([], steps, []))[1].results
+def do(kv: KeyValueMachine, *steps: Step) -> list[Any]:
+    return run(kv, RawTxn([], steps, []))[1].results
 
 
-def holds(kv: KeyValue, *compares: Comparison) -> bool:
-    return run(kv, Choice(compares, [], []))[1].succeeded
+def holds(kv: KeyValueMachine, *compares: Comparison) -> bool:
+    return run(kv, RawTxn(compares, [], []))[1].succeeded
 
 
-def refusal(kv: KeyValue, command: bytes | Choice, status: Status = Status.FAILED) -> str:
+def refusal(kv: KeyValueMachine, command: bytes | RawTxn, status: ResultStatus = ResultStatus.FAILED) -> str:
     """The reason why a transaction is rejected. It changes nothing."""
     before = list(kv.snapshot())
     result = kv.execute(command if isinstance(command, bytes) else encode_transact(command), 0)
@@ -75,7 +75,7 @@ def refusal(kv: KeyValue, command: bytes | Choice, status: Status = Status.FAILE
     return result[1:].decode()
 
 
-def contents(kv: KeyValue) -> dict[str, Any]:
+def contents(kv: KeyValueMachine) -> dict[str, Any]:
     return {key: decode_value(value_of(record)) for key, record in kv.keyspace.scan()}
 
 
@@ -202,7 +202,7 @@ def test_all_comparisons_must_hold() -> None:
     kv = machine({"a": 1})
     true, false = (Comparison(Target.VALUE, "a", Relation.EQUAL, cbor(each)) for each in (1, 2))
     for compares, expected in (([], True), ([true], True), ([true, false], False), ([false, true], False)):
-        _, result = run(kv, Choice(compares, [Get("a")], [Get("b"), Get("b")]))
+        _, result = run(kv, RawTxn(compares, [Get("a")], [Get("b"), Get("b")]))
         assert (expected, 1 if expected else 2) == (result.succeeded, len(result.results))
 
 
@@ -212,14 +212,14 @@ def test_all_comparisons_must_hold() -> None:
 def test_all_changes_share_one_revision() -> None:
     """Records are as after single commands. A transaction without changes takes no revision."""
     kv = machine({"a": 1, "b": 2})
-    revision, result = run(kv, Choice([], [Put("a", cbor(3), LEASE), Delete("b"), Put("c", cbor(4), 0)], []))
+    revision, result = run(kv, RawTxn([], [Put("a", cbor(3), LEASE), Delete("b"), Put("c", cbor(4), 0)], []))
     assert (3, [None, 1, None]) == (revision, result.results)
     assert {"a": 3, "c": 4} == contents(kv)
-    assert [Found("a", cbor(3), 1, 3, 2, LEASE)] == do(kv, Get("a"))[0]
-    assert [Found("c", cbor(4), 3, 3, 1, 0)] == do(kv, Get("c"))[0]
+    assert [RawKeyValue("a", cbor(3), 1, 3, 2, LEASE)] == do(kv, Get("a"))[0]
+    assert [RawKeyValue("c", cbor(4), 3, 3, 1, 0)] == do(kv, Get("c"))[0]
     changes = list(kv.keyspace.changes_since(2))
     assert [(3, ["a", "b", "c"])] == [(revision, [key for key, _, _ in made]) for revision, made in changes]
-    assert 3 == run(kv, Choice([], [Delete("b"), Get("a"), Delete(KeyRange(prefix="zz"))], []))[0]
+    assert 3 == run(kv, RawTxn([], [Delete("b"), Get("a"), Delete(KeyRange(prefix="zz"))], []))[0]
     assert (LEASE, 3) == (lease_of(kv.keyspace.get("a") or b""), kv.keyspace.revision)  # type: ignore[arg-type]
 
 
@@ -232,7 +232,11 @@ def test_reads_see_what_was_written_before_them() -> None:
         Get(KeyRange(start="b"), 1), Delete(KeyRange(start="d")), Delete("d"), Get(KeyRange(), 0), everything,
     )  # fmt: skip
     assert ["a", "b", "d"] == [found.key for found in results[0]]
-    a, c, d = Found("a", cbor(9), 1, 4, 2, 0), Found("c", cbor(3), 4, 4, 1, 0), Found("d", cbor(4), 3, 3, 1, 0)
+    a, c, d = (
+        RawKeyValue("a", cbor(9), 1, 4, 2, 0),
+        RawKeyValue("c", cbor(3), 4, 4, 1, 0),
+        RawKeyValue("d", cbor(4), 3, 3, 1, 0),
+    )
     assert [[a, c, d], [], [c], [c], 1, 0, [], [a, c]] == results[4:]
     assert {"a": 9, "c": 3} == contents(kv)
 
@@ -240,10 +244,10 @@ def test_reads_see_what_was_written_before_them() -> None:
 def test_nested_transactions_compare_the_state_before() -> None:
     """Comparisons ignore the writes of the outer transaction, as in etcd. Reads include them."""
     kv = machine({"a": 1})
-    inner = Choice([Comparison(Target.VALUE, "a", Relation.EQUAL, cbor(1))], [Get("a")], [Put("no", cbor(1), 0)])
+    inner = RawTxn([Comparison(Target.VALUE, "a", Relation.EQUAL, cbor(1))], [Get("a")], [Put("no", cbor(1), 0)])
     _, written, nested = (None, *do(kv, Put("a", cbor(2), 0), inner))
     assert written is None
-    assert TransactResult(True, [[Found("a", cbor(2), 1, 2, 2, 0)]]) == nested
+    assert TransactResult(True, [[RawKeyValue("a", cbor(2), 1, 2, 2, 0)]]) == nested
     assert {"a": 2} == contents(kv)
 
 
@@ -258,19 +262,19 @@ PUT, OTHER = Put("k", cbor(1), 0), Put("k", cbor(2), 0)
         ([Delete("k"), PUT], "k"),
         ([PUT, Delete(KeyRange(prefix=""))], "k"),
         ([Delete(KeyRange("k", "l")), PUT], "k"),
-        ([PUT, Choice([], [OTHER], [])], "k"),
-        ([PUT, Choice([], [], [Choice([], [Delete("k")], [])])], "k"),
-        ([Choice([], [Delete(KeyRange("a", "z"))], []), PUT], "k"),
-        ([Delete("k"), Choice([], [PUT], [])], "k"),
-        ([PUT, Choice([], [Delete(KeyRange("a", "z"))], [])], "k"),
-        ([Delete(KeyRange("a", "z")), Choice([], [], [PUT])], "k"),
-        ([Choice([], [PUT], []), Choice([], [], [Delete("k")])], "k"),
-        ([Choice([], [Delete("k")], []), Choice([], [Choice([], [PUT], [])], [])], "k"),
-        ([Choice([], [], [Delete(KeyRange("k", "l"))]), Choice([], [PUT], [])], "k"),
-        ([Choice([], [PUT], []), Choice([], [], [Delete(KeyRange("k", "l"))])], "k"),
-        ([Choice([], [PUT, OTHER], [])], "k"),
-        ([Choice([], [PUT], [OTHER])], None),
-        ([Choice([], [PUT], [Delete(KeyRange())])], None),
+        ([PUT, RawTxn([], [OTHER], [])], "k"),
+        ([PUT, RawTxn([], [], [RawTxn([], [Delete("k")], [])])], "k"),
+        ([RawTxn([], [Delete(KeyRange("a", "z"))], []), PUT], "k"),
+        ([Delete("k"), RawTxn([], [PUT], [])], "k"),
+        ([PUT, RawTxn([], [Delete(KeyRange("a", "z"))], [])], "k"),
+        ([Delete(KeyRange("a", "z")), RawTxn([], [], [PUT])], "k"),
+        ([RawTxn([], [PUT], []), RawTxn([], [], [Delete("k")])], "k"),
+        ([RawTxn([], [Delete("k")], []), RawTxn([], [RawTxn([], [PUT], [])], [])], "k"),
+        ([RawTxn([], [], [Delete(KeyRange("k", "l"))]), RawTxn([], [PUT], [])], "k"),
+        ([RawTxn([], [PUT], []), RawTxn([], [], [Delete(KeyRange("k", "l"))])], "k"),
+        ([RawTxn([], [PUT, OTHER], [])], "k"),
+        ([RawTxn([], [PUT], [OTHER])], None),
+        ([RawTxn([], [PUT], [Delete(KeyRange())])], None),
         ([PUT, Delete("l"), Delete(KeyRange("l", None)), Delete("l")], None),
         ([Delete("k"), Delete("k")], None),
         ([PUT, Get("k"), Get("k"), Delete(KeyRange(stop="k"))], None),
@@ -278,7 +282,7 @@ PUT, OTHER = Put("k", cbor(1), 0), Put("k", cbor(2), 0)
 )
 def test_a_key_is_put_once(steps: Sequence[Step], key: str | None) -> None:
     """No branch may put a key twice, or put and delete it, because all changes have one revision."""
-    for choice in (Choice([], steps, []), Choice([], [], steps)):
+    for choice in (RawTxn([], steps, []), RawTxn([], [], steps)):
         assert key == written_twice(choice)
         if key is not None:
             assert "puts the key 'k' twice" in refusal(machine({"k": 0}), choice)
@@ -294,17 +298,17 @@ def test_operations_are_limited() -> None:
     compare = Comparison(Target.VERSION, "a", Relation.EQUAL, 1)
     numbered = {f"n{number}": number for number in range(6)}
     for choice, count in (
-        (Choice([compare] * 3, [Get("a")] * 3, [Get("a")] * 4), 10),
-        (Choice([], [Choice([compare], [], [Get("a")])], []), 3),
-        (Choice([], [Get(KeyRange(prefix="n"))], []), 7),
-        (Choice([], [Get(KeyRange(prefix="n"), 2)], []), 3),
-        (Choice([], [Delete(KeyRange(prefix="n"))], []), 7),
-        (Choice([Comparison(Target.VERSION, KeyRange(prefix="n"), Relation.EQUAL, 1)], [], []), 7),
-        (Choice([Comparison(Target.VERSION, KeyRange(prefix="n"), Relation.EQUAL, 2)], [], []), 2),
-        (Choice([], [Put("n", cbor(1), 0), Get(KeyRange(prefix="n"))], []), 9),
+        (RawTxn([compare] * 3, [Get("a")] * 3, [Get("a")] * 4), 10),
+        (RawTxn([], [RawTxn([compare], [], [Get("a")])], []), 3),
+        (RawTxn([], [Get(KeyRange(prefix="n"))], []), 7),
+        (RawTxn([], [Get(KeyRange(prefix="n"), 2)], []), 3),
+        (RawTxn([], [Delete(KeyRange(prefix="n"))], []), 7),
+        (RawTxn([Comparison(Target.VERSION, KeyRange(prefix="n"), Relation.EQUAL, 1)], [], []), 7),
+        (RawTxn([Comparison(Target.VERSION, KeyRange(prefix="n"), Relation.EQUAL, 2)], [], []), 2),
+        (RawTxn([], [Put("n", cbor(1), 0), Get(KeyRange(prefix="n"))], []), 9),
     ):
         run(machine(numbered, operations=count), choice)
-        reason = refusal(machine(numbered, operations=count - 1), choice, Status.OVER_LIMIT)
+        reason = refusal(machine(numbered, operations=count - 1), choice, ResultStatus.OVER_LIMIT)
         assert f"more than {count - 1} comparisons, steps and keys of ranges (operations_per_command_max)" in reason
 
 
@@ -313,43 +317,43 @@ def test_answers_are_limited() -> None:
     half = b"." * (READ_BYTES_MAX // 2)
     kv = machine({"a": half, "b": half, "large": 3 * half})
     same = Comparison(Target.VALUE, "a", Relation.EQUAL, cbor(half))
-    assert [[Found("large", cbor(3 * half), 3, 3, 1, 0)]] == do(kv, Get("large"))
+    assert [[RawKeyValue("large", cbor(3 * half), 3, 3, 1, 0)]] == do(kv, Get("large"))
     assert holds(kv, same)
     for choice in (
-        Choice([], [Get("a"), Get("b")], []),
-        Choice([], [Get(KeyRange(prefix=""))], []),
-        Choice([same], [Get("a"), Put("c", cbor(1), 0)], []),
-        Choice([same, same], [Put("c", cbor(1), 0)], []),
-        Choice([], [Put("c", cbor(half), 0), Get("c"), Choice([], [Get("a")], [])], []),
+        RawTxn([], [Get("a"), Get("b")], []),
+        RawTxn([], [Get(KeyRange(prefix=""))], []),
+        RawTxn([same], [Get("a"), Put("c", cbor(1), 0)], []),
+        RawTxn([same, same], [Put("c", cbor(1), 0)], []),
+        RawTxn([], [Put("c", cbor(half), 0), Get("c"), RawTxn([], [Get("a")], [])], []),
     ):
-        assert f"reads more than {READ_BYTES_MAX} bytes" in refusal(kv, choice, Status.OVER_LIMIT)
+        assert f"reads more than {READ_BYTES_MAX} bytes" in refusal(kv, choice, ResultStatus.OVER_LIMIT)
 
 
 def test_nesting_is_limited() -> None:
     """The outermost transaction counts as one level."""
-    choice = Choice([], [Get("a")], [])
+    choice = RawTxn([], [Get("a")], [])
     for _ in range(DEPTH_MAX - 1):
-        choice = Choice([], [choice], [])
+        choice = RawTxn([], [choice], [])
     run(machine(), choice)
-    assert "more than 16 transactions within each other" in refusal(machine(), Choice([], [choice], []))
+    assert "more than 16 transactions within each other" in refusal(machine(), RawTxn([], [choice], []))
 
 
 def test_limits_of_the_map_and_leases_hold() -> None:
     """If one put is rejected, so is the whole transaction."""
     one, two = Put("a", cbor(1), 0), Put("b", cbor(2), 0)
-    assert "keys_max" in refusal(machine(keys=1), Choice([], [one, two], []), Status.OVER_LIMIT)
-    assert "state_bytes_max" in refusal(machine(state_bytes=400), Choice([], [one, two], []), Status.OVER_LIMIT)
+    assert "keys_max" in refusal(machine(keys=1), RawTxn([], [one, two], []), ResultStatus.OVER_LIMIT)
+    assert "state_bytes_max" in refusal(machine(state_bytes=400), RawTxn([], [one, two], []), ResultStatus.OVER_LIMIT)
     leased = Put("b", cbor(2), 99)
-    assert "there is no lease 99" in refusal(machine(), Choice([], [one, leased], []), Status.NO_LEASE)
+    assert "there is no lease 99" in refusal(machine(), RawTxn([], [one, leased], []), ResultStatus.NO_LEASE)
     kv = machine({"old": 0}, keys=1)
-    run(kv, Choice([], [Delete("old"), one], []))
+    run(kv, RawTxn([], [Delete("old"), one], []))
     assert {"a": 1} == contents(kv)
 
 
 def test_transactions_wait_for_an_upgrade() -> None:
     """Before the UPGRADE, all replicas reject them like members that do not know them."""
-    kv = KeyValue()
-    assert "no operation of the map has the number 14" in refusal(kv, Choice([], [PUT], []))
+    kv = KeyValueMachine()
+    assert "no operation of the map has the number 14" in refusal(kv, RawTxn([], [PUT], []))
 
 
 # -- bytes -------------------------------------------------------------------------------------------------------------
@@ -377,9 +381,9 @@ plain_steps = st.one_of(
 )
 
 
-def choices_of(steps: st.SearchStrategy[Any]) -> st.SearchStrategy[Choice]:
+def choices_of(steps: st.SearchStrategy[Any]) -> st.SearchStrategy[RawTxn]:
     some = st.lists(steps, max_size=3)
-    return st.builds(Choice, st.lists(comparisons, max_size=2), some, some)
+    return st.builds(RawTxn, st.lists(comparisons, max_size=2), some, some)
 
 
 choices = choices_of(plain_steps | choices_of(plain_steps | choices_of(plain_steps)))
@@ -387,21 +391,21 @@ choices = choices_of(plain_steps | choices_of(plain_steps | choices_of(plain_ste
 
 @settings(max_examples=examples(150))
 @given(choice=choices)
-def test_every_transaction_arrives_as_it_was_sent(choice: Choice) -> None:
+def test_every_transaction_arrives_as_it_was_sent(choice: RawTxn) -> None:
     """Encoding and decoding return the same transaction, and the result has its structure."""
     data = b"...." + encode_transact(choice)
     if written_twice(choice) is None:
         assert choice == decode_transact(data, 4, 1024)[0]
     result = machine({"a": 1, "b": 2}).execute(data, 4)
-    if result[0] == Status.OK:
+    if result[0] == ResultStatus.OK:
         _, (succeeded, results) = decode_transact_result(result[1:])
         assert len(choice.then if succeeded else choice.otherwise) == len(results)
 
 
-def ways(choice: Choice) -> Iterator[list[Any]]:
+def ways(choice: RawTxn) -> Iterator[list[Any]]:
     """All possible branches, as lists of plain steps."""
     for branch in (choice.then, choice.otherwise):
-        parts = [list(ways(step)) if isinstance(step, Choice) else [[step]] for step in branch]
+        parts = [list(ways(step)) if isinstance(step, RawTxn) else [[step]] for step in branch]
         for combination in itertools.product(*parts):
             yield [step for part in combination for step in part]
 
@@ -416,14 +420,14 @@ def puts_twice(way: list[Any]) -> bool:
 
 @settings(max_examples=examples(150))
 @given(choice=choices)
-def test_duplicate_writes_are_found_in_every_branch(choice: Choice) -> None:
+def test_duplicate_writes_are_found_in_every_branch(choice: RawTxn) -> None:
     """The check of a transaction finds the same keys as a search through all branches."""
     assert any(map(puts_twice, ways(choice))) == (written_twice(choice) is not None)
 
 
 @settings(max_examples=examples(150))
 @given(choice=choices, data=st.data())
-def test_a_malformed_transaction_changes_nothing(choice: Choice, data: st.DataObject) -> None:
+def test_a_malformed_transaction_changes_nothing(choice: RawTxn, data: st.DataObject) -> None:
     """Truncated, extended or damaged bytes have a result. Unless it is OK, the map keeps its state."""
     command = bytearray(encode_transact(choice))
     damage = data.draw(st.sampled_from(["cut", "prolong", "bytes"]))
@@ -437,8 +441,8 @@ def test_a_malformed_transaction_changes_nothing(choice: Choice, data: st.DataOb
     kv = machine({"a": "x", "b": 1})
     before = list(kv.snapshot())
     result = kv.execute(bytes(command), 0)
-    assert result[0] == Status.OK or before == list(kv.snapshot())
-    assert damage == "bytes" or Status.FAILED == result[0]
+    assert result[0] == ResultStatus.OK or before == list(kv.snapshot())
+    assert damage == "bytes" or ResultStatus.FAILED == result[0]
 
 
 @settings(max_examples=examples(200))
@@ -448,36 +452,36 @@ def test_noise_is_refused(noise: bytes) -> None:
     kv = machine({"a": 1})
     before = list(kv.snapshot())
     result = kv.execute(bytes([commands.Operation.TRANSACT]) + noise, 0)
-    assert result[0] == Status.OK or before == list(kv.snapshot())
+    assert result[0] == ResultStatus.OK or before == list(kv.snapshot())
 
 
 @pytest.mark.parametrize(
     ("choice", "old", "new", "reason"),
     [
-        (Choice([], [PUT], []), b"\x01\x00\x00\x00\x00\x00\x00\x00\x00", b"\x09" + bytes(8), "a step"),
-        (Choice([], [Get("k")], []), b"\x03\x00\x00\x00\x00\x01", b"\x03\x07\x00\x00\x00\x01", "keys in a form"),
-        (Choice([], [Get("k")], []), b"k", b"\xff", "the key is not UTF-8"),
+        (RawTxn([], [PUT], []), b"\x01\x00\x00\x00\x00\x00\x00\x00\x00", b"\x09" + bytes(8), "a step"),
+        (RawTxn([], [Get("k")], []), b"\x03\x00\x00\x00\x00\x01", b"\x03\x07\x00\x00\x00\x01", "keys in a form"),
+        (RawTxn([], [Get("k")], []), b"k", b"\xff", "the key is not UTF-8"),
         (
-            Choice([Comparison(Target.VALUE, "k", Relation.EQUAL, cbor(1))], [], []),
+            RawTxn([Comparison(Target.VALUE, "k", Relation.EQUAL, cbor(1))], [], []),
             b"\x01\x01\x00\x00",
             b"\x01\x09\x00\x00",
             "a comparison that no version",
         ),
         (
-            Choice([Comparison(Target.UNCHANGED, "k", Relation.EQUAL, 1)], [], []),
+            RawTxn([Comparison(Target.UNCHANGED, "k", Relation.EQUAL, 1)], [], []),
             b"\x06\x01\x00\x00",
             b"\x06\x02\x00\x00",
             "a comparison that no version",
         ),
         (
-            Choice([Comparison(Target.VALUE, "k", Relation.EQUAL, cbor(1))], [], []),
+            RawTxn([Comparison(Target.VALUE, "k", Relation.EQUAL, cbor(1))], [], []),
             b"k\x00\x00\x00\x01\x01",
             b"k\x00\x00\x00\x01\xff",
             "a value is not one",
         ),
     ],
 )
-def test_refusals_have_a_reason(choice: Choice, old: bytes, new: bytes, reason: str) -> None:
+def test_refusals_have_a_reason(choice: RawTxn, old: bytes, new: bytes, reason: str) -> None:
     """The text does not depend on other libraries: every replica returns the same bytes."""
     command = encode_transact(choice)
     assert 1 == command.count(old)
@@ -486,12 +490,12 @@ def test_refusals_have_a_reason(choice: Choice, old: bytes, new: bytes, reason: 
 
 def test_the_layout_is_fixed() -> None:
     """The bytes are those of docs/format.md, because disks of released versions have them."""
-    choice = Choice(
+    choice = RawTxn(
         [
             Comparison(Target.VALUE, "k", Relation.NOT_EQUAL, cbor(1)),
             Comparison(Target.UNCHANGED, KeyRange("a", "b"), Relation.EQUAL, 5),
         ],
-        [Put("k", cbor(2), 9), Delete(KeyRange("c")), Choice([], [], [])],
+        [Put("k", cbor(2), 9), Delete(KeyRange("c")), RawTxn([], [], [])],
         [Get("k", 1)],
     )
     assert (
@@ -505,7 +509,7 @@ def test_the_layout_is_fixed() -> None:
     ).replace(" ", "") == encode_transact(choice).hex()
     kv = machine({"k": 3})
     result = kv.apply(
-        0, encode_transact(Choice([], [Put("a", cbor(1), 0), Get("k"), Delete("x"), Choice([], [], [])], []))
+        0, encode_transact(RawTxn([], [Put("a", cbor(1), 0), Get("k"), Delete("x"), RawTxn([], [], [])], []))
     )
     assert (
         "0000000000000002 01 00000004"

@@ -24,7 +24,7 @@ from hypothesis import strategies as st
 from support.tiers import examples
 
 from replikv.errors import EncodingError, ValueTooLargeError
-from replikv.machine.values import DEPTH_MAX, FOREIGN_KEYS_MAX, decode_value, encode_value, equal_values
+from replikv.machine.values import DEPTH_MAX, NON_STR_KEYS_MAX, decode_value, encode_value, equal_values
 
 MIB = 1 << 20
 D = decimal.Decimal
@@ -309,11 +309,11 @@ def test_a_value_that_contains_itself_is_refused() -> None:
 def test_keys_that_can_be_chosen_to_collide_are_bounded(make: Any) -> None:
     """A value may have at most 1,024 dict keys other than str, and set elements other than str and bytes. The items of
     a tuple count."""
-    fits = make(FOREIGN_KEYS_MAX)
+    fits = make(NON_STR_KEYS_MAX)
 
     assert fits == decode_value(encode_value(fits, MIB))
     with pytest.raises(ValueTooLargeError, match="use str keys"):
-        encode_value(make(FOREIGN_KEYS_MAX + 1), MIB)
+        encode_value(make(NON_STR_KEYS_MAX + 1), MIB)
 
 
 def test_seeded_hashes_are_not_bounded() -> None:

@@ -13,18 +13,18 @@ from replikv.machine.base import StateMachine
 from replikv.machine.cluster_settings import (
     KNOWN_VERSION,
     STATE,
-    Governance,
     Limits,
+    ReplicatedSettings,
     Versions,
     decode_set_limits,
     encode_set_limits,
     encode_upgrade,
 )
-from replikv.machine.envelope import CommandKind, Envelope, Status
+from replikv.machine.envelope import CommandKind, Envelope, ResultStatus
 from replikv.machine.replica import Replica
 
-OK = bytes([Status.OK])
-UNKNOWN = bytes([Status.UNKNOWN_COMMAND])
+OK = bytes([ResultStatus.OK])
+UNKNOWN = bytes([ResultStatus.UNKNOWN_COMMAND])
 LIMITS = Limits(state_bytes=10_000, keys=20, leases=3, sessions=2, operations=5)
 
 
@@ -70,7 +70,7 @@ def test_versions_only_rise() -> None:
     replica = Replica(machine)
     for command in (upgrade(1, 2), upgrade(0, 3), upgrade(1, 1), upgrade(1, 2)):
         assert OK == replica.apply(command)
-    assert Versions(1, 3) == replica.governance.versions
+    assert Versions(1, 3) == replica.cluster_settings.versions
     assert [2, 3] == machine.told
 
 
@@ -96,7 +96,7 @@ def test_an_unknown_command_is_not_applied(wanted: bytes, words: str) -> None:
     before = replica.digest()
     with pytest.raises(UpgradeRequiredError, match=words):
         replica.apply(wanted)
-    assert (2, Versions(1, 2), before) == (replica.position, replica.governance.versions, replica.digest())
+    assert (2, Versions(1, 2), before) == (replica.position, replica.cluster_settings.versions, replica.digest())
 
 
 def test_a_replica_without_a_machine_has_version_0_of_it():
@@ -105,7 +105,7 @@ def test_a_replica_without_a_machine_has_version_0_of_it():
     assert OK == replica.apply(upgrade(1, 0))
     with pytest.raises(UpgradeRequiredError, match="this peer has none: start this peer with the machine="):
         replica.apply(upgrade(1, 1))
-    assert (1, Versions(1, 0)) == (replica.position, replica.governance.versions)
+    assert (1, Versions(1, 0)) == (replica.position, replica.cluster_settings.versions)
 
 
 def test_new_commands_have_no_effect_before_their_upgrade() -> None:
@@ -113,25 +113,27 @@ def test_new_commands_have_no_effect_before_their_upgrade() -> None:
     replica = Replica()
     grant = Envelope(CommandKind.MAP, 0, 0, 0, commands.encode_grant(1000)).encode()
     assert UNKNOWN == replica.apply(cluster(encode_set_limits(LIMITS)))
-    assert Status.FAILED == replica.apply(grant)[0]
-    assert Limits() == replica.governance.limits
+    assert ResultStatus.FAILED == replica.apply(grant)[0]
+    assert Limits() == replica.cluster_settings.limits
     replica.apply(upgrade(1))
     assert OK == replica.apply(cluster(encode_set_limits(LIMITS)))
-    assert Status.OK == replica.apply(grant)[0]
-    assert LIMITS == replica.governance.limits
+    assert ResultStatus.OK == replica.apply(grant)[0]
+    assert LIMITS == replica.cluster_settings.limits
 
 
 def test_the_limit_of_operations_came_with_version_1() -> None:
     """Before the first UPGRADE, larger commands are applied, because older members have applied them."""
     replica = Replica()
-    limit = replica.governance.limits.operations
+    limit = replica.cluster_settings.limits.operations
     items = {b"%d" % number: b"\x01" for number in range(limit + 1)}
     update = Envelope(CommandKind.MAP, 0, 0, 0, commands.encode_update(items)).encode()
-    assert Status.OK == replica.apply(update)[0]
+    assert ResultStatus.OK == replica.apply(update)[0]
     replica.apply(upgrade(1))
-    assert Status.OVER_LIMIT == replica.apply(update)[0]
+    assert ResultStatus.OVER_LIMIT == replica.apply(update)[0]
     del items[b"0"]
-    assert Status.OK == replica.apply(Envelope(CommandKind.MAP, 0, 0, 0, commands.encode_update(items)).encode())[0]
+    assert (
+        ResultStatus.OK == replica.apply(Envelope(CommandKind.MAP, 0, 0, 0, commands.encode_update(items)).encode())[0]
+    )
 
 
 @pytest.mark.parametrize(
@@ -141,8 +143,8 @@ def test_malformed_settings_change_nothing(payload: bytes) -> None:
     """This includes a limit of 0, which would reject every later change."""
     replica = Replica()
     replica.apply(upgrade(1))
-    assert Status.FAILED == replica.apply(cluster(payload))[0]
-    assert (Versions(1, 0), Limits()) == (replica.governance.versions, replica.governance.limits)
+    assert ResultStatus.FAILED == replica.apply(cluster(payload))[0]
+    assert (Versions(1, 0), Limits()) == (replica.cluster_settings.versions, replica.cluster_settings.limits)
 
 
 @pytest.mark.parametrize("payload", [b"\x03", b"\xff" * 9])
@@ -182,10 +184,10 @@ def test_snapshots_contain_versions_and_limits() -> None:
     machine = Versioned()
     target = Replica(machine)
     target.restore(list(source.snapshot()))
-    assert (Versions(1, 2), LIMITS) == (target.governance.versions, target.governance.limits)
-    assert source.governance.chain == target.governance.chain != 0
+    assert (Versions(1, 2), LIMITS) == (target.cluster_settings.versions, target.cluster_settings.limits)
+    assert source.cluster_settings.checksum == target.cluster_settings.checksum != 0
     assert [2, b"state"] == machine.told
-    assert target.governance is target.map.governance
+    assert target.cluster_settings is target.map.cluster_settings
 
 
 def test_a_machine_that_cannot_restore_keeps_its_version() -> None:
@@ -198,7 +200,7 @@ def test_a_machine_that_cannot_restore_keeps_its_version() -> None:
     with pytest.raises(ValueError, match="unreadable"):
         target.restore(list(source.snapshot()))
     assert [2, b"unreadable", 3, b"state", 2] == machine.told
-    assert Versions(1, 2) == target.governance.versions
+    assert Versions(1, 2) == target.cluster_settings.versions
 
 
 @pytest.mark.parametrize(
@@ -209,7 +211,7 @@ def test_a_snapshot_of_a_newer_version_is_refused(
 ) -> None:
     """It is rejected before any of its state is restored."""
     source = Replica(Versioned())
-    source.governance.versions = Versions(commands_version, machine)
+    source.cluster_settings.versions = Versions(commands_version, machine)
     chunks = list(source.snapshot())
     target = Replica(Versioned())
     restorer = target.restorer()
@@ -220,14 +222,18 @@ def test_a_snapshot_of_a_newer_version_is_refused(
 
 def test_cluster_settings_round_trip() -> None:
     """Decoding returns the encoded state. Other formats and invalid states are rejected."""
-    governance = Governance(Versions(1, 2), LIMITS, 0xDEADBEEF)
-    data = governance.encode()
-    again = Governance.decode(data)
-    assert (governance.versions, governance.limits, governance.chain) == (again.versions, again.limits, again.chain)
+    cluster_settings = ReplicatedSettings(Versions(1, 2), LIMITS, 0xDEADBEEF)
+    data = cluster_settings.encode()
+    again = ReplicatedSettings.decode(data)
+    assert (cluster_settings.versions, cluster_settings.limits, cluster_settings.checksum) == (
+        again.versions,
+        again.limits,
+        again.checksum,
+    )
     for wrong in (b"", data[:-1], data + b"\0", b"\x02" + data[1:]):
         with pytest.raises(InternalError):
-            Governance.decode(wrong)
+            ReplicatedSettings.decode(wrong)
     with pytest.raises(InternalError, match="below 1"):
-        Governance.decode(STATE.pack(1, 1, 2, 0, 0, 1, 1, 1, 1))
+        ReplicatedSettings.decode(STATE.pack(1, 1, 2, 0, 0, 1, 1, 1, 1))
     with pytest.raises(struct.error):
         decode_set_limits(b"\x02", 0)

@@ -26,7 +26,7 @@ from replikv import (
     WrongClusterError,
 )
 from replikv.machine import commands
-from replikv.machine.envelope import CommandKind, Envelope, Status, pack_commands
+from replikv.machine.envelope import CommandKind, Envelope, ResultStatus, pack_commands
 from replikv.machine.replica import Replica
 from replikv.machine.values import encode_value
 from replikv.offline.recover import NUMBERS_LEFT_OUT, Recovery, recover
@@ -291,11 +291,11 @@ def test_commands_stay_exactly_once(tmp_path: Path) -> None:
     recover(directory, {"a": None}, settings=SETTINGS)
     replica = replica_of(directory)
     again = replica.apply(put("key", "other", session=1, sequence=5))
-    assert Status.OK == again[0]
+    assert ResultStatus.OK == again[0]
     assert (1).to_bytes(8) == again[1:]
     assert encode_value(1, 1024) == replica.keyspace.get_value("key")
     unknown = replica.apply(put("key", "other", session=4, sequence=1))
-    assert bytes([Status.UNKNOWN_SESSION]) == unknown
+    assert bytes([ResultStatus.UNKNOWN_SESSION]) == unknown
     session = int.from_bytes(replica.apply(REGISTER)[1:])
     assert session > NUMBERS_LEFT_OUT
 

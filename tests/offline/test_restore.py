@@ -27,7 +27,7 @@ from replikv import (
     StorageError,
 )
 from replikv.machine import commands
-from replikv.machine.envelope import CommandKind, Envelope, Status
+from replikv.machine.envelope import CommandKind, Envelope, ResultStatus
 from replikv.machine.jsonlines import export_lines
 from replikv.machine.replica import Replica
 from replikv.machine.values import encode_value
@@ -156,13 +156,13 @@ def test_sessions_are_not_restored(backup: Path, tmp_path: Path) -> None:
     """A command of the old cluster is neither answered nor executed."""
     old = read_backup(backup)[1]
     command = Envelope(CommandKind.MAP, 1, 0, 0, commands.encode_put(b"a", encode_value(5, 10))).encode()
-    assert Status.OK == old.apply(command)[0]
+    assert ResultStatus.OK == old.apply(command)[0]
     restore(backup, tmp_path / "new", "a")
     with contextlib.closing(DiskStorage(tmp_path / "new")) as storage, storage.open_snapshot(1) as (_, chunks):
         replica = Replica()
         replica.restore(chunks)
     assert {} == replica.sessions.table
-    assert Status.UNKNOWN_SESSION == replica.apply(command)[0]
+    assert ResultStatus.UNKNOWN_SESSION == replica.apply(command)[0]
     assert old.position + NUMBERS_LEFT_OUT == replica.position
 
 

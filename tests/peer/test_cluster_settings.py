@@ -127,7 +127,10 @@ def test_the_first_leader_proposes_an_upgrade_and_the_limits() -> None:
     """It proposes an UPGRADE and then the limits, once, even if a founding member has never started."""
     leader = Leader({"b": {}, "c": knowing(1)})
     assert [Versions(1, 0), LIMITS] == leader.tick()
-    assert (Versions(1, 0), LIMITS) == (leader.replica.governance.versions, leader.replica.governance.limits)
+    assert (Versions(1, 0), LIMITS) == (
+        leader.replica.cluster_settings.versions,
+        leader.replica.cluster_settings.limits,
+    )
     assert [[], [], []] == [leader.tick() for _ in range(3)]
 
 
@@ -149,14 +152,14 @@ def test_the_highest_common_versions_take_effect(others: list[dict[str, str]], e
     """These are the highest common versions. Members that were never connected do not count for the first UPGRADE."""
     leader = Leader(dict(zip("bcd", others, strict=False)), Machine())
     leader.tick()
-    assert expected == leader.replica.governance.versions
+    assert expected == leader.replica.cluster_settings.versions
 
 
 def test_a_member_that_never_connected_blocks_every_upgrade_but_the_first() -> None:
     """It may run an older program by now. The doctor names it."""
     leader = Leader({"b": {}, "c": knowing(1, 2)}, Machine())
     leader.tick()
-    assert Versions(1, 2) == leader.replica.governance.versions
+    assert Versions(1, 2) == leader.replica.cluster_settings.versions
     leader.meet("c", knowing(1, 3))
     assert [] == leader.tick()
     assert {
@@ -172,7 +175,7 @@ def test_versions_in_a_hello_override_recorded_ones() -> None:
     leader = Leader({"b": knowing(1, 3)}, Machine())
     leader.meet("b", knowing(1, 2))
     leader.tick()
-    assert Versions(1, 2) == leader.replica.governance.versions
+    assert Versions(1, 2) == leader.replica.cluster_settings.versions
     assert {
         "b": "has a StateMachine of version 2: restart it with the newer program"
     } == leader.settings_keeper.blocking_members()
@@ -212,7 +215,7 @@ def test_limits_are_proposed_once_in_a_leadership() -> None:
     """Otherwise, two leaders with different settings could alternate for ever."""
     leader = Leader({})
     leader.tick()
-    leader.replica.governance.limits = Limits()
+    leader.replica.cluster_settings.limits = Limits()
     assert [] == leader.tick()
     leader.node.raft.become_follower(leader.node.raft.term + 1, "")
     leader.node.campaign()

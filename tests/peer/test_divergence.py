@@ -137,7 +137,7 @@ def test_a_replica_that_differs_from_the_majority_stops(odd: str) -> None:
     members.carry()
     assert odd == members.stopped
     others = sorted(set("abc") - {odd})
-    own, theirs = (str(members[node_id].replica.notes.get(INTERVAL)) for node_id in (odd, others[0]))
+    own, theirs = (str(members[node_id].replica.digests.get(INTERVAL)) for node_id in (odd, others[0]))
     assert own != theirs
     words = str(members[odd].error)
     assert f"the replica of {odd} has diverged: at position {INTERVAL} its digest is {own}, and a majority" in words

@@ -420,13 +420,13 @@ async def test_only_other_threads_wait_for_the_end_of_a_change() -> None:
         keyspace = peer_of(cluster).replica.keyspace
         found: list[object] = []
         thread = threading.Thread(target=lambda: found.append(dict(store.items())))
-        keyspace.turn += 1  # a change begins
+        keyspace.sequence += 1  # a change begins
         assert 1 == store["key"]
         assert ["key"] == list(store)
         thread.start()
         thread.join(0.05)
         assert thread.is_alive()
-        keyspace.turn += 1
+        keyspace.sequence += 1
         thread.join(PATIENCE_S)
         assert [{"key": 1}] == found
 

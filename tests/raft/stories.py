@@ -125,7 +125,7 @@ class Stage:
         peer.invariants = self._invariants
         self._peers[peer.id] = peer
         # A story campaigns by command: nobody owes a promise from before it began.
-        peer.raft.leader_silence = peer.raft.config.election_ticks
+        peer.raft.leader_contact_elapsed = peer.raft.config.election_ticks
         # And nobody's patience is a matter of chance: the higher the number, the longer it waits.
         peer.raft.random = _Patience(sorted(self._peers).index(peer.id))
         peer.raft.randomized_election_ticks = peer.raft.random.randint(
@@ -181,7 +181,7 @@ class Stage:
             self._told.append(f"refused: {to} is nobody to hand over to")
 
     def _time(self, node_id: str, now: str) -> None:
-        self._peers[node_id].node.tell_time(float(now))
+        self._peers[node_id].node.set_time(float(now))
 
     def _change(self, node_id: str, *words: str) -> None:
         transition = Transition.AUTO

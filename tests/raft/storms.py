@@ -46,7 +46,7 @@ class Storm:
             "read_lease": self.lease,
             "message_bytes_max": random.choice([None, 60, 400]),
             "inflight_messages_max": random.choice([2, 256]),
-            "commit_rides_along": random.random() < 0.5,
+            "piggyback_commit": random.random() < 0.5,
             "uncommitted_bytes_max": random.choice([None, 200]),
             "election_ticks": random.choice([4, 8]),
         }
@@ -240,7 +240,7 @@ class Storm:
         self._number += 1
         self._time(node)
         self.trace.append(f"{node.id} reads {self._number} at {self.committed}")
-        self.invariants.read_asked(node.id, self._number)
+        self.invariants.read_requested(node.id, self._number)
         raft = node.node.raft
         self.seen["reads under a lease"] += raft.role is Role.LEADER and raft.lease.holds(raft.now)
         node.node.read_index(self._number)
@@ -453,7 +453,7 @@ class Storm:
 
     def _time(self, node: Node) -> None:
         if self.lease:
-            node.node.tell_time(float(self.now))
+            node.node.set_time(float(self.now))
 
     def _try(self, node: Node, what: str, proposal: Any) -> None:
         try:
@@ -540,8 +540,8 @@ class Storm:
                 node.writes.append(ready.write)
             node.committed.extend(ready.committed)
             self.invariants.observe(raft)
-        if raft.commit_untold and self.random.random() < 0.5:
-            node.node.tell_commit()
+        if raft.commit_unsent and self.random.random() < 0.5:
+            node.node.send_commit()
             self._send(node, node.node.ready().messages)
         self.committed = max(self.committed, raft.log.committed)
 

@@ -34,7 +34,7 @@ def restarted_alone(members: Membership | str, log: list[Entry], commit: int = 0
     peer = Peer("1", members, log=log, term=2, commit=commit)
     for _ in log:
         peer.take()
-        peer.node.commit_alone()
+        peer.node.commit_as_sole_voter()
     peer.take()
     return peer
 

@@ -11,7 +11,7 @@ from replikv.raft.roles import Role
 def led_by_1(count=3, **config):
     network = net(*[{}] * count, pre_vote=True, check_quorum=True, **config)
     for peer in network:
-        peer.raft.leader_silence = 10  # no promise of an earlier run
+        peer.raft.leader_contact_elapsed = 10  # no promise of an earlier run
     network.campaign("1")
     network.beat("1")
     return network
@@ -19,7 +19,7 @@ def led_by_1(count=3, **config):
 
 def report(network, node_ids):
     for node_id in node_ids:
-        network[node_id].node.report_gone("1")
+        network[node_id].node.report_down("1")
         network.settle()
 
 

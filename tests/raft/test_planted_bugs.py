@@ -162,8 +162,8 @@ def changing_several_voters_at_once(patch: pytest.MonkeyPatch) -> None:
     def wrong(membership: Membership, change: MembershipChange, index: int) -> Membership:
         if membership.joint or not change.changes or change.only_updates:
             return right(membership, change, index)
-        after = changer._Sets(membership)
-        after.take(change.changes)
+        after = changer._MutableMembership(membership)
+        after.apply(change.changes)
         return after.membership(membership, change.changes, index)
 
     right = changer.apply_change
@@ -202,7 +202,7 @@ def missing_a_change(patch: pytest.MonkeyPatch) -> None:
 def reading_without_asking(patch: pytest.MonkeyPatch) -> None:
     """A leader answers at once (thesis 6.4)."""
     patch.setattr(
-        reads, "add_read", lambda raft, asker, context: reads._answer(raft, asker, context, raft.log.committed)
+        reads, "add_read", lambda raft, requester, context: reads._answer(raft, requester, context, raft.log.committed)
     )
 
 

@@ -154,19 +154,19 @@ def test_a_commit_index_is_written_where_it_is_asked_for() -> None:
 
 
 def test_a_commit_index_is_sent_once() -> None:
-    """With ``commit_rides_along``: by the next entries, or when it is asked for; then there is nothing more to tell."""
+    """With ``piggyback_commit``: by the next entries, or when it is asked for; then there is nothing more to tell."""
     for proposes in (False, True):
-        peer = Peer("1", "123", commit_rides_along=True)
+        peer = Peer("1", "123", piggyback_commit=True)
         peer.lead()
-        assert peer.raft.commit_untold
+        assert peer.raft.commit_unsent
         if proposes:
             peer.node.propose(b"x")
         else:
-            peer.node.tell_commit()
+            peer.node.send_commit()
         told = [message.commit for message in peer.take() if isinstance(message, AppendEntries)]
-        assert ([1, 1], False) == (told, peer.raft.commit_untold)
+        assert ([1, 1], False) == (told, peer.raft.commit_unsent)
 
-        peer.node.tell_commit()
+        peer.node.send_commit()
         assert [] == peer.take()
 
 

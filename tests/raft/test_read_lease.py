@@ -30,9 +30,9 @@ LEASE = lease_ticks(ELECTION_TICKS)
 def under_lease(members: str = "123", **config: Any) -> Peer:
     """A leader of term 1 that has committed its no-op, and whose round of heartbeats of time 0 is not answered yet."""
     peer = Peer("1", members, check_quorum=True, read_lease=True, **config)
-    peer.raft.leader_silence = ELECTION_TICKS
+    peer.raft.leader_contact_elapsed = ELECTION_TICKS
     peer.lead()
-    peer.node.tell_time(0.0)
+    peer.node.set_time(0.0)
     peer.beat()
     return peer
 
@@ -45,7 +45,7 @@ def answer(peer: Peer, sender: str = "2") -> None:
 def read_at(peer: Peer, now: float, context: int = 7) -> list[ReadState]:
     """Read at a time; what can be served at once."""
     del peer.reads[:]
-    peer.node.tell_time(now)
+    peer.node.set_time(now)
     peer.node.read_index(context)
     peer.take()
     return list(peer.reads)
@@ -55,9 +55,9 @@ def three_under_lease() -> Network:
     """Three with leases; 1 leads, and has a lease from time 0 on."""
     network = three(check_quorum=True, read_lease=True)
     for peer in network:
-        peer.raft.leader_silence = ELECTION_TICKS
+        peer.raft.leader_contact_elapsed = ELECTION_TICKS
     network.campaign("1")
-    network["1"].node.tell_time(0.0)
+    network["1"].node.set_time(0.0)
     network["1"].beat()
     network.settle()
     return network
@@ -73,7 +73,7 @@ def test_a_read_under_a_lease_is_at_the_commit_index() -> None:
         for _ in range(10):
             network.propose("1", b"")
         del network.sent[:]
-        network["1"].node.tell_time(LEASE / 2)
+        network["1"].node.set_time(LEASE / 2)
         assert network[asker].node.read_index(100 + number)
         if asker == "1":
             network.settle()
@@ -105,7 +105,7 @@ def test_the_lease_counts_from_when_the_heartbeat_was_sent() -> None:
     """However late the answers come: the promises behind them began when the heartbeat arrived, at the earliest."""
     peer = under_lease()
     peer.take()
-    peer.node.tell_time(5.0)
+    peer.node.set_time(5.0)
     answer(peer)
 
     assert [ReadState(7, 1)] == read_at(peer, LEASE - 0.1)
@@ -117,7 +117,7 @@ def test_answers_after_the_end_give_no_lease() -> None:
     peer = under_lease()
     peer.take()
 
-    peer.node.tell_time(100.0)
+    peer.node.set_time(100.0)
     answer(peer)
 
     assert [] == read_at(peer, 100.0)
@@ -129,7 +129,7 @@ def test_a_paused_leader_confirms_reads_with_a_quorum() -> None:
     answer(peer)
     assert [ReadState(7, 1)] == read_at(peer, 1.0)
 
-    peer.node.tell_time(60.0)
+    peer.node.set_time(60.0)
     peer.node.read_index(8)
     sent = only(peer.take(), Heartbeat)
 
@@ -152,10 +152,10 @@ def test_a_lease_needs_the_time_of_the_current_turn() -> None:
 def test_a_clock_that_goes_back_is_refused() -> None:
     """A clock that does is none to base a lease on."""
     peer = Peer()
-    peer.node.tell_time(2.0)
+    peer.node.set_time(2.0)
 
     with pytest.raises(InternalError, match="went back"):
-        peer.node.tell_time(1.0)
+        peer.node.set_time(1.0)
 
 
 def test_one_answer_of_three_is_a_majority_and_one_of_five_is_not() -> None:
@@ -176,7 +176,7 @@ def test_an_old_answer_gives_an_old_lease() -> None:
     peer = under_lease()
     first = peer.raft.reads.position
     peer.take()
-    peer.node.tell_time(6.0)
+    peer.node.set_time(6.0)
     peer.beat()
     peer.take()
 
@@ -192,7 +192,7 @@ def test_a_lease_is_renewed_by_the_tick() -> None:
     peer = under_lease()
     answer(peer)
     for now in range(1, 50):
-        peer.node.tell_time(float(now))
+        peer.node.set_time(float(now))
         peer.tick()
         answer(peer)
         assert [ReadState(7, 1)] == read_at(peer, now + 0.5)
@@ -204,9 +204,9 @@ def test_a_lease_is_renewed_by_the_tick() -> None:
 def test_a_new_leader_has_no_lease() -> None:
     """Nor does it answer at all before it has committed in its own term (thesis 6.4)."""
     peer = Peer("1", "123", check_quorum=True, read_lease=True)
-    peer.raft.leader_silence = ELECTION_TICKS
+    peer.raft.leader_contact_elapsed = ELECTION_TICKS
     peer.lead(acknowledged=False)
-    peer.node.tell_time(0.0)
+    peer.node.set_time(0.0)
     peer.beat()
     answer(peer)
 
@@ -222,7 +222,7 @@ def test_a_transfer_ends_the_lease_for_the_term() -> None:
     assert peer.node.transfer_leadership("2")
     assert only(peer.take(), TimeoutNow)
     for now in range(1, 2 * ELECTION_TICKS):
-        peer.node.tell_time(float(now))
+        peer.node.set_time(float(now))
         peer.tick()
         answer(peer)
     assert (Role.LEADER, "") == (peer.raft.role, peer.raft.transferee)
@@ -237,14 +237,14 @@ def test_a_new_leadership_has_a_lease_of_its_own() -> None:
     peer.node.transfer_leadership("2")
     peer.take()
     for now in range(1, 4):  # rounds that nobody answers, at positions that the new leadership has yet to reach
-        peer.node.tell_time(float(now))
+        peer.node.set_time(float(now))
         peer.beat()
     peer.step(RequestVote(to="1", sender="2", term=2, transfer=True, last_index=1, last_term=1))
     assert Role.FOLLOWER is peer.raft.role
     peer.lead()
     assert [] == read_at(peer, 4.0)
 
-    peer.node.tell_time(5.0)
+    peer.node.set_time(5.0)
     peer.beat()
     peer.step(HeartbeatResponse(to="1", sender="2", term=3, read_position=peer.raft.reads.position))
 
@@ -255,7 +255,7 @@ def test_a_change_of_the_voters_revokes_the_lease() -> None:
     """Who promised may be no majority of the new voters; the next round counts again."""
     peer = under_lease()
     answer(peer)
-    peer.node.tell_time(1.0)
+    peer.node.set_time(1.0)
     peer.node.propose_membership(MembershipChange((MemberChange(ChangeKind.ADD_VOTER, "4"),)))
     [append] = [message for message in only(peer.take(), AppendEntries) if message.to == "2"]
     peer.step(accept(append))
@@ -328,7 +328,7 @@ def test_a_read_of_a_follower_under_lease() -> None:
     """The leader's lease serves whoever asks it."""
     peer = under_lease()
     answer(peer)
-    peer.node.tell_time(1.0)
+    peer.node.set_time(1.0)
 
     assert [ReadIndexResponse(to="3", sender="1", context=5, index=1)] == peer.step(
         ReadIndex(to="1", sender="3", context=5)

@@ -29,7 +29,7 @@ def test_a_removed_member_learns_of_its_removal() -> None:
     than it is known to have.
     """
     for paused, match, commit in ((False, 2, 2), (True, 2, 2), (True, 1, 1)):
-        peer = Peer("1", "123", commit_rides_along=True)
+        peer = Peer("1", "123", piggyback_commit=True)
         peer.lead()
         peer.node.propose_membership(change("r3"))
         appends = {message.to: message for message in only(peer.take(), AppendEntries)}
@@ -111,10 +111,10 @@ def test_a_removed_leader_commits_without_itself() -> None:
     assert {"2", "3"} == {message.to for message in only(sent, AppendEntries) if message.commit == index + 1}
 
 
-@pytest.mark.parametrize("commit_rides_along", [False, True])
-def test_a_removed_leader_asks_again_until_its_time_is_up(commit_rides_along: bool) -> None:
+@pytest.mark.parametrize("piggyback_commit", [False, True])
+def test_a_removed_leader_asks_again_until_its_time_is_up(piggyback_commit: bool) -> None:
     """The successor may not have applied the removal yet, and so not campaign; after a timeout it steps down anyway."""
-    peer = Peer("1", "12", commit_rides_along=commit_rides_along)
+    peer = Peer("1", "12", piggyback_commit=piggyback_commit)
     peer.lead()
     peer.node.propose_membership(change("r1"))
     peer.take()

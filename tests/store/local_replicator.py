@@ -169,7 +169,7 @@ class LocalReplicator:
     def close(self) -> None:
         """The cluster closes: waiting calls end, and new ones are rejected."""
         self._open = False
-        self.replica.keyspace.recent.clear()
+        self.replica.keyspace.value_cache.clear()
         for done in [done for _, done, _ in self._queue] + self._applied:
             done.set()
         self._wake.set()

@@ -50,7 +50,7 @@ async def test_a_key_is_changed_during_a_read_of_its_past() -> None:
     with at_each_collection(change):
         found = [keyspace.version_at("key", 1) for _ in range(20)]
     assert [first] * 20 == found
-    assert 0 == keyspace.turn % 2
+    assert 0 == keyspace.sequence % 2
 
 
 async def test_dropping_an_iterator_runs_no_python_code() -> None:
@@ -76,9 +76,9 @@ async def test_each_read_sees_one_revision_at_each_line_of_a_change() -> None:
         turns = set()
 
         def read() -> None:
-            if keyspace.turn % 2 == 0:
+            if keyspace.sequence % 2 == 0:
                 return
-            turns.add(keyspace.turn)
+            turns.add(keyspace.sequence)
             state, before = states[store.revision], store.revision - 1
             assert state == {key: store[key] for key in "abcd" * 3 if key in store}
             assert sorted(state.items()) == list(store.items())
@@ -109,7 +109,7 @@ async def test_an_iterator_continues_during_a_change(reverse: bool) -> None:
         keyspace = peer_of(cluster).replica.keyspace
         items = store.items(reverse=reverse)
         found = [next(items)]
-        with at_each_line(("replikv.machine",), lambda: found.extend(itertools.islice(items, keyspace.turn % 2))):
+        with at_each_line(("replikv.machine",), lambda: found.extend(itertools.islice(items, keyspace.sequence % 2))):
             await store.delete_prefix("5")
         assert sorted(state.items(), reverse=reverse) == found
 

@@ -13,7 +13,7 @@ import pytest
 from local_replicator import LocalReplicator
 
 from replikv.errors import ClusterClosedError
-from replikv.machine import commands, recent
+from replikv.machine import commands, value_cache
 from replikv.machine.values import decode_value, encode_value
 from replikv.store.store import Store
 from replikv.store.watches.hub import WatchHub
@@ -97,9 +97,9 @@ def test_a_late_reader_keeps_no_old_value(store: Store, replicator: LocalReplica
     """A thread that has read the old value, and goes on only after the change, has no effect on later reads."""
     put(replicator, "key", "old")
     assert store["key"] == "old"
-    cell = replicator.replica.keyspace.recent["key"]
+    cell = replicator.replica.keyspace.value_cache["key"]
     put(replicator, "key", "new")
-    recent.fill_cell(replicator.replica.keyspace.recent, cell, encode_value("old", 100))
+    value_cache.fill_cell(replicator.replica.keyspace.value_cache, cell, encode_value("old", 100))
     assert [store["key"] for _ in range(3)] == ["new"] * 3
 
 
@@ -108,25 +108,25 @@ def test_the_kept_values_are_limited(
     store: Store, replicator: LocalReplicator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Only so many keys have one, fewer of them a nested one, and none is large. Others get one after some time."""
-    monkeypatch.setattr(recent, "KEYS_MAX", 20)
+    monkeypatch.setattr(value_cache, "KEYS_MAX", 20)
     for number in range(50):
         put(replicator, f"k{number}", number)
         assert [store[f"k{number}"] for _ in range(3)] == [number] * 3
     keyspace = replicator.replica.keyspace
-    assert [f"k{number}" for number in range(20)] == list(keyspace.recent)
+    assert [f"k{number}" for number in range(20)] == list(keyspace.value_cache)
 
     for _ in range(1000):
         replicator.replica.trim(1)  # as each tick does
     assert store["k49"] == 49
-    assert list(keyspace.recent) == ["k49"]
+    assert list(keyspace.value_cache) == ["k49"]
 
-    monkeypatch.setattr(recent, "NESTED_KEYS_MAX", 0)
+    monkeypatch.setattr(value_cache, "NESTED_KEYS_MAX", 0)
     put(replicator, "nested", [[1]])
     assert [store["nested"] for _ in range(3)] == [[[1]]] * 3
-    assert replicator.replica.keyspace.recent["nested"] == []
-    put(replicator, "large", "x" * recent.VALUE_BYTES_MAX)
+    assert replicator.replica.keyspace.value_cache["nested"] == []
+    put(replicator, "large", "x" * value_cache.VALUE_BYTES_MAX)
     assert store["large"] == store["large"]
-    assert "large" not in replicator.replica.keyspace.recent
+    assert "large" not in replicator.replica.keyspace.value_cache
 
 
 def test_a_closed_cluster_has_no_values(store: Store, replicator: LocalReplicator) -> None:

@@ -17,7 +17,7 @@ from replikv.cli.importing.text import decode
 from replikv.cli.importing.toml_files import read_toml
 from replikv.errors import ConfigurationError, EncodingError
 from replikv.machine.commands import encode_key
-from replikv.machine.jsonlines import FORMAT, Lines
+from replikv.machine.jsonlines import FORMAT, ExportReader
 from replikv.offline.restore import MapItems
 
 __all__ = ["FORMATS", "Reading", "read_file"]
@@ -78,7 +78,7 @@ def read_file(file: BinaryIO, name: str, how: Reading) -> tuple[MapItems, list[s
         lines: Iterator[bytes] = itertools.chain(io.BytesIO(head + file.readline()), file)
         if how.encoding:
             lines = iter(io.BytesIO(decode(b"".join(lines), how.encoding).encode()))
-        return Lines(lines, key_bytes_max=how.key_bytes_max, value_bytes_max=how.value_bytes_max), []
+        return ExportReader(lines, key_bytes_max=how.key_bytes_max, value_bytes_max=how.value_bytes_max), []
     bytes_max = _BYTES_MAX.get(kind, _JSON_BYTES_MAX)
     data = head + file.read(bytes_max + 1 - len(head))
     if len(data) > bytes_max:

@@ -52,7 +52,7 @@ class WaitingPeer:
                 self.copying.cancel()
         finally:
             self._settled.set()
-            self._peer.replica.keyspace.recent.clear()  # as Replicator.check_open asks
+            self._peer.replica.keyspace.value_cache.clear()  # as Replicator.check_open asks
 
     @property
     def _waits(self) -> bool:

@@ -99,7 +99,7 @@ class Decisions:
     def tick(self) -> None:
         """A heartbeat interval has passed."""
         raft, settings, now = self._runtime.driver.node.raft, self._runtime.settings, trio.current_time()
-        follows = raft.leader != NO_NODE and raft.leader_silence < settings.election_ticks
+        follows = raft.leader != NO_NODE and raft.leader_contact_elapsed < settings.election_ticks
         if follows or raft.role is Role.LEADER or self._led_at is None:
             if self._led_at is not None and now > self._led_at + settings.election_timeout_s:
                 self._gap = self._led_at, now

@@ -268,7 +268,7 @@ class LeaseServer:
 
     def _propose(self, number: int, keys: int) -> None:
         """Propose as many REVOKE commands as the number of its keys requires."""
-        commands = -(-keys // self._replica.governance.limits.operations)
+        commands = -(-keys // self._replica.cluster_settings.limits.operations)
         self._revocations += [number] * min(max(1, commands), REVOKES_PER_LEASE)
 
     def take_revocations(self, most: int) -> list[int]:

@@ -92,7 +92,7 @@ class HealthTracker:
         if raft.leader != self._leader:
             self._leader, self._leader_since = raft.leader, now
             if not raft.leader and raft.id in raft.membership.learners:  # it has waited longer than an election
-                self._leader_since -= raft.leader_silence * runtime.settings.heartbeat_interval_s
+                self._leader_since -= raft.leader_contact_elapsed * runtime.settings.heartbeat_interval_s
         self._log_leader(now)
         self._record_recovery(now)
         self._check_links(raft.tracker.membership.ids, now)
@@ -192,9 +192,9 @@ class HealthTracker:
             blocked_by=driver.settings_keeper.blocking_members(),
             smaller_limits=driver.sizes.differing(),
             state_bytes=driver.replica.keyspace.state_bytes,
-            state_bytes_max=driver.replica.governance.limits.state_bytes,
+            state_bytes_max=driver.replica.cluster_settings.limits.state_bytes,
             keys=len(driver.replica.keyspace),
-            keys_max=driver.replica.governance.limits.keys,
+            keys_max=driver.replica.cluster_settings.limits.keys,
             refused_by={
                 node_id: Rejection.parse(reason)
                 for node_id, reason in runtime.refusals.items()

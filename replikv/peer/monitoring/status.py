@@ -111,8 +111,8 @@ def status_of(identity: Identity, driver: Driver, *, leader_for_s: float) -> Sta
                 for node_id, each in progress.items()
             }
         ),
-        commands_version=driver.replica.governance.versions.commands,
-        machine_version=driver.replica.governance.versions.machine,
+        commands_version=driver.replica.cluster_settings.versions.commands,
+        machine_version=driver.replica.cluster_settings.versions.machine,
         leader_for_s=leader_for_s,
         origin=driver.admission.origin,
     )

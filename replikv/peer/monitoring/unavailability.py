@@ -37,7 +37,7 @@ def _obstacle(driver: Driver) -> str:
         return f"no leader yet: {why}"
     if missing:
         return f"{raft.leader} leads, as far as {node_id} knows; {absent}"
-    if raft.leader != node_id and raft.leader_silence >= driver.settings.election_ticks:
+    if raft.leader != node_id and raft.leader_contact_elapsed >= driver.settings.election_ticks:
         return f"{raft.leader} leads and is connected, but sends nothing: its process may be stalled"
     return ""
 

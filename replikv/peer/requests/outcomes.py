@@ -15,7 +15,7 @@ from typing import Final
 import trio
 
 from replikv.errors import OutcomeUnknownError, UnavailableError
-from replikv.machine.envelope import HEADER, CommandKind, Envelope, Status
+from replikv.machine.envelope import HEADER, CommandKind, Envelope, ResultStatus
 from replikv.process.results import Raised, Returned, resume
 
 __all__ = ["Outcome", "Seals", "outcome_of"]
@@ -52,31 +52,31 @@ def outcome_of(token: tuple[int, int], answer: bytes) -> Outcome:
     """
     session, sequence = token
     status = answer[0]
-    if status == Status.OK:
+    if status == ResultStatus.OK:
         return Outcome(True, answer[1:])
-    if status == Status.SEALED:
+    if status == ResultStatus.SEALED:
         return Outcome(False, reason="it was not applied before this call, and never will be")
-    if status == Status.UNKNOWN_SESSION:
+    if status == ResultStatus.UNKNOWN_SESSION:
         raise OutcomeUnknownError(
             f"it is not known any more whether command {sequence} was applied: its session {session} does not exist, or"
             " was evicted for newer ones (Settings.sessions_max); it will not be applied from now on: read the keys"
             " that it was to change",
             token,
         )
-    if status == Status.STALE:
+    if status == ResultStatus.STALE:
         raise OutcomeUnknownError(
             f"it is not known any more whether command {sequence} of session {session} was applied: its peer has"
             " received the result, or has sent many commands since; it will not be applied from now on: read the keys"
             " that it was to change",
             token,
         )
-    if status == Status.BEYOND_WINDOW:
+    if status == ResultStatus.BEYOND_WINDOW:
         raise UnavailableError(
             f"command {sequence} is far ahead of the commands that its session {session} has sent, so its outcome"
             " cannot be settled yet: check the token, or ask again later"
         )
     # Any other status is the answer to the command itself: all replicas have read and refused it.
-    return Outcome(False, reason=answer[1:].decode(errors="replace") or Status(status).name)
+    return Outcome(False, reason=answer[1:].decode(errors="replace") or ResultStatus(status).name)
 
 
 class Seal:

@@ -26,7 +26,7 @@ from typing import Final
 import trio
 
 from replikv.errors import InternalError, OutcomeUnknownError, UnavailableError
-from replikv.machine.envelope import CommandKind, Envelope, Status, pack_commands, pack_head
+from replikv.machine.envelope import CommandKind, Envelope, ResultStatus, pack_commands, pack_header
 from replikv.machine.sessions import WINDOW, Sessions
 from replikv.peer.monitoring.histograms import Distribution
 from replikv.peer.requests.outcomes import Seals
@@ -36,8 +36,8 @@ __all__ = ["Proposal", "Proposals"]
 
 _session_and_sequence: Final = struct.Struct(">QQ").unpack_from
 _SESSION_AT: Final = 4  # the offset of session and sequence in the envelope
-_FAILED: Final = int(Status.FAILED)  # an IntEnum member costs an attribute look-up per command
-_UNKNOWN_COMMAND: Final = int(Status.UNKNOWN_COMMAND)
+_FAILED: Final = int(ResultStatus.FAILED)  # an IntEnum member costs an attribute look-up per command
+_UNKNOWN_COMMAND: Final = int(ResultStatus.UNKNOWN_COMMAND)
 UNSETTLED_MAX: Final = WINDOW // 2
 
 
@@ -218,7 +218,7 @@ class Proposals:
             proposal.attempts += 1
             proposal.handed_ticks = now_ticks
             payload = proposal.payload
-            parts += (pack_head(len(payload), proposal.kind, session, proposal.sequence, low), payload)
+            parts += (pack_header(len(payload), proposal.kind, session, proposal.sequence, low), payload)
         return b"".join(parts)
 
     def take_seals(self, now_ticks: int) -> tuple[bytes, Callable[[], None]] | None:
@@ -321,17 +321,17 @@ class Proposals:
         if status <= _FAILED or status >= _UNKNOWN_COMMAND:
             del self._handed[proposal.sequence]
             proposal.answer(result)
-        elif status == Status.UNKNOWN_SESSION:
+        elif status == ResultStatus.UNKNOWN_SESSION:
             # Earlier commands in the log have their answers already. So the commands that are still handed were not
             # applied, and never will be. It is safe to repeat them in a new session.
             self._reset_session(list(self._handed.values()))
-        elif status == Status.BEYOND_WINDOW:
+        elif status == ResultStatus.BEYOND_WINDOW:
             # The replicas keep too many results of this session. Release those without a waiting caller.
             proposal.attempts -= 1
             self._again.append(proposal)
             self._unsettled.clear()
             self.crowded = True
-        elif status == Status.SEALED:
+        elif status == ResultStatus.SEALED:
             del self._handed[proposal.sequence]
             self._fail(
                 proposal,
@@ -341,7 +341,7 @@ class Proposals:
                 ),
             )
         else:
-            error = InternalError(f"command {proposal.sequence} of session {self.session}: {Status(status).name}")
+            error = InternalError(f"command {proposal.sequence} of session {self.session}: {ResultStatus(status).name}")
             del self._handed[proposal.sequence]
             self._fail(proposal, error)
 
@@ -365,7 +365,7 @@ class Proposals:
             if (
                 _session_and_sequence(command, _SESSION_AT) == wanted
                 and command[1] == CommandKind.REGISTER
-                and result[0] == Status.OK
+                and result[0] == ResultStatus.OK
             ):
                 self._open_session(int.from_bytes(result[1:9]))
                 return

@@ -124,7 +124,7 @@ class Proposer:
     def take_forwarded(self, sender: str, forwarded: Forwarded) -> None:
         """Accept or refuse a batch that another peer has forwarded to this one as the leader."""
         packed = forwarded.commands
-        machine_in_use = self._replica.governance.versions.machine > 0
+        machine_in_use = self._replica.cluster_settings.versions.machine > 0
         unused = False
         try:
             commands = unpack_commands(packed)

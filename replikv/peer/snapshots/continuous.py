@@ -236,8 +236,10 @@ class ContinuousBackup:
             with contextlib.suppress(StorageError):
                 reader.close()
         own = self._runtime().replica
-        if not own.known.covers(state.governance.versions):
-            raise own.upgrade_required(f"the backup {reader.path} is of a cluster that uses", state.governance.versions)
+        if not own.supported_versions.covers(state.cluster_settings.versions):
+            raise own.upgrade_required(
+                f"the backup {reader.path} is of a cluster that uses", state.cluster_settings.versions
+            )
         return state
 
     async def _call(self, call: Callable[..., T], *args: object) -> T:

@@ -12,7 +12,7 @@ from collections.abc import Collection
 from replikv.errors import OutcomeUnknownError, ReplikvError, UnavailableError
 from replikv.machine.envelope import CommandKind
 from replikv.machine.record import mod_revision_of
-from replikv.machine.txn import Choice, Comparison, Delete, Put, Relation, Target, encode_transact
+from replikv.machine.txn import Comparison, Delete, Put, RawTxn, Relation, Target, encode_transact
 from replikv.store.bound.binding import COPIES, Reading
 from replikv.store.replicator import Replicator
 
@@ -42,7 +42,7 @@ class Copies:
                         break  # the map is full: the next change of a setting tries again
         self._writing = False
 
-    def _next_write(self) -> Choice | None:
+    def _next_write(self) -> RawTxn | None:
         for reading in self._readings:
             for key in reading.binding.paths:
                 stored, copied = self._revision(key), self._revision(COPIES + key)
@@ -53,7 +53,7 @@ class Copies:
                     Comparison(Target.MOD_REVISION, key, Relation.EQUAL, stored),
                     Comparison(Target.MOD_REVISION, COPIES + key, Relation.EQUAL, copied),
                 ]
-                return Choice(unchanged, [Put(COPIES + key, right, 0) if right else Delete(COPIES + key)], ())
+                return RawTxn(unchanged, [Put(COPIES + key, right, 0) if right else Delete(COPIES + key)], ())
         return None
 
     def _revision(self, key: str) -> int:

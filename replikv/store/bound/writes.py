@@ -45,7 +45,7 @@ def _items(payload: bytes) -> Iterator[tuple[str, bytes]]:
         yield payload[start : start + key_bytes].decode(), payload[start + key_bytes : position]
 
 
-def _branches(choice: txn.Choice, outer: Values, fields: Collection[str]) -> Iterator[Values]:
+def _branches(choice: txn.RawTxn, outer: Values, fields: Collection[str]) -> Iterator[Values]:
     for steps in (choice.then, choice.otherwise):
         writes = dict(outer)
         for step in steps:
@@ -54,7 +54,7 @@ def _branches(choice: txn.Choice, outer: Values, fields: Collection[str]) -> Ite
             elif isinstance(step, txn.Delete):
                 keys = [step.keys] if isinstance(step.keys, str) else [key for key in fields if key in step.keys]
                 writes |= dict.fromkeys(keys)
-        nested = [step for step in steps if isinstance(step, txn.Choice)]
+        nested = [step for step in steps if isinstance(step, txn.RawTxn)]
         for each in nested:
             yield from _branches(each, writes, fields)
         if not nested:

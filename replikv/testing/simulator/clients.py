@@ -10,7 +10,7 @@ import trio
 
 from replikv.errors import OutcomeUnknownError, UnavailableError
 from replikv.machine import commands, txn
-from replikv.machine.envelope import CommandKind, Status
+from replikv.machine.envelope import CommandKind, ResultStatus
 from replikv.machine.values import decode_value, encode_value
 from replikv.store.entry import ABSENT
 from replikv.testing.linearizability import Operation
@@ -106,7 +106,7 @@ class Client(Actor):
         random, options, machines = self.random, self.world.options, self.site.machines
         kind, payload, self._decode = CommandKind.MAP, b"", _nothing
         operation: dict[str, Any]
-        if machines and process.node.replica.governance.versions.machine and random.random() < _PROPOSALS:
+        if machines and process.node.replica.cluster_settings.versions.machine and random.random() < _PROPOSALS:
             operation, kind, payload = {"op": "propose"}, CommandKind.CUSTOM, machines.command(random)
         elif random.random() < options.reads:
             key = f"n{random.randrange(2)}" if random.random() < 0.3 else f"r{random.randrange(options.keys)}"
@@ -119,7 +119,7 @@ class Client(Actor):
         if operation["op"] == "get":
             return await process.cluster.store.get(operation["key"], ABSENT), None
         result = await process.cluster.store._replicator.propose(kind, payload)
-        if result[0] != Status.OK:
+        if result[0] != ResultStatus.OK:
             raise _RefusedError
         return self._decode(result[1:])
 
@@ -215,7 +215,7 @@ class Client(Actor):
         operand = None if expected is ABSENT else _encode(expected)
         compare = txn.Comparison(txn.Target.VALUE, key, txn.Relation.EQUAL, operand)
         puts = [txn.Put(written, _encode(value), 0) for written, value in writes.items()]
-        choice = txn.Choice([compare], [txn.Get(key), *puts], [txn.Get(key)])
+        choice = txn.RawTxn([compare], [txn.Get(key), *puts], [txn.Get(key)])
         return {"op": "txn", "value": asked}, txn.encode_transact(choice), _choice(key)
 
 

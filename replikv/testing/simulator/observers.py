@@ -66,7 +66,7 @@ class Observer(Node):
         """See the protocol."""
         if self.oracle.readers.setdefault((self.node_id, context), self.run) is not self.run:
             broken("linearizable reads", f"{self.node_id} would take a late answer to its former process for its own")
-        self.oracle.core.read_asked(self.node_id, context)
+        self.oracle.core.read_requested(self.node_id, context)
 
     @_check
     def read_confirmed(self, read: ReadState) -> None:
@@ -77,7 +77,7 @@ class Observer(Node):
 
     def turned(self) -> None:
         """See the protocol."""
-        if self.raft.leader and (not self.raft.leader_silence or self.raft.leader == self.node_id):
+        if self.raft.leader and (not self.raft.leader_contact_elapsed or self.raft.leader == self.node_id):
             now, route = self.run.world.now, (self.raft.term, self.raft.leader)
             was_leaderless = self.oracle.leaderless_s(self) > self.driver.settings.election_timeout_s
             self.oracle.led_at[self.incarnation] = now

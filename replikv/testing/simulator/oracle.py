@@ -15,9 +15,9 @@ from typing import Final
 
 from replikv.errors import CompactedError
 from replikv.machine.commands import REVOKE, Operation
-from replikv.machine.envelope import HEADER, HEADER_BYTES, CommandKind, Status
+from replikv.machine.envelope import HEADER, HEADER_BYTES, CommandKind, ResultStatus
 from replikv.machine.keyspace import Changes
-from replikv.machine.record import HEAD
+from replikv.machine.record import RECORD_HEADER
 from replikv.peer.driver import Driver
 from replikv.peer.membership.admission import SILENT
 from replikv.raft.entries import Entry, EntryKind, SnapshotMetadata
@@ -379,7 +379,7 @@ class Oracle:
                 continue
             self._position = position
             _, kind, _, session, sequence, _ = HEADER.unpack_from(command)
-            if result[0] == Status.UNKNOWN_SESSION:
+            if result[0] == ResultStatus.UNKNOWN_SESSION:
                 self.world.counts["commands of evicted sessions"] += 1
             if kind != _MAP or result[0] != 0:
                 continue
@@ -419,9 +419,9 @@ class Oracle:
         for key, record, previous in changes:
             if self.map.get(key) != previous:
                 broken("chained changes", f"{node.node_id} has a wrong previous value of {key!r} at {revision}")
-            created, modified, version, _, live = HEAD.unpack_from(record)
+            created, modified, version, _, live = RECORD_HEADER.unpack_from(record)
             if live:
-                before = HEAD.unpack_from(previous) if previous is not None else (revision, 0, 0, 0, 1)
+                before = RECORD_HEADER.unpack_from(previous) if previous is not None else (revision, 0, 0, 0, 1)
                 if (created, modified, version) != (before[0], revision, before[2] + 1):
                     broken(
                         "chained changes",

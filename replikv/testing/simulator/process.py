@@ -167,7 +167,7 @@ class Process(Run):
     def _replica(self, machine: StateMachine | None) -> Replica:
         replica = Replica(machine)
         if self.old:
-            replica.known = Versions(0, 0)
+            replica.supported_versions = Versions(0, 0)
         return replica
 
     def _observer(self, driver: Driver, storage: Storage) -> Observer:

@@ -220,7 +220,7 @@ async def test_the_membership_records_zone_version_and_storage(autojump_clock: t
             known = {node_id: dict(record.attributes) for node_id, record in membership_of(cluster).members.items()}
             version = known["a"]["version"]
             assert version
-            commands = str(peer_of(cluster).replica.known.commands)
+            commands = str(peer_of(cluster).replica.supported_versions.commands)
             alike = {"commands": commands, "storage": "memory", "version": version, **announced(Settings())}
             alike["origin"] = peers["a"].status().origin
             assert {

@@ -18,7 +18,7 @@ from replikv import (
     UnavailableError,
     UpgradeRequiredError,
 )
-from replikv.machine.cluster_settings import USUAL_VERSION
+from replikv.machine.cluster_settings import DEFAULT_VERSION
 from replikv.machine.envelope import CommandKind
 from replikv.peer.membership.admission import COMMANDS
 
@@ -315,7 +315,7 @@ async def test_commands_of_replikv_itself_wait_for_the_last_member(
         await peers.shutdown("c")
         await peers.restart("c")
         with trio.fail_after(HEALED_S):
-            while {USUAL_VERSION} != {cluster.status().commands_version for cluster in peers.all}:  # noqa: ASYNC110  # as above
+            while {DEFAULT_VERSION} != {cluster.status().commands_version for cluster in peers.all}:  # noqa: ASYNC110  # as above
                 await trio.sleep(0.05)
         await peers["a"].store.put("k0", 1)
         await peers.converge()

@@ -14,7 +14,7 @@ from support.tiers import examples
 
 from replikv.machine import commands
 from replikv.machine.cluster_settings import KNOWN_VERSION, Limits, Versions, encode_set_limits, encode_upgrade
-from replikv.machine.envelope import CommandKind, Envelope, Status
+from replikv.machine.envelope import CommandKind, Envelope, ResultStatus
 from replikv.machine.replica import Replica
 from replikv.machine.values import encode_value
 from replikv.peer.leases.server import LOOKED_AT_PER_TICK, QUESTIONS_MAX, REVOKES_PER_LEASE, LeaseServer
@@ -653,4 +653,4 @@ def test_server_and_machine_agree_on_a_missing_lease() -> None:
     leader = Leader()
     lease = leader.grant()
     leader.pass_time(TTL_S + 1.0)
-    assert Status.NO_LEASE == leader.run(commands.encode_put(b"key", VALUE, lease))[0]
+    assert ResultStatus.NO_LEASE == leader.run(commands.encode_put(b"key", VALUE, lease))[0]

@@ -13,11 +13,11 @@ from own_session import NEVER, PLENTY, Peer, forget_session, mark, not_applied
 from support.tiers import examples
 
 from replikv.errors import OutcomeUnknownError, UnavailableError
-from replikv.machine.envelope import CommandKind, Envelope, Status, pack_commands, unpack_commands
+from replikv.machine.envelope import CommandKind, Envelope, ResultStatus, pack_commands, unpack_commands
 from replikv.machine.sessions import WINDOW
 from replikv.peer.requests.outcomes import NONCE_BIT, SEALS_PER_BATCH, Outcome, outcome_of
 
-SEALED = bytes([Status.SEALED])
+SEALED = bytes([ResultStatus.SEALED])
 
 
 class Asker:
@@ -79,8 +79,10 @@ def test_a_recorded_answer_gives_the_outcome(answer: bytes, expected: Outcome) -
     assert expected.applied == bool(outcome_of((7, 3), answer))
 
 
-@pytest.mark.parametrize(("status", "words"), [(Status.UNKNOWN_SESSION, "evicted"), (Status.STALE, "has received")])
-def test_a_forgotten_outcome_raises_with_token_and_reason(status: Status, words: str) -> None:
+@pytest.mark.parametrize(
+    ("status", "words"), [(ResultStatus.UNKNOWN_SESSION, "evicted"), (ResultStatus.STALE, "has received")]
+)
+def test_a_forgotten_outcome_raises_with_token_and_reason(status: ResultStatus, words: str) -> None:
     """If the session was evicted or the command acknowledged, the error has the token and the reason."""
     with pytest.raises(OutcomeUnknownError, match=f"it is not known any more.*{words}") as caught:
         outcome_of((7, 3), bytes([status]))
@@ -90,7 +92,7 @@ def test_a_forgotten_outcome_raises_with_token_and_reason(status: Status, words:
 def test_a_sequence_far_ahead_cannot_be_settled_yet() -> None:
     """A sequence number far ahead of the acknowledged ones cannot be settled yet. The call may be repeated."""
     with pytest.raises(UnavailableError, match="cannot be settled yet"):
-        outcome_of((7, 9999), bytes([Status.BEYOND_WINDOW]))
+        outcome_of((7, 9999), bytes([ResultStatus.BEYOND_WINDOW]))
 
 
 # -- on their way ------------------------------------------------------------------------------------------------------
@@ -211,7 +213,7 @@ async def test_a_seal_needs_no_session_and_takes_no_sequence(nursery: trio.Nurse
     assert (CommandKind.SEAL, 77, 0, (5).to_bytes(8)) == (envelope.kind, *envelope[1:2], *envelope[3:])
     assert envelope.sequence >= NONCE_BIT
     peer.apply(pack_commands([command]))
-    assert {1: bytes([Status.UNKNOWN_SESSION])} == await asker.answered()
+    assert {1: bytes([ResultStatus.UNKNOWN_SESSION])} == await asker.answered()
 
 
 async def test_questions_end_at_their_deadline_or_at_shutdown(asker: Asker) -> None:

@@ -251,7 +251,7 @@ async def test_a_large_chunk_of_a_custom_machine_goes_through(nursery: trio.Nurs
     """Frames stay far below their limit, whatever the size of the machine's chunks."""
     blob = random.Random(1).randbytes(20 * 1024 * 1024)
     leader = Replica(Blob(blob))
-    leader.apply(Envelope(CommandKind.CLUSTER, 0, 0, 0, encode_upgrade(leader.known)).encode())
+    leader.apply(Envelope(CommandKind.CLUSTER, 0, 0, 0, encode_upgrade(leader.supported_versions)).encode())
     machine = Blob()
     follower = Follower(nursery, replica=Replica(machine))
     transport = OneWay(follower)

@@ -77,7 +77,7 @@ def vote_for_any_log(patch: Patch) -> None:
 
 
 @bug(SMALL, peers=5, clients=0, heartbeat_s=0.05, loss=0.1, duplication=0.8, late=0.5, transfers=8, seeds=60)
-@replaces(Raft, "_take_term")
+@replaces(Raft, "_handle_term")
 def count_a_stale_vote(right: Right, self: Raft, message: Message) -> bool:
     """A vote of an older term counts in the current one (little-raft#44)."""
     if isinstance(message, RequestVoteResponse) and 0 < message.term < self.term and not message.pre_vote:
@@ -109,7 +109,7 @@ def count_the_votes_of_learners(patch: Patch) -> None:
 
 
 @bug()
-@replaces(Raft, "_take_term")
+@replaces(Raft, "_handle_term")
 def let_the_term_go_back(right: Right, self: Raft, message: Message) -> bool:
     """A node follows a leader of an older term (nebula#2405)."""
     if isinstance(message, AppendEntries | Heartbeat) and message.term < self.term:
@@ -139,7 +139,7 @@ def lead_on_without_a_quorum(patch: Patch) -> None:
 
 
 @bug(SMALL, loss=0.5, transfers=10, chaos_s=6, heartbeat_s=0.05, election_heartbeats=10, clients=1, think_s=3, seeds=30)
-@replaces(Raft, "_take_term")
+@replaces(Raft, "_handle_term")
 def ignore_leaders_of_older_terms(right: Right, self: Raft, message: Message) -> bool:
     """A leader of an older term never learns the newer one: nodes in that term have no leader (canonical/raft#279)."""
-    return self._take_newer_term(message) if message.term > self.term else message.term == self.term
+    return self._handle_newer_term(message) if message.term > self.term else message.term == self.term

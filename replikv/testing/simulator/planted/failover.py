@@ -16,32 +16,32 @@ _FAST: Final = SMALL | {"delay_s": 0.001, "jitter_s": 0.001, "write_s": 0.001, "
 @bug()
 def wait_for_the_timeout_of_a_dead_leader(patch: Patch) -> None:
     """A refused connection starts no election."""
-    patch.set(failover, "report_gone", lambda raft, node_id: None)
+    patch.set(failover, "report_down", lambda raft, node_id: None)
 
 
 @bug()
 def depose_a_leader_for_one_connection(patch: Patch) -> None:
     """A follower that cannot connect to its leader raises the term without a pre-vote."""
-    patch.set(failover, "report_gone", lambda raft, node_id: elections.campaign(raft, transfer=True))
+    patch.set(failover, "report_down", lambda raft, node_id: elections.campaign(raft, transfer=True))
 
 
 @bug()
 def believe_a_candidate_that_the_leader_is_gone(patch: Patch) -> None:
     """A voter that hears its leader grants pre-votes (thesis 4.2.3)."""
-    patch.set(elections, "sticks_to_leader", elections.promised_not_to_vote)
+    patch.set(elections, "in_leader_lease", elections.promised_not_to_vote)
 
 
 @bug()
-@replaces(failover, "report_gone")
+@replaces(failover, "report_down")
 def end_a_read_lease_with_the_connection(right: Right, raft: Raft, node_id: str) -> None:
     """With lease reads, voters elect at once, while the leader that they cannot reach still serves reads."""
     if node_id == raft.leader:
-        raft.leader, raft.leader_silence = NO_NODE, raft.config.election_ticks
+        raft.leader, raft.leader_contact_elapsed = NO_NODE, raft.config.election_ticks
         elections.campaign(raft)
 
 
 @bug()
-@replaces(failover, "report_gone")
+@replaces(failover, "report_down")
 def forget_the_vote_with_the_leader(right: Right, raft: Raft, node_id: str) -> None:
     """A voter whose leader seems dead may vote again in the same term."""
     raft.vote = NO_NODE

@@ -8,9 +8,9 @@ from typing import Any
 import trio
 
 from replikv.machine import history, keyspace, keyvalue, txn
-from replikv.machine.envelope import Status
+from replikv.machine.envelope import ResultStatus
 from replikv.machine.keyspace import Changes, Keyspace, Pin
-from replikv.machine.keyvalue import KeyValue
+from replikv.machine.keyvalue import KeyValueMachine
 from replikv.machine.ranges import KeyRange
 from replikv.machine.record import Record, mod_revision_of
 from replikv.machine.replica import Replica, Restorer
@@ -43,7 +43,7 @@ def answer_by_what_is_pinned_here(right: Right, self: Replica, command: bytes) -
     """The result of a command depends on the old values that the process still holds."""
     pinned = self.keyspace.pinned_bytes > 0
     result: bytes = right(self, command)
-    return bytes([Status.FAILED]) if pinned and self.position % 10 == 0 else result
+    return bytes([ResultStatus.FAILED]) if pinned and self.position % 10 == 0 else result
 
 
 @bug()
@@ -86,7 +86,7 @@ def forget_the_position_in_a_snapshot(right: Right, self: Restorer) -> None:
 def forget_the_limits_in_a_snapshot(right: Right, self: Restorer) -> None:
     """A replica that is restored from a snapshot has the limits of a new cluster."""
     right(self)
-    self._replica.governance = self._replica.map.governance = type(self._governance)()
+    self._replica.cluster_settings = self._replica.map.cluster_settings = type(self._cluster_settings)()
 
 
 @bug()
@@ -98,12 +98,12 @@ def set_whatever_is_compared(patch: Patch) -> None:
 @bug()
 def let_any_comparison_hold(patch: Patch) -> None:
     """All comparisons of a transaction succeed."""
-    patch.set(txn, "_related", lambda left, relation, right: True)
+    patch.set(txn, "_compare", lambda left, relation, right: True)
 
 
 @bug()
-@replaces(KeyValue, "_increment")
-def increment_what_was_there(right: Right, self: KeyValue, data: bytes, offset: int) -> bytes:
+@replaces(KeyValueMachine, "_increment")
+def increment_what_was_there(right: Right, self: KeyValueMachine, data: bytes, offset: int) -> bytes:
     """An increment adds to an older value of the key."""
     with Patch() as inner:
         inner.set(Keyspace, "get", lambda self, key: self.version_at(key, max(self.floor, self.revision - 3)))
@@ -116,7 +116,7 @@ def lose_a_live_key_to_compaction(right: Right, self: Keyspace, revision: int) -
     """Compaction also removes the newest record of a key, if it is old enough."""
     floor: int = right(self, revision)
     for key in self.first_keys(KeyRange(), 1):
-        records = self._records[hash(key) >> keyspace._SHARD]
+        records = self._records[hash(key) >> keyspace._SHARD_SHIFT]
         if mod_revision_of(records[key]) <= floor:
             del records[key]
             self._live.remove(key)

@@ -71,13 +71,13 @@ def change_several_voters_at_once(
     """A change of several voters uses no joint configuration (thesis 4.3)."""
     if membership.joint or not change.changes or change.only_updates:
         return right(membership, change, index)
-    after = changer._Sets(membership)
-    after.take(change.changes)
+    after = changer._MutableMembership(membership)
+    after.apply(change.changes)
     return after.membership(membership, change.changes, index)
 
 
 @bug()
-@replaces(reconfiguration, "leave_if_due")
+@replaces(reconfiguration, "maybe_leave_joint")
 def leave_a_joint_configuration_at_once_or_never(right: Right, raft: Raft) -> None:
     """Only the leader at its begin leaves a joint configuration, and only without a transfer (etcd#12136)."""
     if raft.membership_index == raft.log.applied:
@@ -95,5 +95,5 @@ def keep_counting_who_was_removed(right: Right, self: Tracker, membership: Membe
 @bug()
 def lead_on_after_removal(patch: Patch) -> None:
     """A removed leader neither transfers leadership nor steps down (thesis 4.2.2)."""
-    patch.set(reconfiguration, "_step_aside", lambda raft: None)
+    patch.set(reconfiguration, "_begin_step_down", lambda raft: None)
     patch.set(leader, "_still_leading", lambda raft: True)

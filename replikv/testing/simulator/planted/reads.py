@@ -22,7 +22,9 @@ def answer_reads_before_the_first_commit(patch: Patch) -> None:
 @bug()
 def answer_reads_without_asking(patch: Patch) -> None:
     """A leader answers reads without a round of heartbeats, so also after it was deposed (thesis 6.4)."""
-    patch.set(reads, "add_read", lambda raft, asker, context: reads._answer(raft, asker, context, raft.log.committed))
+    patch.set(
+        reads, "add_read", lambda raft, requester, context: reads._answer(raft, requester, context, raft.log.committed)
+    )
 
 
 @bug()

@@ -71,12 +71,12 @@ def append_after_step_down(patch: Patch) -> None:
         waiting.setdefault(raft, []).append((data, kind))
         return raft.log.last_index() + 1
 
-    def tick(self: RawNode, *, quiet: bool = False) -> None:
+    def tick(self: RawNode, *, idle: bool = False) -> None:
         for data, kind in waiting.pop(self.raft, ()):
             replication.append(self.raft, data, kind)
         if self.raft.role is Role.LEADER:
             replication.broadcast_append(self.raft)
-        tock(self, quiet=quiet)
+        tock(self, idle=idle)
 
     right = patch.set(leader, "propose", wrong)
     tock = patch.set(RawNode, "tick", tick)

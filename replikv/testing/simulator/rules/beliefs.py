@@ -83,7 +83,7 @@ class BeliefChecks(Checks):
     def _ticked(self, process: Process, runtime: Runtime, **_: object) -> None:
         node = node_of(runtime.driver)
         bound = node.raft.role is not Role.LEADER and process.oracle.read_leases.binds(node.node_id)
-        if bound and not elections.sticks_to_leader(node.raft):
+        if bound and not elections.in_leader_lease(node.raft):
             broken("promises are kept", f"{node.node_id} would vote, just after it has answered a leader")
         if runtime.driver.ticks % runtime.settings.election_ticks == 0 and not runtime.driver.outdated:
             self._check_dialing(runtime)
@@ -92,7 +92,7 @@ class BeliefChecks(Checks):
     def _check_dialing(self, runtime: Runtime) -> None:
         """A voter dials all members, a learner the voters and its leader; all of them when it has had none for long."""
         membership, own, raft = runtime.admission.membership, runtime.identity.node_id, runtime.driver.node.raft
-        lost = raft.role is not Role.LEADER and raft.leader_silence > 6 * runtime.settings.election_ticks
+        lost = raft.role is not Role.LEADER and raft.leader_contact_elapsed > 6 * runtime.settings.election_ticks
         needed = membership.ids if membership.is_voter(own) or lost else membership.voters | membership.outgoing
         if missing := needed - runtime.address_book.dialed - {own}:
             broken("members find each other", f"{own} does not dial {sorted(missing)} of {describe(membership)}")

@@ -45,7 +45,7 @@ class LeaderChecks(Checks):
         self._before(LeaseServer, "_propose", self._revokes)
 
     def _stepped(self, _: Process, driver: Driver, message: Message, **__: object) -> None:
-        if isinstance(message, AppendEntries | Heartbeat) and not driver.node.raft.leader_silence:
+        if isinstance(message, AppendEntries | Heartbeat) and not driver.node.raft.leader_contact_elapsed:
             self._heard_at[driver] = self._world.now
 
     def _received_snapshot(self, _: Process, snapshots: SnapshotCoordinator, **__: object) -> None:
@@ -59,9 +59,9 @@ class LeaderChecks(Checks):
         if process.stalled_until or driver not in self._heard_at:
             return
         silent_s, tick_s = self._world.now - self._heard_at[driver], driver.settings.heartbeat_interval_s
-        counted_s = node.raft.leader_silence * tick_s
-        slack_s = 2 * tick_s + 4 * options.turn_s * node.raft.leader_silence
-        if node.raft.leader_silence > 1 and abs(counted_s - silent_s) > slack_s:
+        counted_s = node.raft.leader_contact_elapsed * tick_s
+        slack_s = 2 * tick_s + 4 * options.turn_s * node.raft.leader_contact_elapsed
+        if node.raft.leader_contact_elapsed > 1 and abs(counted_s - silent_s) > slack_s:
             broken("failures are noticed", f"{node.node_id} takes a silence of {silent_s:.2f} s for {counted_s:.2f} s")
 
     def _changed(self, _: Process, driver: Driver, *__: object, **___: object) -> None:

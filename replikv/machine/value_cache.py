@@ -1,8 +1,8 @@
 """Values that were read lately are kept decoded, so that the next read of their key is one look-up.
 
-``Keyspace.recent`` has a *cell* for each such key. It is empty after the first read, so a value that is read once costs
-little. The second read fills it with ``(value, copy)``: readers get the value itself if it is immutable, and otherwise
-``copy(value)``, which is theirs to change.
+``Keyspace.value_cache`` has a *cell* for each such key. It is empty after the first read, so a value that is read once
+costs little. The second read fills it with ``(value, copy)``: readers get the value itself if it is immutable, and
+otherwise ``copy(value)``, which is theirs to change.
 
 Any thread reads while the thread of the event loop changes the map, and there is no lock. These rules prevent that a
 reader gets an old value:
@@ -11,7 +11,7 @@ reader gets an old value:
    was under way in between: that change may have removed its cells already.
 2. A change removes the cell of a key after it has replaced the record. A reader that still has the old record then
    fills a cell that nobody finds.
-3. A reader uses no record of a change that is not complete (``Keyspace.turn``). So nobody sees the new value of one
+3. A reader uses no record of a change that is not complete (``Keyspace.sequence``). So nobody sees the new value of one
    key, and then the old value of another key, in the cell that the same change is about to remove.
 4. A cluster that closes is marked as closed, then removes all cells. A reader looks for that mark after it has taken
    the cell. So cells need no look at the mark.
@@ -24,7 +24,7 @@ from typing import Any, Final, TypeAlias
 
 from replikv.machine.values import decode_value
 
-__all__ = ["Cell", "fill_cell", "keep_cell", "renew_cells"]
+__all__ = ["Cell", "clear_if_full", "fill_cell", "reserve_cell"]
 
 Cell: TypeAlias = list[Any]
 """Empty, or a value and the function that copies it, None for an immutable value."""
@@ -42,47 +42,47 @@ VALUE_BYTES_MAX: Final = 512
 _MUTABLE: Final = frozenset({dict, list, set})
 """The mutable types that a value can consist of."""
 
-_Parts: TypeAlias = tuple[Any, tuple[tuple[Any, Any], ...]]
+_CopyPlan: TypeAlias = tuple[Any, tuple[tuple[Any, Any], ...]]
 """A container, and for each mutable element its key or index and its own parts. So a copy looks at no other element."""
 
 
-def keep_cell(recent: dict[str, Cell], key: str, data: bytes) -> None:
-    """Add an empty cell after the first read of a value, if there is room. :func:`renew_cells` makes room."""
-    if len(recent) < KEYS_MAX and len(data) <= VALUE_BYTES_MAX:
-        recent[key] = []
+def reserve_cell(value_cache: dict[str, Cell], key: str, data: bytes) -> None:
+    """Add an empty cell after the first read of a value, if there is room. :func:`clear_if_full` makes room."""
+    if len(value_cache) < KEYS_MAX and len(data) <= VALUE_BYTES_MAX:
+        value_cache[key] = []
 
 
-def renew_cells(recent: dict[str, Cell]) -> None:
+def clear_if_full(value_cache: dict[str, Cell]) -> None:
     """Remove all cells if there is no room. Call this every few seconds, so that keys that are read now get cells.
 
     It must not be part of a read: with more keys than cells, each read would add a cell that no later read finds.
     """
-    if len(recent) >= KEYS_MAX:
-        recent.clear()
+    if len(value_cache) >= KEYS_MAX:
+        value_cache.clear()
 
 
-def fill_cell(recent: dict[str, Cell], cell: Cell, data: bytes) -> None:
+def fill_cell(value_cache: dict[str, Cell], cell: Cell, data: bytes) -> None:
     """Fill a cell at the second read. It stays empty if there are too many for a nested value."""
     value = decode_value(data)
     filled: tuple[Any, Callable[[Any], Any] | None] = value, None
     if type(value) in _MUTABLE:
-        parts = _parts(value)
-        if not parts[1]:
+        plan = _copy_plan(value)
+        if not plan[1]:
             filled = value, type(value).copy
-        elif len(recent) <= NESTED_KEYS_MAX:
-            filled = parts, _copy
+        elif len(value_cache) <= NESTED_KEYS_MAX:
+            filled = plan, _copy
         else:
             return
     cell[:] = filled  # in one step, for the readers in other threads
 
 
-def _parts(value: Any) -> _Parts:
+def _copy_plan(value: Any) -> _CopyPlan:
     items = value.items() if type(value) is dict else enumerate(value) if type(value) is list else ()
-    return value, tuple((key, _parts(inner)) for key, inner in items if type(inner) in _MUTABLE)
+    return value, tuple((key, _copy_plan(inner)) for key, inner in items if type(inner) in _MUTABLE)
 
 
-def _copy(parts: _Parts) -> Any:
-    value, mutable = parts
+def _copy(plan: _CopyPlan) -> Any:
+    value, mutable = plan
     copied = value.copy()
     for key, inner in mutable:
         copied[key] = _copy(inner)
