@@ -258,7 +258,7 @@ class Settings:
         return round(self.election_timeout_s / self.heartbeat_interval_s)
 
     @property
-    def patience_s(self) -> float:
+    def request_budget_s(self) -> float:
         """The time from a call to its deadline.
 
         Deadlines are checked at ticks, so this is one tick less than ``request_timeout_s``: the caller has its error

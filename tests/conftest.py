@@ -101,4 +101,6 @@ def _no_threads(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch)
     if "autojump_clock" in request.fixturenames:
         wait = trio.lowlevel.RunVar("instead of threads", default=trio.lowlevel.checkpoint)
         monkeypatch.setattr(threads, "SIMULATED_WAIT", wait)
-        monkeypatch.setattr(threads, "_pausing", lambda _: pytest.fail("autojump_clock does not wait for this thread"))
+        monkeypatch.setattr(
+            threads, "_yielding_gil", lambda _: pytest.fail("autojump_clock does not wait for this thread")
+        )

@@ -351,7 +351,8 @@ class Writer:
         """The first lines of the two calls whose speed matters most."""
         if member == "__getitem__":
             return (
-                f"    if {self.use('time', 'monotonic')}() < self._caller.pulse.due:\n        return self._own[key]\n"
+                f"    if {self.use('time', 'monotonic')}() < self._caller.stall_detector.due:\n"
+                "        return self._own[key]\n"
             )
         if (name, member) != ("Store", "put"):
             return ""

@@ -165,7 +165,7 @@ class Caller(BaseCaller):
             mailboxes = {loop: mailbox for loop, mailbox in self._mailboxes.items() if mailbox.users}
             mailbox = mailboxes.setdefault(loop, Mailbox(loop, self.peers))
             mailbox.users += 1
-            self._mailboxes, self.has_opened, self.pulse = mailboxes, True, self.peers.pulse
+            self._mailboxes, self.has_opened, self.stall_detector = mailboxes, True, self.peers.stall_detector
         return mailbox
 
     def close(self, mailbox: Mailbox) -> None:

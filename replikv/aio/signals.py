@@ -7,7 +7,7 @@ import contextlib
 from collections.abc import Iterator
 
 from replikv.aio.calls import Cancellation
-from replikv.process.signals import Handlers
+from replikv.process.signals import SignalHandlers
 
 __all__ = ["stop_on_signal"]
 
@@ -41,5 +41,5 @@ def stop_on_signal(*signals: int) -> Iterator[Cancellation]:
     """
     cancellation = Cancellation()
     loop = asyncio.get_running_loop()
-    with Handlers(signals, lambda: loop.call_soon_threadsafe(cancellation.cancel)), cancellation:
+    with SignalHandlers(signals, lambda: loop.call_soon_threadsafe(cancellation.cancel)), cancellation:
         yield cancellation

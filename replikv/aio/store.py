@@ -47,7 +47,7 @@ class Store(Face[replikv.Store], Hints):
 
     def __getitem__(self, key: str) -> Any:
         """The value under a key, the caller's own copy. O(1). Raises KeyError."""
-        if monotonic() < self._caller.pulse.due:
+        if monotonic() < self._caller.stall_detector.due:
             return self._own[key]
         return self._fresh()[key]
 
@@ -338,7 +338,7 @@ class TypedStore(Face[replikv.TypedStore[T]], Hints, Generic[T]):
 
     def __getitem__(self, key: str) -> T:
         """The value under a key, the caller's own copy. Raises KeyError, SchemaError."""
-        if monotonic() < self._caller.pulse.due:
+        if monotonic() < self._caller.stall_detector.due:
             return self._own[key]
         return self._fresh()[key]
 

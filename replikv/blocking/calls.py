@@ -69,7 +69,7 @@ class Caller(BaseCaller):
             raise forked_error()
         self.check_thread()
         self.peers = PeerLoop.acquire((self, user))
-        self.has_opened, self.pulse = True, self.peers.pulse
+        self.has_opened, self.stall_detector = True, self.peers.stall_detector
         self._users.add(user)
 
     def close(self, user: object = None) -> None:
@@ -147,7 +147,7 @@ class Caller(BaseCaller):
         if stalled is not None:
             raise stalled
         if call.error is None or isinstance(call.error, CallCancelledError):
-            stall = peers.pulse.stall(timeout_s or 0.0)
+            stall = peers.stall_detector.stall(timeout_s or 0.0)
             cause = f": {stall}" if stall else ""
             raise TimeoutError(f"no answer within {timeout_s:g} s{cause}; the operation may take effect all the same")
         raise call.error

@@ -6,7 +6,7 @@ import contextlib
 import weakref
 from collections.abc import Callable, Iterator
 
-from replikv.process.signals import Handlers
+from replikv.process.signals import SignalHandlers
 
 __all__ = ["stop_on_signal"]
 
@@ -50,5 +50,5 @@ def stop_on_signal(*signals: int) -> Iterator[None]:
         finally:
             del stopped  # else its traceback would keep it
 
-    with contextlib.suppress(_Stopped), Handlers(signals, stop):
+    with contextlib.suppress(_Stopped), SignalHandlers(signals, stop):
         yield

@@ -48,7 +48,7 @@ class Store(Map[replikv.Store, Any]):
 
     def __getitem__(self, key: str) -> Any:
         """The value under a key, the caller's own copy. O(1). Raises KeyError."""
-        if monotonic() < self._caller.pulse.due:
+        if monotonic() < self._caller.stall_detector.due:
             return self._own[key]
         return self._fresh()[key]
 
@@ -371,7 +371,7 @@ class TypedStore(Map[replikv.TypedStore[T], T]):
 
     def __getitem__(self, key: str) -> T:
         """The value under a key, the caller's own copy. Raises KeyError, SchemaError."""
-        if monotonic() < self._caller.pulse.due:
+        if monotonic() < self._caller.stall_detector.due:
             return self._own[key]
         return self._fresh()[key]
 

@@ -154,7 +154,7 @@ class Block:
             if exc is self._error or (patient and not isinstance(exc, UnavailableError)):
                 raise
             if patient:  # only the wait was not begun
-                stall = self.peers.pulse.stall(math.inf)
+                stall = self.peers.stall_detector.stall(math.inf)
                 raise OutcomeUnknownError(f"the block was left, and has not ended yet: {stall}", (0, 0)) from None
             if expiry is not None:
                 raise expiry from None

@@ -33,7 +33,7 @@ from replikv.peer.snapshots.continuous import ContinuousBackup
 from replikv.process.forked import forked_error
 from replikv.process.forks import register_at_fork
 from replikv.process.results import Result, Returned, capture, resume
-from replikv.process.stalls import STALL_S, Pulse, current_pulse
+from replikv.process.stalls import STALL_S, StallDetector, current_stall_detector
 from replikv.store.store import Store
 
 __all__ = ["LOOK_S", "NO_ARGUMENTS", "Call", "CallCancelledError", "PeerLoop"]
@@ -139,7 +139,7 @@ class PeerLoop:
         self._token: trio.lowlevel.TrioToken
         self.nursery: trio.Nursery
         """For tasks that last longer than one call."""
-        self.pulse: Pulse
+        self.stall_detector: StallDetector
         self.switching: Switching
         self._next_turn = 0.0
         _check_select()
@@ -244,12 +244,12 @@ class PeerLoop:
 
         It takes two looks in a row: after the whole process was stopped, the loop gives a more exact answer itself.
         """
-        stalled = time.monotonic() >= call.deadline and self.pulse.late_s > STALL_S
+        stalled = time.monotonic() >= call.deadline and self.stall_detector.late_s > STALL_S
         call._stalls = call._stalls + 1 if stalled else 0
         if call._stalls < 2:
             return None
         call.abandoned = True  # before the look at ``taken``, which the loop sets before it looks at this
-        taken, stall = call.taken, self.pulse.stall(math.inf)
+        taken, stall = call.taken, self.stall_detector.stall(math.inf)
         self.cancel(call)
         if taken:
             return OutcomeUnknownError(f"no answer, and a change may take effect all the same: {stall}", (0, 0))
@@ -258,7 +258,11 @@ class PeerLoop:
     def give_turn(self) -> None:
         """Pause for a moment if the loop is late: it may be waiting for the interpreter lock (``switching.py``)."""
         now = time.monotonic()
-        if now > self.pulse.due + LATE_S and now > self._next_turn and threading.get_ident() != self._thread.ident:
+        if (
+            now > self.stall_detector.due + LATE_S
+            and now > self._next_turn
+            and threading.get_ident() != self._thread.ident
+        ):
             self._next_turn = now + LATE_S
             time.sleep(TURN_S)
 
@@ -267,7 +271,7 @@ class PeerLoop:
         if self._ended:  # in a forked child, trio's lock may be held by a thread of the parent
             return
         # A loop that may sleep for long is due now, since this wakes it.
-        self.pulse.due = min(self.pulse.due, time.monotonic())
+        self.stall_detector.due = min(self.stall_detector.due, time.monotonic())
         with contextlib.suppress(trio.RunFinishedError):
             self._token.run_sync_soon(function)
 
@@ -327,10 +331,10 @@ class PeerLoop:
 
     async def _main(self) -> None:
         self._token = trio.lowlevel.current_trio_token()
-        self.pulse, self.switching = current_pulse(), Switching()
+        self.stall_detector, self.switching = current_stall_detector(), Switching()
         trio.lowlevel.add_instrument(self.switching)
         try:
-            with self.pulse.watched():
+            with self.stall_detector.watched():
                 async with trio.open_nursery() as self.nursery:
                     self._begun.set()
                     while True:

@@ -9,7 +9,7 @@ from typing import Generic, ParamSpec, TypeVar
 from replikv.bridge.loop import PeerLoop
 from replikv.bridge.switching import LATE_S
 from replikv.process.forks import ProcessLocal
-from replikv.process.stalls import Pulse
+from replikv.process.stalls import StallDetector
 from replikv.settings import Settings
 
 __all__ = ["BaseCaller", "BaseFace"]
@@ -26,7 +26,7 @@ class BaseCaller:
     def __init__(self, settings: Settings | None = None) -> None:
         self.settings = settings or Settings()
         self.peers: PeerLoop
-        self.pulse = Pulse()
+        self.stall_detector = StallDetector()
         """That of ``peers``; before that, one that is never late."""
         self.has_opened = False
         """Whether ``peers`` is set."""
@@ -53,7 +53,7 @@ class BaseFace(ProcessLocal, Generic[C, Own]):
 
     def _fresh(self) -> Own:
         """The object of trio, for a plain read. If the peers' thread waits for a turn, it gets one first."""
-        if monotonic() > self._caller.pulse.due + LATE_S:
+        if monotonic() > self._caller.stall_detector.due + LATE_S:
             self._caller.peers.give_turn()
         return self._own
 

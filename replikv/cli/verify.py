@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from replikv.cli.recover import listed
 from replikv.errors import CorruptionError, ReplikvError
-from replikv.storage.verification import SegmentFound, SnapshotFound, Verification, verify
+from replikv.storage.verification import SegmentReport, SnapshotReport, Verification, verify
 
 if TYPE_CHECKING:
     from replikv.cli.recover import Commands
@@ -92,14 +92,14 @@ def _told(found: Verification) -> str:
         parts.append("TORN\n" + listed([where, TORN]))
     if found.damage:
         parts.append("DAMAGED\n" + listed(map(_place, found.damage)))
-        parts.append("WHAT IT MEANS\n" + listed([SPARE] if found.starts else DAMAGED))
-        parts.append("WHAT TO DO\n" + listed(ADVICE[:1] if found.starts else ADVICE))
+        parts.append("WHAT IT MEANS\n" + listed([SPARE] if found.can_start else DAMAGED))
+        parts.append("WHAT TO DO\n" + listed(ADVICE[:1] if found.can_start else ADVICE))
     parts.append(_verdict(found))
     return "\n\n".join(parts)
 
 
 def _summary(found: Verification) -> str:
-    identity, assembly = found.identity, found.assembly
+    identity, recovered = found.identity, found.recovered
     if identity is None:
         known = f" A peer that has begun to join drew the incarnation {found.incarnation}." if found.incarnation else ""
         what = "has no readable meta" if found.damage else "has not been given to a peer yet"
@@ -111,9 +111,9 @@ def _summary(found: Verification) -> str:
         f"    incarnation {identity.incarnation}",
         f"    address     {identity.address or 'none'}, listening at {identity.listen or 'none'}",
     ]
-    if assembly is not None:
-        term, vote, commit = assembly.hard_state
-        snapshot, following = assembly.snapshot, assembly.following
+    if recovered is not None:
+        term, vote, commit = recovered.hard_state
+        snapshot, following = recovered.snapshot, recovered.following
         log = f"entries {following[0].index} to {following[-1].index}" if following else "no entries"
         lines += [
             f"    term        {term}, {f'voted for {vote!r}' if vote else 'no vote'}",
@@ -124,7 +124,7 @@ def _summary(found: Verification) -> str:
     return "\n".join(lines)
 
 
-def _segment(found: SegmentFound) -> str:
+def _segment(found: SegmentReport) -> str:
     if not found.used_bytes:
         return f"    {found.path.name}  {found.bytes} bytes, unreadable"
     last = f" up to index {found.last_index}" if found.entries else ""
@@ -132,7 +132,7 @@ def _segment(found: SegmentFound) -> str:
     return f"    {found.path.name}  {frames}, {entries}{last}, {found.used_bytes} of {found.bytes} bytes"
 
 
-def _snapshot(found: SnapshotFound) -> str:
+def _snapshot(found: SnapshotReport) -> str:
     if found.metadata is None:
         return f"    {found.path.name}  unreadable"
     index, term, membership = found.metadata
@@ -147,7 +147,7 @@ def _place(error: CorruptionError) -> str:
 
 def _verdict(found: Verification) -> str:
     if found.damage:
-        return "Damaged, but the peer can start." if found.starts else "Damaged."
+        return "Damaged, but the peer can start." if found.can_start else "Damaged."
     return "Sound, except for an interrupted write." if found.torn else "Sound."
 
 

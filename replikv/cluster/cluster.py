@@ -293,7 +293,7 @@ class Cluster(Runner):
             raise forked_error()
         if self._thread is None:
             return not self._scope.cancel_called
-        return self._running and self._thread.answers(self._settings.request_timeout_s)
+        return self._running and self._thread.is_responsive(self._settings.request_timeout_s)
 
     def ready(self) -> bool:
         """Whether this peer has caught up and can write now. For startup probes.
@@ -311,7 +311,7 @@ class Cluster(Runner):
             raise forked_error()
         if self._peer is None or self._thread is None:
             return False
-        return self._thread.answers(self._settings.election_timeout_s) and self._peer.monitor.ready
+        return self._thread.is_responsive(self._settings.election_timeout_s) and self._peer.monitor.ready
 
     def metrics(self) -> Metrics:
         """What this peer has counted and measured, for a monitoring system. Raises as :meth:`status`.

@@ -35,11 +35,11 @@ from replikv.errors import (
 )
 from replikv.peer.peer import Peer
 from replikv.process.exception_groups import is_cancellation, sole_error
-from replikv.process.forked import forked_error, leave, unstarted_error
+from replikv.process.forked import exit_child, forked_error, unstarted_error
 from replikv.process.forks import ProcessLocal
 from replikv.process.logs import get_logger
 from replikv.process.loop_thread import LoopThread, check_trio
-from replikv.process.stalls import current_pulse
+from replikv.process.stalls import current_stall_detector
 from replikv.process.threads import run_in_thread
 from replikv.store.bound.bindings import Bindings
 from replikv.store.orphaned_leases import revoke_former_leases
@@ -115,7 +115,7 @@ class Runner(ProcessLocal):
         """Implement :attr:`Cluster.is_leader`."""
         if self._forked:
             raise forked_error()
-        if self._thread is None or not self._thread.answers(self._settings.election_timeout_s):
+        if self._thread is None or not self._thread.is_responsive(self._settings.election_timeout_s):
             return False  # the other peers have elected a new leader by now
         if self._machine_peer is not None and self._machine_peer._leads():
             return True
@@ -155,7 +155,7 @@ class Runner(ProcessLocal):
 
     async def _run(self, task_status: trio.TaskStatus[None]) -> None:
         try:
-            with self._scope, current_pulse().watched():
+            with self._scope, current_stall_detector().watched():
                 if self._config.workers or self._is_local:
                     await self._run_worker(task_status)
                 else:
@@ -213,7 +213,7 @@ class Runner(ProcessLocal):
             raise
         self._begun, peer.needs_check = peer, self._bindings.may_concern
         try:
-            with current_pulse().watched(peer.node_id):
+            with current_stall_detector().watched(peer.node_id):
                 await self._run_peer(peer, task_status)
         finally:
             self._begun = None
@@ -300,7 +300,7 @@ class Runner(ProcessLocal):
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool:
         if self._forked:
-            leave(error)
+            exit_child(error)
         task = trio.lowlevel.current_task()
         if task not in self._blocks:
             raise RuntimeError("this task has not entered the cluster: on trio, a block ends in the task that began it")

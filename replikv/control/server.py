@@ -24,7 +24,7 @@ from replikv.process.logs import get_logger
 from replikv.process.threads import run_in_thread
 from replikv.storage.filesystem import TEMPORARY_SUFFIX
 from replikv.transport.connection import close_inherited
-from replikv.transport.sending import QuietStream
+from replikv.transport.sending import NoSigpipeStream
 
 __all__ = ["serve_control"]
 
@@ -155,7 +155,7 @@ class Client:
 
     def __init__(self, cluster: ServedCluster, stream: trio.SocketStream) -> None:
         self._cluster = cluster
-        self._stream = QuietStream(stream)
+        self._stream = NoSigpipeStream(stream)
         self._requests = _Lines(stream)
         self._sending = trio.Lock()
         self._free = trio.Semaphore(CALLS_MAX)

@@ -21,7 +21,7 @@ import trio
 from replikv.etcd.http1 import Exchange, serve_http1
 from replikv.etcd.time_slices import Turn
 from replikv.process.logs import get_logger
-from replikv.transport.sending import QuietStream
+from replikv.transport.sending import NoSigpipeStream
 
 try:
     import h2.config
@@ -145,7 +145,7 @@ class Http2Server:
         self._connections += 1
         peer = _address(stream)
         if isinstance(stream, trio.SocketStream):
-            stream = QuietStream(stream)
+            stream = NoSigpipeStream(stream)
         try:
             if self._tls is not None:
                 stream = await _encrypt(stream, self._tls)

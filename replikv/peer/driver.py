@@ -302,7 +302,7 @@ class Driver:
 
     def deadline(self) -> float:
         """The deadline of an operation that begins now."""
-        return trio.current_time() + self.settings.patience_s
+        return trio.current_time() + self.settings.request_budget_s
 
     def expect(self) -> float:
         """Request a turn for an operation that begins now. Returns its deadline.

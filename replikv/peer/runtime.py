@@ -30,7 +30,7 @@ from replikv.peer.network.sizes import entry_bytes_max
 from replikv.peer.requests.pending import Callers
 from replikv.peer.snapshots.receiving import SnapshotReceiver
 from replikv.peer.snapshots.sending import SnapshotSender
-from replikv.peer.snapshots.taking import blocking
+from replikv.peer.snapshots.taking import call_storage
 from replikv.peer.system import System
 from replikv.process.logs import get_logger
 from replikv.raft.core import Config
@@ -304,7 +304,7 @@ class Runtime:
             self._log.error("disk hangs", seconds=self.settings.shutdown_timeout_s)
             return
         with trio.CancelScope(shield=True):
-            await blocking(self.storage, self.storage.close)
+            await call_storage(self.storage, self.storage.close)
 
     @trio.lowlevel.enable_ki_protection
     async def _tick(self) -> None:

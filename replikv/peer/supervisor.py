@@ -59,7 +59,7 @@ from replikv.peer.requests.pending import Callers
 from replikv.peer.runtime import Runtime
 from replikv.peer.shutdown import Departure, LeavingTime
 from replikv.peer.snapshots.continuous import ContinuousBackup
-from replikv.peer.snapshots.taking import blocking
+from replikv.peer.snapshots.taking import call_storage
 from replikv.peer.system import SYSTEM, System
 from replikv.process.exception_groups import is_cancellation, sole_error
 from replikv.process.forks import register_at_fork
@@ -243,7 +243,7 @@ class Supervisor:
     async def _abandon_storage(self) -> None:
         """Note on disk that this peer was removed: if it is started again with addresses of members, it rejoins."""
         with trio.CancelScope(shield=True), contextlib.suppress(StorageError):
-            await blocking(self.storage, self.storage.draw_incarnation)
+            await call_storage(self.storage, self.storage.draw_incarnation)
 
     def _check_addresses(self) -> None:
         """Raise ConfigurationError for an address that the transport cannot dial."""
@@ -259,7 +259,7 @@ class Supervisor:
             await self.current.close_storage()
             return
         with trio.CancelScope(shield=True):
-            await blocking(self.storage, self.storage.close)
+            await call_storage(self.storage, self.storage.close)
 
     async def _run_open(self, task_status: trio.TaskStatus[None]) -> None:
         """Run until cancelled. Then leave while all parts still run, and end them after that."""
@@ -414,7 +414,7 @@ class Supervisor:
             finally:
                 if runtime.driver.outdated and not runtime.driver.persister.abandoned:
                     with trio.CancelScope(shield=True):
-                        await blocking(self.storage, self.storage.mark_outdated)
+                        await call_storage(self.storage, self.storage.mark_outdated)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._expire_waiting)
                 await self._rejoin(rejoin)

@@ -16,7 +16,7 @@ import trio
 
 from replikv.errors import ClusterClosedError
 
-__all__ = ["forbid_loop", "forked_error", "leave", "unstarted_error"]
+__all__ = ["exit_after_current_step", "exit_child", "forked_error", "unstarted_error"]
 
 
 def forked_error() -> ClusterClosedError:
@@ -37,13 +37,13 @@ def unstarted_error() -> ClusterClosedError:
     )
 
 
-def forbid_loop() -> None:
+def exit_after_current_step() -> None:
     """End this child after its current step in the parent's event loop. Does nothing if no loop runs in this thread."""
     with contextlib.suppress(RuntimeError):  # forked in another thread
-        trio.lowlevel.add_instrument(_End())
+        trio.lowlevel.add_instrument(_ExitAfterStep())
 
 
-def leave(error: BaseException | None) -> NoReturn:
+def exit_child(error: BaseException | None) -> NoReturn:
     """End this process with the exit code and the output that this exception causes, without the event loop."""
     code: object = 0
     if isinstance(error, SystemExit):
@@ -60,9 +60,9 @@ def leave(error: BaseException | None) -> NoReturn:
     os._exit(code & 0xFF)
 
 
-class _End(trio.abc.Instrument):
+class _ExitAfterStep(trio.abc.Instrument):
     def after_task_step(self, task: trio.lowlevel.Task) -> None:
-        leave(
+        exit_child(
             SystemExit(
                 f"the task {task.name!r} has forked, and the child process returned to the event loop of its parent:"
                 " end the child with os._exit(), or start it with multiprocessing or subprocess"

@@ -18,10 +18,10 @@ import threading
 import weakref
 from typing import NoReturn, Protocol, Self
 
-__all__ = ["Inherited", "ProcessLocal", "register_at_fork"]
+__all__ = ["ForkAware", "ProcessLocal", "register_at_fork"]
 
 
-class Inherited(Protocol):
+class ForkAware(Protocol):
     """An object that must not be used in a forked child."""
 
     def after_fork_in_child(self) -> None:
@@ -44,12 +44,12 @@ class ProcessLocal:
         )
 
 
-_registered: weakref.WeakSet[Inherited] = weakref.WeakSet()
+_registered: weakref.WeakSet[ForkAware] = weakref.WeakSet()
 _thread = threading.local()
 """``mask``: the signal mask of this thread before it began to fork."""
 
 
-def register_at_fork(thing: Inherited) -> None:
+def register_at_fork(thing: ForkAware) -> None:
     """Call ``thing.after_fork_in_child()`` in each child forked while ``thing`` exists. Keeps a weak reference."""
     _registered.add(thing)
 

@@ -38,7 +38,7 @@ FORK_WAIT_S: Final = 1.0
 _LEVELS: Final = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
 
 
-class _Lines:
+class _ForkGuard:
     """A fork waits until no other thread writes a line.
 
     The application's logging may have locks, such as that of structlog for a file. If another thread held one during a
@@ -63,13 +63,13 @@ class _Lines:
         self.writing = threading.RLock()
 
 
-_lines: Final = _Lines()
+_fork_guard: Final = _ForkGuard()
 
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(
-        before=_lines.before_fork,
-        after_in_parent=_lines.after_fork_in_parent,
-        after_in_child=_lines.after_fork_in_child,
+        before=_fork_guard.before_fork,
+        after_in_parent=_fork_guard.after_fork_in_parent,
+        after_in_child=_fork_guard.after_fork_in_child,
     )
 
 
@@ -80,16 +80,16 @@ class Logger:
     So bind values that change each time, such as an index. Debug lines are always written.
     """
 
-    __slots__ = ("_bound", "_component", "_repeats")
+    __slots__ = ("_bound", "_component", "_deduplicator")
 
-    def __init__(self, component: str, bound: Mapping[str, object], repeats: Repeats) -> None:
+    def __init__(self, component: str, bound: Mapping[str, object], deduplicator: Deduplicator) -> None:
         self._component = component
         self._bound = bound
-        self._repeats = repeats
+        self._deduplicator = deduplicator
 
     def bind(self, **fields: object) -> Logger:
         """A logger that adds these fields to each line, and shares the remembered lines of this one."""
-        return Logger(self._component, {**self._bound, **fields}, self._repeats)
+        return Logger(self._component, {**self._bound, **fields}, self._deduplicator)
 
     def debug(self, event: str, **fields: object) -> None:
         """Log a detail for the developers of replikv."""
@@ -115,24 +115,27 @@ class Logger:
         try:
             if level != "debug":
                 cause = (event, *(f"{name}={value}" for name, value in fields.items()), describe(error))
-                repeated = self._repeats.note(cause)
+                repeated = self._deduplicator.record(cause)
                 if repeated is None:
                     return
                 if repeated:
                     fields["repeated"] = repeated
-            with _lines.writing:
-                self._hand_over(level, event, {**self._bound, **fields}, error)
+            with _fork_guard.writing:
+                self._emit(level, event, {**self._bound, **fields}, error)
         except structlog.DropEvent:
             pass  # of a processor that runs in a formatter of ``logging``, where structlog does not catch it
         except BaseException as exc:  # from the application's logging: a processor, a filter, a handler, a closed pipe
             if not isinstance(exc, Exception) and threading.current_thread() is threading.main_thread():
                 raise  # it is to end the program, and may be that of a signal handler
             with contextlib.suppress(Exception):
-                if logging.raiseExceptions and self._repeats.note(("logging has failed", describe(exc))) is not None:
+                if (
+                    logging.raiseExceptions
+                    and self._deduplicator.record(("logging has failed", describe(exc))) is not None
+                ):
                     exc.add_note(f"a log line of replikv was lost by this error: {event}")
                     traceback.print_exception(exc)
 
-    def _hand_over(self, level: str, event: str, fields: dict[str, object], error: BaseException | None) -> None:
+    def _emit(self, level: str, event: str, fields: dict[str, object], error: BaseException | None) -> None:
         """Pass the line to structlog or ``logging``. Raises the errors of the application's logging."""
         name = f"replikv.{self._component}"
         if structlog.is_configured():
@@ -147,7 +150,7 @@ class Logger:
             logger.log(_LEVELS[level], text, exc_info=error, extra=_extra(fields), stacklevel=4)
 
 
-class Repeats:
+class Deduplicator:
     """The recent lines, and how often each was repeated since. At most ``CAUSES_MAX``, and one more for each event."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
@@ -155,7 +158,7 @@ class Repeats:
         self._written: dict[tuple[str, ...], tuple[float, int]] = {}
         """Line -> (when it was written last, how often it was repeated since); the oldest first."""
 
-    def note(self, cause: tuple[str, ...]) -> int | None:
+    def record(self, cause: tuple[str, ...]) -> int | None:
         """Count a line. Returns how often it was repeated since it was written last; None if it is not written now."""
         now, written = self._clock(), self._written
         if cause not in written and len(written) >= CAUSES_MAX:
@@ -173,7 +176,7 @@ class Repeats:
 
 def get_logger(component: str, *, clock: Callable[[], float] = time.monotonic, **bound: object) -> Logger:
     """A logger for a part of replikv: ``replikv.<component>`` in the standard library's tree."""
-    return Logger(component, bound, Repeats(clock))
+    return Logger(component, bound, Deduplicator(clock))
 
 
 def _structlog_method(name: str, component: str, level: str) -> Callable[..., object]:

@@ -15,10 +15,10 @@ from typing import NoReturn, TypeVar
 import trio
 
 from replikv.errors import ClusterClosedError, UnavailableError, WrongThreadError
-from replikv.process.forked import forbid_loop, forked_error
+from replikv.process.forked import exit_after_current_step, forked_error
 from replikv.process.forks import register_at_fork
 from replikv.process.results import Result, capture
-from replikv.process.stalls import current_pulse
+from replikv.process.stalls import current_stall_detector
 
 __all__ = ["LoopThread", "asyncio_task", "check_trio", "in_trio"]
 
@@ -49,25 +49,25 @@ class LoopThread:
     def __init__(self) -> None:
         self._ident = get_ident()
         self._token = trio.lowlevel.current_trio_token()
-        self._takes_signals = threading.current_thread() is threading.main_thread()
+        self._is_main_thread = threading.current_thread() is threading.main_thread()
         # Trio may run inside an asyncio task (as its guest).
-        self._host = asyncio_task()
+        self._asyncio_task = asyncio_task()
         self.forked = False
         """Whether this is a copy in a forked child: the loop runs in the parent."""
-        self.pulse = current_pulse()
+        self.stall_detector = current_stall_detector()
         register_at_fork(self)
 
     def after_fork_in_child(self) -> None:
         """This process is a forked child."""
         self.forked = True
         self._ident = 0  # no thread has this number, so every check fails
-        if self._takes_signals:
+        if self._is_main_thread:
             with contextlib.suppress(ValueError):
                 signal.set_wakeup_fd(-1)  # else signals to the child would wake the parent's loop
         # Else trio.from_thread.run would wait for ever in the child. Trio has no public way to mark a loop as ended.
         if hasattr(self._token, "_reentry_queue"):
             self._token._reentry_queue = _LoopOfParent()  # type: ignore[assignment]
-        forbid_loop()
+        exit_after_current_step()
 
     @property
     def is_current(self) -> bool:
@@ -76,15 +76,15 @@ class LoopThread:
 
     def check(self) -> None:
         """Raise WrongThreadError unless the caller runs in this event loop."""
-        if get_ident() != self._ident or (_get_running_loop() is not None and asyncio_task() is not self._host):
-            raise self._refusal()
+        if get_ident() != self._ident or (_get_running_loop() is not None and asyncio_task() is not self._asyncio_task):
+            raise self._wrong_thread_error()
 
     def check_process(self) -> None:
         """Raise ClusterClosedError in a forked child."""
         if self.forked:
             raise forked_error()
 
-    def _refusal(self) -> Exception:
+    def _wrong_thread_error(self) -> Exception:
         if self.forked:
             return forked_error()
         return WrongThreadError(
@@ -105,9 +105,9 @@ class LoopThread:
         with contextlib.suppress(trio.RunFinishedError):  # then nothing of the peer is left
             self._token.run_sync_soon(function)
 
-    def answers(self, within_s: float) -> bool:
+    def is_responsive(self, within_s: float) -> bool:
         """Whether the event loop is late by no more than this. From any thread; does not wait."""
-        return self.is_current or self.pulse.late_s <= within_s
+        return self.is_current or self.stall_detector.late_s <= within_s
 
     def call(self, function: Callable[[], T], within_s: float) -> T:
         """Call a function in this thread, and return what it returns.
@@ -128,7 +128,7 @@ class LoopThread:
                 f"the event loop of this peer has not answered for {within_s:g} s: something blocks it, perhaps by"
                 " waiting for this thread"
             )
-            raise UnavailableError("; ".join(filter(None, (silence, self.pulse.stall(within_s))))) from None
+            raise UnavailableError("; ".join(filter(None, (silence, self.stall_detector.stall(within_s))))) from None
 
 
 class _RunOfParentError(ClusterClosedError, trio.RunFinishedError):

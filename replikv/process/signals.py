@@ -13,7 +13,7 @@ from replikv.errors import ConfigurationError
 from replikv.process.forks import register_at_fork
 from replikv.process.loop_thread import check_trio
 
-__all__ = ["Handlers", "stop_on_signal"]
+__all__ = ["SignalHandlers", "stop_on_signal"]
 
 
 @contextlib.contextmanager
@@ -46,11 +46,11 @@ def stop_on_signal(*signals: int) -> Iterator[trio.CancelScope]:
     check_trio()
     token = trio.lowlevel.current_trio_token()
     scope = trio.CancelScope()
-    with Handlers(signals, lambda: token.run_sync_soon(scope.cancel, idempotent=True)), scope:
+    with SignalHandlers(signals, lambda: token.run_sync_soon(scope.cancel, idempotent=True)), scope:
         yield scope
 
 
-class Handlers:
+class SignalHandlers:
     """Calls a function on signals, by default SIGTERM and SIGINT, for the time of a block in the main thread."""
 
     def __init__(self, signals: Sequence[int], handle: Callable[[], object]) -> None:
@@ -60,17 +60,17 @@ class Handlers:
             )
         self._signals = signals or (signal.SIGTERM, signal.SIGINT)
         self._handle = handle
-        self._former: dict[int, Callable[..., object] | int | None] = {}
+        self._previous: dict[int, Callable[..., object] | int | None] = {}
         register_at_fork(self)
 
     def __enter__(self) -> None:
         for number in self._signals:
-            self._former.setdefault(number, signal.signal(number, lambda _number, _frame: self._handle()))
+            self._previous.setdefault(number, signal.signal(number, lambda _number, _frame: self._handle()))
 
     def __exit__(self, *_: object) -> None:
-        for number, former in self._former.items():
+        for number, previous in self._previous.items():
             # None: the former handler was not installed by Python, and cannot be restored.
-            signal.signal(number, signal.SIG_DFL if former is None else former)
+            signal.signal(number, signal.SIG_DFL if previous is None else previous)
 
     def after_fork_in_child(self) -> None:
         """This process is a forked child: its signals must not end the parent's block."""

@@ -14,13 +14,13 @@ from typing import Final
 
 import trio
 
-__all__ = ["STALL_S", "Pulse", "current_pulse", "recent_stall"]
+__all__ = ["STALL_S", "StallDetector", "current_stall_detector", "recent_stall"]
 
 STALL_S: Final = 0.5
 """A loop that is later than this is stalled. Half of the default election timeout."""
 
 
-class Pulse(trio.abc.Instrument):
+class StallDetector(trio.abc.Instrument):
     """Notes when the event loop should have its next turn. All peers of a loop share it."""
 
     def __init__(self) -> None:
@@ -29,7 +29,7 @@ class Pulse(trio.abc.Instrument):
         self._thread = threading.get_ident()
         self._node_ids: list[str] = []
         # The length and the end of the last stall.
-        self._stall = (0.0, -math.inf)
+        self._last_stall = (0.0, -math.inf)
 
     @contextlib.contextmanager
     def watched(self, node_id: str = "") -> Iterator[None]:
@@ -50,7 +50,7 @@ class Pulse(trio.abc.Instrument):
         """Called by trio at the end of each turn."""
         now = monotonic()
         if now - self.due > STALL_S:
-            self._stall = now - self.due, now
+            self._last_stall = now - self.due, now
         self.due = now + timeout
 
     def after_io_wait(self, timeout: float) -> None:  # noqa: ARG002
@@ -68,13 +68,13 @@ class Pulse(trio.abc.Instrument):
         subject = f"the event loop of {names} in this process (pid {os.getpid()})"
         causes = "a call that blocks or keeps the interpreter lock, a debugger, or a stopped process (docs/busy.md)"
         if (late_s := self.late_s) > STALL_S:
-            return f"{subject} has been stalled for {late_s:.1f} s{self._place()}: look for {causes}"
-        length_s, end = self._stall
+            return f"{subject} has been stalled for {late_s:.1f} s{self._stack_location()}: look for {causes}"
+        length_s, end = self._last_stall
         if monotonic() - end <= within_s:
             return f"{subject} was stalled for {length_s:.1f} s: look for {causes}"
         return ""
 
-    def _place(self) -> str:
+    def _stack_location(self) -> str:
         """Where the loop's thread stands, if the caller is another thread."""
         frame = None if threading.get_ident() == self._thread else sys._current_frames().get(self._thread)
         if frame is None:
@@ -83,21 +83,21 @@ class Pulse(trio.abc.Instrument):
         return f", in {last.name}() at {last.filename}:{last.lineno}"
 
 
-_pulse: Final = trio.lowlevel.RunVar[Pulse]("the pulse of the event loop")
+_stall_detector: Final = trio.lowlevel.RunVar[StallDetector]("the pulse of the event loop")
 
 
-def current_pulse() -> Pulse:
+def current_stall_detector() -> StallDetector:
     """The pulse of the caller's event loop. Raises RuntimeError outside of trio."""
     try:
-        return _pulse.get()
+        return _stall_detector.get()
     except LookupError:
-        _pulse.set(Pulse())
-        return _pulse.get()
+        _stall_detector.set(StallDetector())
+        return _stall_detector.get()
 
 
 def recent_stall(within_s: float) -> str:
-    """As :meth:`Pulse.stall`, for the caller's event loop. Empty without one."""
+    """As :meth:`StallDetector.stall`, for the caller's event loop. Empty without one."""
     try:
-        return current_pulse().stall(within_s)
+        return current_stall_detector().stall(within_s)
     except RuntimeError:
         return ""

@@ -50,7 +50,7 @@ class NoThreadError(OSError):
     """The operating system refuses more threads to this process."""
 
 
-class _Pauses(trio.abc.Instrument):
+class _GilYielder(trio.abc.Instrument):
     """Pauses the event loop while it is busy and a thread has work to do."""
 
     def __init__(self) -> None:
@@ -67,26 +67,26 @@ class _Pauses(trio.abc.Instrument):
             self._paused_at = time.perf_counter()
 
 
-_pauses: Final = trio.lowlevel.RunVar[_Pauses]("pauses for replikv's threads")
+_gil_yielder: Final = trio.lowlevel.RunVar[_GilYielder]("pauses for replikv's threads")
 
 
 @contextlib.contextmanager
-def _pausing(has_work: Callable[[], bool]) -> Iterator[None]:
+def _yielding_gil(has_work: Callable[[], bool]) -> Iterator[None]:
     """Let the event loop pause for a thread."""
     try:
-        pauses = _pauses.get()
+        yielder = _gil_yielder.get()
     except LookupError:
-        pauses = _Pauses()
-        _pauses.set(pauses)
-    if not pauses.threads:
-        trio.lowlevel.add_instrument(pauses)
-    pauses.threads.append(has_work)
+        yielder = _GilYielder()
+        _gil_yielder.set(yielder)
+    if not yielder.threads:
+        trio.lowlevel.add_instrument(yielder)
+    yielder.threads.append(has_work)
     try:
         yield
     finally:
-        pauses.threads.remove(has_work)
-        if not pauses.threads:
-            trio.lowlevel.remove_instrument(pauses)
+        yielder.threads.remove(has_work)
+        if not yielder.threads:
+            trio.lowlevel.remove_instrument(yielder)
 
 
 async def run_in_thread(
@@ -125,7 +125,7 @@ async def try_in_thread(
     deadline = trio.current_time() + THREAD_WAIT_S
     while True:
         try:
-            with _pausing(has_work):
+            with _yielding_gil(has_work):
                 return await trio.to_thread.run_sync(call, *args, limiter=limiter, abandon_on_cancel=abandon_on_cancel)
         except RuntimeError as exc:
             # Python has no exception class for this.

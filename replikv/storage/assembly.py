@@ -27,16 +27,16 @@ from replikv.storage.base import Identity
 from replikv.storage.meta import META_NAME
 from replikv.storage.replay import Replay
 
-__all__ = ["Assembly", "assemble", "encode_owner", "find_owner"]
+__all__ = ["RecoveredState", "assemble", "encode_owner", "find_owner"]
 
 
-class Assembly(NamedTuple):
+class RecoveredState(NamedTuple):
     """What a peer starts with."""
 
     snapshot: SnapshotMetadata
     following: list[Entry]
     """The entries after the snapshot."""
-    agrees: bool
+    log_matches: bool
     """Whether the log agrees with the snapshot. If not, the snapshot must be recorded in it before anything else."""
     hard_state: HardState
 
@@ -56,9 +56,9 @@ def find_owner(
     """
     if meta is not None:
         if replay is None:
-            raise _damage(directory / "wal", f"the log is missing, but {META_NAME} exists")
+            raise _corruption_error(directory / "wal", f"the log is missing, but {META_NAME} exists")
         if replay.identity != encode_owner(meta):
-            raise _damage(directory / "wal", "it contains the log of another peer")
+            raise _corruption_error(directory / "wal", "it contains the log of another peer")
         return meta
     if replay is None or replay.identity is None or replay.marker is None:
         return None
@@ -77,34 +77,36 @@ def find_owner(
     return Identity(**owner, address=address, listen=address)
 
 
-def assemble(directory: Path, replay: Replay, newest: SnapshotMetadata | None) -> Assembly:
+def assemble(directory: Path, replay: Replay, newest: SnapshotMetadata | None) -> RecoveredState:
     """Combine the log and the newest snapshot. Raises CorruptionError."""
     marker, snapshot = replay.marker, newest
     assert marker is not None
     if snapshot is None or snapshot.index < marker.index:
-        snapshot = snapshot or replay.beginning
+        snapshot = snapshot or replay.initial_snapshot
         if snapshot is None or not _leads_to(replay, snapshot, marker):
-            raise _damage(
+            raise _corruption_error(
                 directory / "snapshots",
                 f"the log needs a snapshot at index {marker.index} or later, and there is none",
             )
     index, term = snapshot.index, snapshot.term
     first_index = replay.last_index - len(replay.entries) + 1
     if first_index > index + 1:
-        raise _damage(directory / "wal", f"its first entry is {first_index}, but the newest snapshot is at {index}")
+        raise _corruption_error(
+            directory / "wal", f"its first entry is {first_index}, but the newest snapshot is at {index}"
+        )
     following = replay.entries[index + 1 - first_index :]
     if first_index == index + 1:
         # Entry s was deleted, so its term is unknown. But entry s + 1 follows (s, t) if and only if its term is at
         # least t, because S is committed (Leader Completeness, paper 5.4).
-        agrees = not following or following[0].term >= term
+        log_matches = not following or following[0].term >= term
     else:
-        agrees = replay.last_index >= index and replay.entries[index - first_index].term == term
+        log_matches = replay.last_index >= index and replay.entries[index - first_index].term == term
     hard_state = replay.hard_state
     if term > hard_state.term:
         # This peer has not voted in term t: it learned of it by the snapshot.
         hard_state = HardState(term, NO_NODE, hard_state.commit)
     hard_state = hard_state._replace(commit=max(hard_state.commit, index, marker.index))
-    return Assembly(snapshot, following if agrees else [], agrees, hard_state)
+    return RecoveredState(snapshot, following if log_matches else [], log_matches, hard_state)
 
 
 def _leads_to(replay: Replay, older: SnapshotMetadata, lost: SnapshotMetadata) -> bool:
@@ -118,6 +120,6 @@ def _leads_to(replay: Replay, older: SnapshotMetadata, lost: SnapshotMetadata) -
     return whole and replay.entries[lost.index - first_index].term == lost.term
 
 
-def _damage(path: Path, what: str) -> CorruptionError:
+def _corruption_error(path: Path, problem: str) -> CorruptionError:
     advice = "Restore the whole directory, or remove this peer from the cluster and let it join again with an empty one"
-    return CorruptionError(f"{path} is damaged: {what}. {advice}", str(path), 0)
+    return CorruptionError(f"{path} is damaged: {problem}. {advice}", str(path), 0)

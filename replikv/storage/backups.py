@@ -25,7 +25,7 @@ from replikv.storage.system_calls import BINARY
 
 __all__ = ["Backup", "BackupReader", "BackupWriter"]
 
-_FORM: Final = ChunkFormat(
+_FORMAT: Final = ChunkFormat(
     b"replikvB",
     1,
     "backup",
@@ -77,7 +77,7 @@ class BackupWriter:
         body = backup.encode()
         self._digest = _Digest()
         self._digest.add(body)
-        self._file = ChunkFileWriter(filesystem, temporary, _FORM, body)
+        self._file = ChunkFileWriter(filesystem, temporary, _FORMAT, body)
 
     def write(self, chunks: list[bytes]) -> None:
         """Append chunks."""
@@ -114,12 +114,12 @@ class BackupReader:
         if file.pread(1, 0) == b"{":
             file.close()
             raise StorageError(f"{self.path} is an export, not a backup: 'replikv import' creates a cluster from it")
-        self._file = ChunkFileReader(file, self.path, _FORM)
+        self._file = ChunkFileReader(file, self.path, _FORMAT)
         try:
             self.backup = Backup.decode(self._file.body)
         except (ValueError, KeyError, TypeError, AttributeError) as exc:
             self._file.close()
-            raise self._file.damage(0, f"its description is invalid: {exc}") from exc
+            raise self._file.corruption_error(0, f"its description is invalid: {exc}") from exc
 
     def __enter__(self) -> Self:
         return self
@@ -141,7 +141,7 @@ class BackupReader:
             digest.add(chunk)
             yield chunk
         if digest.value() != self._file.extra:
-            raise self._file.damaged_trailer("the content does not match the digest in the trailer")
+            raise self._file.trailer_error("the content does not match the digest in the trailer")
 
 
 def _open(path: Path) -> File:

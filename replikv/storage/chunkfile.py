@@ -23,7 +23,7 @@ __all__ = ["SYNC_BYTES", "ChunkFileReader", "ChunkFileWriter", "ChunkFormat"]
 SYNC_BYTES: Final = 1 << 20
 """A file is synced in steps of this size, so that a sync of the log never waits for a whole file to be flushed."""
 
-_HEAD: Final = struct.Struct(">8sII")  # magic, format, bytes of the body that follows; then a checksum
+_HEADER: Final = struct.Struct(">8sII")  # magic, format, bytes of the body that follows; then a checksum
 _CHECKSUM: Final = struct.Struct(">I")
 _BLOCK: Final = struct.Struct(">BII")  # kind, bytes of what follows, checksum chained to the one before
 _CHUNK: Final = 1
@@ -37,7 +37,7 @@ class ChunkFormat:
 
     magic: bytes
     version: int
-    what: str
+    name: str
     """The name of the kind in error messages."""
     advice: str
     """What to do if a file is damaged, for the error message."""
@@ -48,17 +48,17 @@ class ChunkFormat:
 class ChunkFileWriter:
     """Writes one file under a temporary name. The caller renames it after :meth:`finish`."""
 
-    def __init__(self, filesystem: FileSystem, path: Path, form: ChunkFormat, body: bytes) -> None:
+    def __init__(self, filesystem: FileSystem, path: Path, file_format: ChunkFormat, body: bytes) -> None:
         self.path = path
         self._filesystem = filesystem
-        self._form = form
+        self._format = file_format
         self._file: File | None = filesystem.open(path, create=True)
         self._offset = self._synced = 0
         self._chunks = self._chunk_bytes = 0
-        head = _HEAD.pack(form.magic, form.version, len(body)) + body
-        self._checksum = zlib.crc32(head)
+        header = _HEADER.pack(file_format.magic, file_format.version, len(body)) + body
+        self._checksum = zlib.crc32(header)
         try:
-            self._put(head + _CHECKSUM.pack(self._checksum))
+            self._put(header + _CHECKSUM.pack(self._checksum))
         except BaseException:
             self.discard()
             raise
@@ -78,7 +78,7 @@ class ChunkFileWriter:
         """Write the trailer and make the content durable, but not the name. Closes the file, because Windows does not
         rename open files.
         """
-        assert len(extra) == self._form.extra_bytes
+        assert len(extra) == self._format.extra_bytes
         self._put(self._block(_TRAILER, _COUNTS.pack(self._chunks, self._chunk_bytes) + extra))
         file = self._open_file()
         file.fsync()
@@ -111,22 +111,22 @@ class ChunkFileWriter:
 
     def _open_file(self) -> File:
         if self._file is None:
-            raise InternalError(f"write to the {self._form.what} {self.path} after commit or abort")
+            raise InternalError(f"write to the {self._format.name} {self.path} after commit or abort")
         return self._file
 
 
 class ChunkFileReader:
     """Reads one file, and closes it. Raises CorruptionError for damage, and StorageError for a newer format."""
 
-    def __init__(self, file: File, path: Path, form: ChunkFormat) -> None:
+    def __init__(self, file: File, path: Path, file_format: ChunkFormat) -> None:
         self._file = file
         self._path = path
-        self._form = form
+        self._format = file_format
         self.extra = b""
         """The data that follows the counts in the trailer. Set once the last chunk was read."""
         try:
             self.size = file.size()
-            self.body = self._read_head()
+            self.body = self._read_header()
         except BaseException:
             file.close()
             raise
@@ -147,50 +147,50 @@ class ChunkFileReader:
             yield data
             offset += _BLOCK.size + len(data)
         counts, self.extra = data[: _COUNTS.size], data[_COUNTS.size :]
-        fits = counts == _COUNTS.pack(count, total) and len(self.extra) == self._form.extra_bytes
+        fits = counts == _COUNTS.pack(count, total) and len(self.extra) == self._format.extra_bytes
         if not fits or offset + _BLOCK.size + len(data) != self.size:
-            raise self.damage(offset, "the trailer does not match the chunks")
+            raise self.corruption_error(offset, "the trailer does not match the chunks")
         self._offset_of_trailer = offset
 
-    def damage(self, offset: int, what: str) -> CorruptionError:
+    def corruption_error(self, offset: int, problem: str) -> CorruptionError:
         """The error for damage at an offset."""
         return CorruptionError(
-            f"the {self._form.what} {self._path} is damaged at byte {offset}: {what}; {self._form.advice}",
+            f"the {self._format.name} {self._path} is damaged at byte {offset}: {problem}; {self._format.advice}",
             str(self._path),
             offset,
         )
 
-    def damaged_trailer(self, what: str) -> CorruptionError:
+    def trailer_error(self, problem: str) -> CorruptionError:
         """The error for damage in the trailer. Call it only after the trailer was read."""
-        return self.damage(self._offset_of_trailer, what)
+        return self.corruption_error(self._offset_of_trailer, problem)
 
-    def _read_head(self) -> bytes:
-        head = self._file.pread(_HEAD.size, 0)
-        if len(head) < _HEAD.size:
-            raise self.damage(0, "it is shorter than its head")
-        magic, version, length = _HEAD.unpack(head)
-        if magic != self._form.magic or _HEAD.size + length + _CHECKSUM.size > self.size:
-            raise self.damage(0, f"it does not begin like a {self._form.what}")
-        body = self._file.pread(length + _CHECKSUM.size, _HEAD.size)
-        self._checksum = zlib.crc32(body[:length], zlib.crc32(head))
+    def _read_header(self) -> bytes:
+        header = self._file.pread(_HEADER.size, 0)
+        if len(header) < _HEADER.size:
+            raise self.corruption_error(0, "it is shorter than its head")
+        magic, version, length = _HEADER.unpack(header)
+        if magic != self._format.magic or _HEADER.size + length + _CHECKSUM.size > self.size:
+            raise self.corruption_error(0, f"it does not begin like a {self._format.name}")
+        body = self._file.pread(length + _CHECKSUM.size, _HEADER.size)
+        self._checksum = zlib.crc32(body[:length], zlib.crc32(header))
         if (self._checksum,) != _CHECKSUM.unpack_from(body, length):
-            raise self.damage(0, "the checksum of its head is wrong")
-        if version != self._form.version:
+            raise self.corruption_error(0, "the checksum of its head is wrong")
+        if version != self._format.version:
             raise StorageError(
-                f"{self._path} is a {self._form.what} in format {version}; this version of replikv reads format"
-                f" {self._form.version}: upgrade replikv"
+                f"{self._path} is a {self._format.name} in format {version}; this version of replikv reads format"
+                f" {self._format.version}: upgrade replikv"
             )
-        self._offset = _HEAD.size + len(body)
+        self._offset = _HEADER.size + len(body)
         return body[:length]
 
     def _read_block(self, offset: int, checksum: int) -> tuple[int, bytes, int]:
-        head = self._file.pread(_BLOCK.size, offset)
-        if len(head) < _BLOCK.size:
-            raise self.damage(offset, "the end of the file is missing")
-        kind, length, expected = _BLOCK.unpack(head)
+        header = self._file.pread(_BLOCK.size, offset)
+        if len(header) < _BLOCK.size:
+            raise self.corruption_error(offset, "the end of the file is missing")
+        kind, length, expected = _BLOCK.unpack(header)
         if kind not in (_CHUNK, _TRAILER) or length > self.size - offset - _BLOCK.size:
-            raise self.damage(offset, "no chunk begins here")
+            raise self.corruption_error(offset, "no chunk begins here")
         data = self._file.pread(length, offset + _BLOCK.size)
         if zlib.crc32(data, checksum) != expected:
-            raise self.damage(offset, "the checksum of a chunk is wrong")
+            raise self.corruption_error(offset, "the checksum of a chunk is wrong")
         return kind, data, expected

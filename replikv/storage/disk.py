@@ -1,6 +1,6 @@
 """The storage of a peer with a data directory: the identity, a write-ahead log and snapshots.
 
-The modules ``meta``, ``wal`` and ``snapshotter`` write and read them. ``assembly`` combines them at the start.
+The modules ``meta``, ``wal`` and ``snapshotter`` write and read them. ``recovered`` combines them at the start.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from replikv.storage.filesystem import TEMPORARY_SUFFIX, File, FileSystem, OsFil
 from replikv.storage.meta import (
     INCARNATION_NAME,
     META_NAME,
-    forget_incarnation,
-    forget_outdated,
     read_incarnation,
     read_meta,
     read_outdated,
+    remove_incarnation,
+    remove_outdated,
     write_incarnation,
     write_meta,
     write_outdated,
@@ -71,12 +71,12 @@ class DiskStorage(Storage):
         self.identity = None
         self.image = MemoryStorage()
         self._filesystem.make_directory(self._directory)
-        self._lock = self._take_lock()
+        self._lock = self._acquire_lock()
         try:
             self.ring = IoUring.open() if filesystem is None else None
             for part in (self._directory, self._wal_directory, self._directory / "snapshots"):
                 self._filesystem.make_directory(part)
-                self._prove_writable(part)
+                self._check_writable(part)
             self._filesystem.sync_directory(self._directory)
             remove_temporaries(self._filesystem, self._directory)
             self._snapshots = Snapshotter(self._filesystem, self._directory / "snapshots", kept=snapshots_kept)
@@ -121,9 +121,9 @@ class DiskStorage(Storage):
             self._wal.close()
             self._wal = None
             raise
-        forget_incarnation(self._filesystem, self._directory)
+        remove_incarnation(self._filesystem, self._directory)
         if self.outdated:
-            forget_outdated(self._filesystem, self._directory)
+            remove_outdated(self._filesystem, self._directory)
             self.outdated = False
         self.image.install(snapshot)
         self.image.hard_state = hard_state
@@ -197,7 +197,7 @@ class DiskStorage(Storage):
         """As :meth:`Storage.check`. Checks the lock file, which shows whether the directory was moved, and the files
         that the next start needs.
         """
-        missing = [] if self._lock.in_place() else [self._directory / "lock"]
+        missing = [] if self._lock.is_at_path() else [self._directory / "lock"]
         if not missing and self.identity is not None:
             missing = [*self._initialized().missing(), *self._snapshots.missing()]
             if not self._filesystem.exists(self._directory / META_NAME):
@@ -228,7 +228,7 @@ class DiskStorage(Storage):
 
     # -- opening -------------------------------------------------------------------------------------------------------
 
-    def _take_lock(self) -> File:
+    def _acquire_lock(self) -> File:
         lock = self._filesystem.open(self._directory / "lock", create=True)
         try:
             if not lock.try_lock():
@@ -242,7 +242,7 @@ class DiskStorage(Storage):
             raise
         return lock
 
-    def _prove_writable(self, directory: Path) -> None:
+    def _check_writable(self, directory: Path) -> None:
         """Without this, a missing permission would show only when the first segment is full."""
         probe = directory / f"probe{TEMPORARY_SUFFIX}"
         self._filesystem.open(probe, create=True).close()
@@ -269,13 +269,13 @@ class DiskStorage(Storage):
                 self._snapshots.remove_after(-1)
             return
         if drawn == identity.incarnation:
-            forget_incarnation(self._filesystem, self._directory)
-        assembly = assemble(self._directory, replay, self._snapshots.newest)
-        self.image.install(assembly.snapshot)
-        self.image.append(assembly.following)
-        self.image.hard_state = assembly.hard_state
-        if not assembly.agrees:
-            self._initialized().write([Write(snapshot=assembly.snapshot)])
+            remove_incarnation(self._filesystem, self._directory)
+        recovered = assemble(self._directory, replay, self._snapshots.newest)
+        self.image.install(recovered.snapshot)
+        self.image.append(recovered.following)
+        self.image.hard_state = recovered.hard_state
+        if not recovered.log_matches:
+            self._initialized().write([Write(snapshot=recovered.snapshot)])
         if meta is None:
             write_meta(self._filesystem, self._directory, identity)
             log = get_logger("storage", node=identity.node_id)

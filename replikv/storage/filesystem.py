@@ -31,9 +31,9 @@ __all__ = [
     "OsFile",
     "OsFileSystem",
     "ReadOnlyFileSystem",
-    "directory_sync_refusal",
-    "refusal",
+    "directory_sync_error",
     "remove_temporaries",
+    "storage_error",
 ]
 
 T = TypeVar("T")
@@ -78,7 +78,7 @@ class File(abc.ABC):
         """Make the bytes and the length durable. For errors, see ``fdatasync``."""
 
     @abc.abstractmethod
-    def in_place(self) -> bool:
+    def is_at_path(self) -> bool:
         """Whether the path that the file was opened by still leads to it. True if that cannot be found out."""
 
     @abc.abstractmethod
@@ -145,7 +145,7 @@ class OsFile(File):
         try:
             return os.fstat(self._descriptor).st_size
         except OSError as error:
-            raise refusal("read the size of", self.path, error) from error
+            raise storage_error("read the size of", self.path, error) from error
 
     def pread(self, length: int, offset: int) -> bytes:
         """As :meth:`File.pread`."""
@@ -159,7 +159,7 @@ class OsFile(File):
                 length -= len(part)
                 offset += len(part)
         except OSError as error:
-            raise refusal("read", self.path, error) from error
+            raise storage_error("read", self.path, error) from error
         return parts[0] if len(parts) == 1 else b"".join(parts)
 
     def pwrite(self, data: bytes | bytearray, offset: int) -> None:
@@ -169,38 +169,38 @@ class OsFile(File):
             while written < len(data):
                 written += system_calls.write_at(self._descriptor, memoryview(data)[written:], offset + written)
         except OSError as error:
-            raise refusal("write to", self.path, error) from error
+            raise storage_error("write to", self.path, error) from error
 
     def fdatasync(self) -> None:
         """As :meth:`File.fdatasync`."""
         try:
             system_calls.sync_data(self._descriptor)
         except OSError as error:
-            raise refusal("sync", self.path, error) from error
+            raise storage_error("sync", self.path, error) from error
 
     def fsync(self) -> None:
         """As :meth:`File.fsync`."""
         try:
             system_calls.sync(self._descriptor)
         except OSError as error:
-            raise refusal("sync", self.path, error) from error
+            raise storage_error("sync", self.path, error) from error
 
     def begin_write(self, ring: IoUring, data: bytearray, offset: int) -> bool:
         """As :meth:`IoUring.begin`."""
         try:
             return ring.begin(self._descriptor, data, offset)
         except OSError as error:
-            raise refusal("write to", self.path, error) from error
+            raise storage_error("write to", self.path, error) from error
 
     def end_write(self, ring: IoUring) -> bool:
         """As :meth:`IoUring.end`."""
         try:
             return ring.end()
         except OSError as error:
-            raise refusal("sync", self.path, error) from error
+            raise storage_error("sync", self.path, error) from error
 
-    def in_place(self) -> bool:
-        """As :meth:`File.in_place`."""
+    def is_at_path(self) -> bool:
+        """As :meth:`File.is_at_path`."""
         try:
             return os.path.samestat(os.stat(self.path), os.fstat(self._descriptor))
         except (FileNotFoundError, NotADirectoryError):
@@ -213,7 +213,7 @@ class OsFile(File):
         try:
             return system_calls.try_lock(self._descriptor)
         except OSError as error:
-            raise refusal("lock", self.path, error) from error
+            raise storage_error("lock", self.path, error) from error
 
     def close(self) -> None:
         """As :meth:`File.close`."""
@@ -237,7 +237,7 @@ class OsFileSystem(FileSystem):
         try:
             return OsFile(path, os.open(path, flags, 0o600))
         except OSError as error:
-            raise refusal("open", path, error) from error
+            raise storage_error("open", path, error) from error
 
     def free_bytes(self, path: Path) -> int | None:
         """As :meth:`FileSystem.free_bytes`. Quotas are not counted."""
@@ -251,21 +251,21 @@ class OsFileSystem(FileSystem):
         try:
             source.replace(target)
         except OSError as error:
-            raise refusal(f"rename {source} to", target, error) from error
+            raise storage_error(f"rename {source} to", target, error) from error
 
     def unlink(self, path: Path) -> None:
         """As :meth:`FileSystem.unlink`."""
         try:
             path.unlink()
         except OSError as error:
-            raise refusal("remove", path, error) from error
+            raise storage_error("remove", path, error) from error
 
     def list_directory(self, path: Path) -> list[str]:
         """As :meth:`FileSystem.list_directory`."""
         try:
             return sorted(_wait_for_descriptor(os.listdir, path))
         except OSError as error:
-            raise refusal("list", path, error) from error
+            raise storage_error("list", path, error) from error
 
     def exists(self, path: Path) -> bool:
         """As :meth:`FileSystem.exists`. Takes no file descriptor."""
@@ -290,14 +290,14 @@ class OsFileSystem(FileSystem):
         except StorageError:
             raise
         except OSError as error:
-            raise refusal("make the directory", path, error) from error
+            raise storage_error("make the directory", path, error) from error
 
     def sync_directory(self, path: Path) -> None:
         """As :meth:`FileSystem.sync_directory`."""
         try:
-            _wait_for_descriptor(system_calls.sync_names, path)
+            _wait_for_descriptor(system_calls.sync_directory, path)
         except OSError as error:
-            raise directory_sync_refusal(path, error) from error
+            raise directory_sync_error(path, error) from error
 
 
 class ReadOnlyFileSystem(OsFileSystem):
@@ -310,7 +310,7 @@ class ReadOnlyFileSystem(OsFileSystem):
         try:
             return OsFile(path, os.open(path, os.O_RDONLY | system_calls.BINARY))
         except OSError as error:
-            raise refusal("open", path, error) from error
+            raise storage_error("open", path, error) from error
 
     def rename(self, source: Path, target: Path) -> None:
         """Raises InternalError, as every call that would change something."""
@@ -351,7 +351,7 @@ def _wait_for_descriptor(call: Callable[[Path], T], path: Path) -> T:
         time.sleep(DESCRIPTOR_RETRY_S)
 
 
-def refusal(attempt: str, path: Path, error: OSError) -> StorageError:
+def storage_error(attempt: str, path: Path, error: OSError) -> StorageError:
     """The StorageError for an OSError. It says what was attempted, with which file, and what to do."""
     reason = f"cannot {attempt} {path}: {error.strerror or error}"
     if error.errno in _FULL:
@@ -381,11 +381,11 @@ def refusal(attempt: str, path: Path, error: OSError) -> StorageError:
     return StorageError(f"{reason}; check the disk and the kernel's log before you restart this peer")
 
 
-def directory_sync_refusal(path: Path, error: OSError) -> StorageError:
+def directory_sync_error(path: Path, error: OSError) -> StorageError:
     """The StorageError for a failed sync of a directory. It is fatal even if the disk is full."""
     if error.errno in _FULL | _NO_DESCRIPTOR:
         return StorageError(
             f"cannot sync the directory {path}: {error.strerror or error}; a failed sync is not repeated: remove the"
             " cause, then restart this peer"
         )
-    return refusal("sync the directory", path, error)
+    return storage_error("sync the directory", path, error)

@@ -8,7 +8,7 @@ has changed since: it is an error. The decision rests on three rules:
    The space behind the last frame is zero. So a sector is all zero if and only if it was never written.
 3. Each frame contains a sequence number and the checksum of the frame before it.
 
-Hence :func:`judge_tail` decides, where no valid frame begins. If all that follows is zero, the log ends there.
+Hence :func:`classify_tail` decides, where no valid frame begins. If all that follows is zero, the log ends there.
 Otherwise an invalid frame begins there. If a later frame exists, the invalid one was synced (rule 1), so it is damaged.
 If it is the last frame, it is torn if one of its sectors was never written, and damaged if all of them were.
 
@@ -27,7 +27,7 @@ from typing import Final, NamedTuple
 
 from replikv.storage.filesystem import SECTOR_BYTES
 
-__all__ = ["FIRST_SEQUENCE", "Frame", "Tail", "decode_frame", "encode_frame", "frame_bytes", "judge_tail"]
+__all__ = ["FIRST_SEQUENCE", "Frame", "Tail", "classify_tail", "decode_frame", "encode_frame", "frame_bytes"]
 
 FIRST_SEQUENCE: Final = 1
 """The sequence number of the first frame of a log. Its field for the checksum of the frame before is 0."""
@@ -70,9 +70,9 @@ def frame_bytes(payload_bytes: int) -> int:
     return -(-(HEADER_BYTES - 1 + payload_bytes) // _PAYLOAD_PER_SECTOR) * SECTOR_BYTES
 
 
-def encode_frame(parts: Iterable[bytes], sequence: int, previous: int) -> tuple[bytearray, int]:
+def encode_frame(fragments: Iterable[bytes], sequence: int, previous: int) -> tuple[bytearray, int]:
     """The bytes of a frame whose payload is the parts joined, and its checksum."""
-    payload = b"".join(parts)
+    payload = b"".join(fragments)
     fixed = _FIXED.pack(_MAGIC, len(payload), sequence, previous)
     checksum = zlib.crc32(payload, zlib.crc32(fixed))
     header = fixed + _CHECKSUM.pack(checksum)
@@ -108,7 +108,7 @@ def decode_frame(data: bytes, offset: int, sequence: int, previous: int) -> Fram
     return Frame(payload, checksum, end)
 
 
-def judge_tail(data: bytes, offset: int, sequence: int, previous: int) -> Tail:
+def classify_tail(data: bytes, offset: int, sequence: int, previous: int) -> Tail:
     """What the *last* segment contains from the offset on, where :func:`decode_frame` found no frame.
 
     In an earlier segment, ``TORN`` means damage, too: the next segment is begun only after all frames are synced.

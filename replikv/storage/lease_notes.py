@@ -30,9 +30,9 @@ __all__ = ["NAME", "LeaseNotes"]
 
 NAME: Final = "leases"
 ORIGIN_NAME: Final = "origin"
-FEW: Final = 64
+PRUNE_THRESHOLD: Final = 64
 """How many leases are added before the notes are searched for leases that no longer exist."""
-_MARK_BYTES: Final = 16
+_FINGERPRINT_BYTES: Final = 16
 _LEASE: Final = struct.Struct(">Q")
 
 
@@ -46,13 +46,13 @@ class LeaseNotes:
     def __init__(self, directory: Path, incarnation: str) -> None:
         self._path = directory / NAME
         self.incarnation = incarnation
-        self._mark = _mark(directory / "lock", incarnation)
-        self.former = self._read()
+        self._fingerprint = _fingerprint(directory / "lock", incarnation)
+        self.previous = self._read()
         """The leases that former processes held when they ended. They may still exist."""
         # Lease -> its place in the file; and the places that can be used again.
-        self._places = {lease: place for place, lease in enumerate(self.former)}
+        self._slots = {lease: slot for slot, lease in enumerate(self.previous)}
         self._free: list[int] = []
-        self._prune_at = 2 * len(self.former) + FEW
+        self._prune_at = 2 * len(self.previous) + PRUNE_THRESHOLD
         self._write()
 
     def claim(self, origin: str, *, trust_unnamed: bool) -> None:
@@ -68,9 +68,9 @@ class LeaseNotes:
         except OSError:
             keep = trust_unnamed
         if not keep:
-            for lease in self.former:
+            for lease in self.previous:
                 self.discard(lease)
-            self.former = ()
+            self.previous = ()
             self._write()
         with contextlib.suppress(OSError):
             path.write_bytes(origin.encode())
@@ -79,19 +79,19 @@ class LeaseNotes:
         """Keep the notes for the new incarnation of a peer that has rejoined its cluster."""
         self.incarnation = incarnation
         with contextlib.suppress(OSError):
-            self._mark = _mark(self._path.with_name("lock"), incarnation)
+            self._fingerprint = _fingerprint(self._path.with_name("lock"), incarnation)
         self._write()
 
     def add(self, lease: int, granted: Collection[int]) -> None:
         """Note a lease that a block holds from now on. ``granted`` are all leases of the cluster."""
-        if len(self._places) >= self._prune_at:
-            for noted in [noted for noted in list(self._places) if noted not in granted]:
+        if len(self._slots) >= self._prune_at:
+            for noted in [noted for noted in list(self._slots) if noted not in granted]:
                 self.discard(noted)
-            self._prune_at = 2 * len(self._places) + FEW
-        place = self._places[lease] = self._free.pop() if self._free else len(self._places)
+            self._prune_at = 2 * len(self._slots) + PRUNE_THRESHOLD
+        slot = self._slots[lease] = self._free.pop() if self._free else len(self._slots)
         try:
             with self._path.open("r+b") as file:
-                file.seek(_MARK_BYTES + place * _LEASE.size)
+                file.seek(_FINGERPRINT_BYTES + slot * _LEASE.size)
                 file.write(_LEASE.pack(lease))
         except FileNotFoundError:
             self._write()
@@ -102,9 +102,9 @@ class LeaseNotes:
         """Drop the note of a lease that no longer exists. Does not block: the file keeps the id until its place is used
         again, which is harmless, because the cluster never grants an id twice.
         """
-        place = self._places.pop(lease, None)
-        if place is not None:
-            self._free.append(place)
+        slot = self._slots.pop(lease, None)
+        if slot is not None:
+            self._free.append(slot)
 
     def close(self, running: Collection[int]) -> None:
         """Write the file for the last time, when the peer stops. ``running`` are leases whose blocks still run: their
@@ -119,25 +119,25 @@ class LeaseNotes:
             data = self._path.read_bytes()
         except OSError:
             return ()
-        if data[:_MARK_BYTES] != self._mark:
+        if data[:_FINGERPRINT_BYTES] != self._fingerprint:
             return ()
         whole = len(data) - len(data) % _LEASE.size
-        leases = (lease for (lease,) in _LEASE.iter_unpack(data[_MARK_BYTES:whole]) if lease)
+        leases = (lease for (lease,) in _LEASE.iter_unpack(data[_FINGERPRINT_BYTES:whole]) if lease)
         return tuple(dict.fromkeys(leases))
 
     def _write(self) -> None:
         """Write a new file with the leases that are noted now, or remove the file if there are none."""
-        leases = list(self._places)
-        self._places = {lease: place for place, lease in enumerate(leases)}
+        leases = list(self._slots)
+        self._slots = {lease: slot for slot, lease in enumerate(leases)}
         self._free = []
         with contextlib.suppress(OSError):
             if leases:
-                self._path.write_bytes(self._mark + b"".join(map(_LEASE.pack, leases)))
+                self._path.write_bytes(self._fingerprint + b"".join(map(_LEASE.pack, leases)))
             else:
                 self._path.unlink()
 
 
-def _mark(lock: Path, incarnation: str) -> bytes:
+def _fingerprint(lock: Path, incarnation: str) -> bytes:
     """A hash that changes with the lock file, with each boot, and when the directory is cleared and used again."""
     try:
         boot = Path("/proc/sys/kernel/random/boot_id").read_text("ascii")
@@ -145,4 +145,4 @@ def _mark(lock: Path, incarnation: str) -> bytes:
         boot = platform.node()  # systems without a boot id: at least a copy on another machine is recognized
     status = lock.stat()
     facts = f"{boot.strip()} {status.st_dev} {status.st_ino} {incarnation}"
-    return hashlib.blake2b(facts.encode(), digest_size=_MARK_BYTES).digest()
+    return hashlib.blake2b(facts.encode(), digest_size=_FINGERPRINT_BYTES).digest()

@@ -20,11 +20,11 @@ __all__ = [
     "FORMAT",
     "INCARNATION_NAME",
     "META_NAME",
-    "forget_incarnation",
-    "forget_outdated",
     "read_incarnation",
     "read_meta",
     "read_outdated",
+    "remove_incarnation",
+    "remove_outdated",
     "write_incarnation",
     "write_meta",
     "write_outdated",
@@ -55,7 +55,7 @@ def read_meta(filesystem: FileSystem, directory: Path) -> Identity | None:
             )
         return Identity(**fields)
     except (ValueError, TypeError, KeyError, AttributeError) as error:
-        raise _damage(path, f"the first line is invalid ({error})") from error
+        raise _corruption_error(path, f"the first line is invalid ({error})") from error
 
 
 def write_meta(filesystem: FileSystem, directory: Path, identity: Identity) -> None:
@@ -76,7 +76,7 @@ def write_incarnation(filesystem: FileSystem, directory: Path, incarnation: str)
     _write(filesystem, directory, INCARNATION_NAME, incarnation.encode())
 
 
-def forget_incarnation(filesystem: FileSystem, directory: Path) -> None:
+def remove_incarnation(filesystem: FileSystem, directory: Path) -> None:
     """Delete the file, because ``meta`` has the incarnation now. If the disk is full, the next start deletes it."""
     if INCARNATION_NAME in filesystem.list_directory(directory):
         with contextlib.suppress(StorageFullError):
@@ -95,7 +95,7 @@ def write_outdated(filesystem: FileSystem, directory: Path, incarnation: str) ->
     _write(filesystem, directory, OUTDATED_NAME, incarnation.encode())
 
 
-def forget_outdated(filesystem: FileSystem, directory: Path) -> None:
+def remove_outdated(filesystem: FileSystem, directory: Path) -> None:
     """Delete the file. If it stays, it does no harm: ``meta`` has another incarnation now."""
     if OUTDATED_NAME in filesystem.list_directory(directory):
         with contextlib.suppress(StorageFullError):
@@ -112,7 +112,7 @@ def _read(filesystem: FileSystem, directory: Path, name: str) -> bytes:
         file.close()
     line, _, rest = data.partition(b"\n")
     if rest != _checksum(line):
-        raise _damage(path, "the second line is not the checksum of the first")
+        raise _corruption_error(path, "the second line is not the checksum of the first")
     return line
 
 
@@ -135,8 +135,8 @@ def _checksum(line: bytes) -> bytes:
     return b"crc32 %08x\n" % zlib.crc32(line)
 
 
-def _damage(path: Path, what: str) -> CorruptionError:
+def _corruption_error(path: Path, problem: str) -> CorruptionError:
     advice = "Remove this peer from the cluster, and let it join again with an empty directory"
     if path.name == META_NAME:
         advice = "Check the disk, and delete this file: the next start writes it again from the log"
-    return CorruptionError(f"{path} is damaged at byte 0: {what}. {advice}", str(path), 0)
+    return CorruptionError(f"{path} is damaged at byte 0: {problem}. {advice}", str(path), 0)

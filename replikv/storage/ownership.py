@@ -10,11 +10,11 @@ from pathlib import Path
 from replikv.errors import StorageError
 from replikv.storage.system_calls import user_id
 
-__all__ = ["owned_as_found"]
+__all__ = ["preserve_ownership"]
 
 
 @contextlib.contextmanager
-def owned_as_found(directory: Path) -> Iterator[None]:
+def preserve_ownership(directory: Path) -> Iterator[None]:
     """When the process runs as root: after the block, give all files in the directory to the directory's owner.
 
     So the peer, which runs as that user, can open them. If the block creates the directory, the owner of the nearest

@@ -12,7 +12,15 @@ from replikv.raft.entries import Entry, HardState, SnapshotMetadata
 from replikv.raft.membership import Membership
 from replikv.raft.stable import Write
 
-__all__ = ["Marker", "Record", "RecordKind", "decode_records", "encode_head", "encode_writes", "pack_snapshot"]
+__all__ = [
+    "Marker",
+    "Record",
+    "RecordKind",
+    "decode_records",
+    "encode_header_records",
+    "encode_writes",
+    "pack_snapshot",
+]
 
 _RECORD: Final = struct.Struct(">BI")  # kind, bytes of what follows
 _ENTRY: Final = struct.Struct(">QQB")  # index, term, kind; the data follows
@@ -45,7 +53,7 @@ Record = bytes | Marker | SnapshotMetadata | Entry | HardState
 """The content of a record; ``bytes`` is the identity."""
 
 
-def encode_head(identity: bytes, marker: SnapshotMetadata, hard_state: HardState) -> list[bytes]:
+def encode_header_records(identity: bytes, marker: SnapshotMetadata, hard_state: HardState) -> list[bytes]:
     """The first records of a segment. They repeat what is still needed of earlier segments, so these can be deleted."""
     body = pack_snapshot(marker)
     return [
@@ -59,16 +67,16 @@ def encode_head(identity: bytes, marker: SnapshotMetadata, hard_state: HardState
 
 def encode_writes(writes: Iterable[Write]) -> list[bytes]:
     """The records of the writes, as parts to be joined. The data of entries is not copied here."""
-    parts: list[bytes] = []
+    fragments: list[bytes] = []
     for write in writes:
         if write.snapshot is not None:
             body = pack_snapshot(write.snapshot)
-            parts += (_RECORD.pack(RecordKind.SNAPSHOT, len(body)), body)
+            fragments += (_RECORD.pack(RecordKind.SNAPSHOT, len(body)), body)
         for index, term, data, kind in write.entries:
-            parts += (_ENTRY_RECORD.pack(RecordKind.ENTRY, _ENTRY.size + len(data), index, term, kind), data)
+            fragments += (_ENTRY_RECORD.pack(RecordKind.ENTRY, _ENTRY.size + len(data), index, term, kind), data)
         if write.hard_state is not None:
-            parts += _hard_state(write.hard_state)
-    return parts
+            fragments += _hard_state(write.hard_state)
+    return fragments
 
 
 def decode_records(payload: bytes) -> Iterator[Record]:
@@ -99,8 +107,8 @@ def unpack_snapshot(body: bytes) -> tuple[int, int, Membership]:
 
 def _hard_state(hard_state: HardState) -> tuple[bytes, bytes, bytes]:
     vote = hard_state.vote.encode()
-    head = _RECORD.pack(RecordKind.HARD_STATE, _HARD_STATE.size + len(vote))
-    return head, _HARD_STATE.pack(hard_state.term, hard_state.commit), vote
+    header = _RECORD.pack(RecordKind.HARD_STATE, _HARD_STATE.size + len(vote))
+    return header, _HARD_STATE.pack(hard_state.term, hard_state.commit), vote
 
 
 def _decode(kind: int, payload: bytes, start: int, end: int) -> Record:

@@ -59,7 +59,7 @@ class RemoteFileSystem(FileSystem):
         self._connection: _Connection | None = None
 
     @contextlib.contextmanager
-    def calling(self, action: str) -> Iterator[tuple[Any, str]]:
+    def connected(self, action: str) -> Iterator[tuple[Any, str]]:
         """Yield fsspec's file system and the path of the URL. Turns any error of the client into a StorageError."""
         connection = self._connection
         try:
@@ -89,7 +89,7 @@ class RemoteFileSystem(FileSystem):
 
     def open(self, path: Path, *, create: bool = False) -> File:
         """As :meth:`FileSystem.open`: for writing with ``create``, otherwise for reading."""
-        with self.calling("write to" if create else "read from") as (client, root):
+        with self.connected("write to" if create else "read from") as (client, root):
             if create and not client.async_impl:  # not in object stores, where it would create a bucket
                 client.makedirs(root, exist_ok=True)
             name = f"{root}/{path.name}"
@@ -98,7 +98,7 @@ class RemoteFileSystem(FileSystem):
 
     def rename(self, source: Path, target: Path) -> None:
         """As :meth:`FileSystem.rename`."""
-        with self.calling("write to") as (client, root):
+        with self.connected("write to") as (client, root):
             old, new = f"{root}/{source.name}", f"{root}/{target.name}"
             if client.async_impl:
                 client.cp_file(old, new)
@@ -108,14 +108,14 @@ class RemoteFileSystem(FileSystem):
 
     def unlink(self, path: Path) -> None:
         """As :meth:`FileSystem.unlink`."""
-        with self.calling("delete from") as (client, root):
+        with self.connected("delete from") as (client, root):
             # In s3fs, rm is a bulk request, and ignores the objects that the server refuses to delete.
             remove = client.rm_file if client.async_impl else client.rm
             remove(f"{root}/{path.name}")
 
     def list_directory(self, path: Path) -> list[str]:  # noqa: ARG002
         """As :meth:`FileSystem.list_directory`. In an object store, an empty directory does not exist."""
-        with self.calling("list") as (client, root):
+        with self.connected("list") as (client, root):
             client.invalidate_cache()
             try:
                 return sorted(name.rpartition("/")[2] for name in client.ls(root, detail=False))
@@ -147,13 +147,13 @@ class _RemoteFile(File):
         return self._size
 
     def pread(self, length: int, offset: int) -> bytes:
-        with self._files.calling("read from"):
+        with self._files.connected("read from"):
             self._file.seek(offset)
             return bytes(self._file.read(length))
 
     def pwrite(self, data: bytes | bytearray, offset: int) -> None:
         assert offset == self._size
-        with self._files.calling("write to"):
+        with self._files.connected("write to"):
             self._file.write(data)
         self._size += len(data)
 
@@ -163,7 +163,7 @@ class _RemoteFile(File):
     def fsync(self) -> None:
         self.close()
 
-    def in_place(self) -> bool:
+    def is_at_path(self) -> bool:
         return True
 
     def try_lock(self) -> bool:
@@ -172,7 +172,7 @@ class _RemoteFile(File):
     def close(self) -> None:
         file, self._file = self._file, None
         if file is not None:
-            with self._files.calling("write to"):
+            with self._files.connected("write to"):
                 file.close()
 
 

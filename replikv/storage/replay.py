@@ -1,6 +1,6 @@
 """Reads a write-ahead log at the start of a peer, and prepares its end for further writes.
 
-:func:`scan_log` only reads, so ``replikv verify`` uses it, too. :func:`settle_log` writes.
+:func:`scan_log` only reads, so ``replikv verify`` uses it, too. :func:`open_log_for_append` writes.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ from replikv.errors import CorruptionError, StorageError
 from replikv.raft.entries import Entry, HardState, SnapshotMetadata
 from replikv.storage.base import StorageFullError
 from replikv.storage.filesystem import File, FileSystem
-from replikv.storage.frames import FIRST_SEQUENCE, Tail, decode_frame, judge_tail
+from replikv.storage.frames import FIRST_SEQUENCE, Tail, classify_tail, decode_frame
 from replikv.storage.records import Marker, Record, decode_records
-from replikv.storage.segments import FRAMES_START, Segment, SegmentHead, segment_names
+from replikv.storage.segments import FRAMES_START, Segment, SegmentHeader, segment_names
 
-__all__ = ["LogScan", "Replay", "failed_sync", "scan_log", "settle_log", "sync", "wipe"]
+__all__ = ["LogScan", "Replay", "failed_sync", "open_log_for_append", "scan_log", "sync", "wipe"]
 
 _ZEROS: Final = bytes(1 << 20)
 
@@ -30,7 +30,7 @@ class Replay:
         self.hard_state = HardState()
         self.marker: SnapshotMetadata | None = None
         """The newest snapshot that the log names. Unless its index is 0, a durable snapshot at or after it exists."""
-        self.beginning: SnapshotMetadata | None = None
+        self.initial_snapshot: SnapshotMetadata | None = None
         """The snapshot at index 0, which has no file, if the log still names it."""
         self.entries: list[Entry] = []
         """Invariant: their indexes have no gap."""
@@ -69,7 +69,7 @@ class Replay:
 
     def _advance(self, marker: SnapshotMetadata) -> None:
         if marker.index == 0:
-            self.beginning = SnapshotMetadata(*marker)
+            self.initial_snapshot = SnapshotMetadata(*marker)
         if self.marker is None or marker.index >= self.marker.index:
             self.marker = SnapshotMetadata(*marker)
 
@@ -110,26 +110,28 @@ class LogScan:
 
     def read_segment(self, path: Path, data: bytes, *, last: bool) -> None:
         """Read the next segment, whose whole content is ``data``. Raises CorruptionError."""
-        head = SegmentHead.decode(path, data)
+        header = SegmentHeader.decode(path, data)
         if not self.segments:
             # Earlier segments were deleted. The head has the sequence number and checksum that their frames ended with.
-            self.sequence, self.previous = head.frame_sequence, head.previous
-            self.replay.begin(head.first_index - 1)
-        elif head.sequence != (expected := self.segments[-1].head.sequence + 1):
-            raise _damage(path, 0, f"segment {expected} is missing before it")
-        elif (head.frame_sequence, head.previous) != (self.sequence, self.previous):
+            self.sequence, self.previous = header.frame_sequence, header.previous
+            self.replay.begin(header.first_index - 1)
+        elif header.sequence != (expected := self.segments[-1].header.sequence + 1):
+            raise _corruption_error(path, 0, f"segment {expected} is missing before it")
+        elif (header.frame_sequence, header.previous) != (self.sequence, self.previous):
             before = self.segments[-1].path
-            raise _damage(before, self.offset, f"frames are missing here, before those of {path.name}")
-        segment = Segment(path, head)
+            raise _corruption_error(before, self.offset, f"frames are missing here, before those of {path.name}")
+        segment = Segment(path, header)
         self.segments.append(segment)
         self.offset, self.last_frame = FRAMES_START, b""
         while (frame := decode_frame(data, self.offset, self.sequence, self.previous)) is not None:
             self._read_frame(segment, frame.payload)
             self.last_frame = data[self.offset : frame.end]
             self.offset, self.sequence, self.previous = frame.end, self.sequence + 1, frame.checksum
-        self.tail = judge_tail(data, self.offset, self.sequence, self.previous)
+        self.tail = classify_tail(data, self.offset, self.sequence, self.previous)
         if self.tail is Tail.DAMAGED or not (last or self.tail is Tail.CLEAN):
-            raise _damage(path, self.offset, f"frame {self.sequence} is damaged: it was synced, and has changed since")
+            raise _corruption_error(
+                path, self.offset, f"frame {self.sequence} is damaged: it was synced, and has changed since"
+            )
 
     def _read_frame(self, segment: Segment, payload: bytes) -> None:
         try:
@@ -141,7 +143,7 @@ class LogScan:
                     self.entries += 1
                 self.replay.add(record)
         except ValueError as error:
-            raise _damage(segment.path, self.offset, f"frame {self.sequence} is invalid: {error}") from error
+            raise _corruption_error(segment.path, self.offset, f"frame {self.sequence} is invalid: {error}") from error
 
 
 def scan_log(filesystem: FileSystem, directory: Path) -> LogScan:
@@ -159,7 +161,7 @@ def scan_log(filesystem: FileSystem, directory: Path) -> LogScan:
     return scan
 
 
-def settle_log(filesystem: FileSystem, scan: LogScan) -> File:
+def open_log_for_append(filesystem: FileSystem, scan: LogScan) -> File:
     """Open the last segment for appending at ``scan.offset``. On return, all valid frames are durable, and only zeros
     follow them.
 
@@ -173,7 +175,7 @@ def settle_log(filesystem: FileSystem, scan: LogScan) -> File:
         if scan.last_frame:
             file.pwrite(scan.last_frame, scan.offset - len(scan.last_frame))
         if scan.tail is Tail.TORN:
-            wipe(file, scan.offset, segment.head.length)
+            wipe(file, scan.offset, segment.header.length)
         sync(file)
     except BaseException:
         file.close()
@@ -200,9 +202,9 @@ def failed_sync(error: StorageFullError) -> StorageError:
     return StorageError(f"{error}; a failed sync is not repeated: restart this peer")
 
 
-def _damage(path: Path, offset: int, what: str) -> CorruptionError:
+def _corruption_error(path: Path, offset: int, problem: str) -> CorruptionError:
     advice = (
         "`replikv verify` lists all damage. Remove this peer from the cluster and let it join again with an empty"
         " directory"
     )
-    return CorruptionError(f"{path} is damaged at byte {offset}: {what}. {advice}", str(path), offset)
+    return CorruptionError(f"{path} is damaged at byte {offset}: {problem}. {advice}", str(path), offset)

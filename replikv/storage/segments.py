@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 from replikv.errors import CorruptionError, StorageError
 from replikv.storage.filesystem import SECTOR_BYTES, TEMPORARY_SUFFIX, File, FileSystem
 
-__all__ = ["FRAMES_START", "Segment", "SegmentHead", "SegmentSupply", "segment_names"]
+__all__ = ["FRAMES_START", "Segment", "SegmentAllocator", "SegmentHeader", "segment_names"]
 
 FORMAT: Final = 1
 FRAMES_START: Final = SECTOR_BYTES
@@ -28,13 +28,13 @@ FRAMES_START: Final = SECTOR_BYTES
 
 _MAGIC: Final = b"replikvW"
 # magic, format, then the fields of SegmentHead; the checksum of all of it follows
-_HEAD: Final = struct.Struct(">8sIQQQQI")
+_HEADER: Final = struct.Struct(">8sIQQQQI")
 _CHECKSUM: Final = struct.Struct(">I")
 _NAME: Final = re.compile(r"([0-9a-f]{16})-([0-9a-f]{16})\.wal")
 _ZEROS: Final = bytes(1 << 20)
 
 
-class SegmentHead(NamedTuple):
+class SegmentHeader(NamedTuple):
     """The first sector of a segment."""
 
     sequence: int
@@ -55,19 +55,19 @@ class SegmentHead(NamedTuple):
 
     def encode(self) -> bytes:
         """The bytes of the head."""
-        head = _HEAD.pack(_MAGIC, FORMAT, *self)
-        return head + _CHECKSUM.pack(zlib.crc32(head))
+        header = _HEADER.pack(_MAGIC, FORMAT, *self)
+        return header + _CHECKSUM.pack(zlib.crc32(header))
 
     @classmethod
-    def decode(cls, path: Path, data: bytes) -> SegmentHead:
+    def decode(cls, path: Path, data: bytes) -> SegmentHeader:
         """The head of a segment whose whole content is ``data``.
 
         Raises CorruptionError, and StorageError for a newer format.
         """
-        head = data[: _HEAD.size]
-        if len(data) < FRAMES_START or (zlib.crc32(head),) != _CHECKSUM.unpack_from(data, _HEAD.size):
+        header = data[: _HEADER.size]
+        if len(data) < FRAMES_START or (zlib.crc32(header),) != _CHECKSUM.unpack_from(data, _HEADER.size):
             raise CorruptionError(f"{path} is damaged at byte 0: its head is invalid", str(path), 0)
-        magic, version, *fields = _HEAD.unpack(head)
+        magic, version, *fields = _HEADER.unpack(header)
         if magic != _MAGIC or version != FORMAT:
             raise StorageError(
                 f"{path} is a segment in format {version}; this version of replikv reads format {FORMAT}: upgrade"
@@ -79,12 +79,12 @@ class SegmentHead(NamedTuple):
                 f"{path} is damaged at byte 0: by its head, its name must be {found.name}", str(path), 0
             )
         if found.length != len(data):
-            place = min(found.length, len(data))
-            what = f"it has {len(data)} bytes, but was created with {found.length}, so it was cut or extended"
-            raise CorruptionError(f"{path} is damaged at byte {place}: {what}", str(path), place)
-        if data[_HEAD.size + _CHECKSUM.size : FRAMES_START].strip(b"\0"):
-            place = _HEAD.size + _CHECKSUM.size
-            raise CorruptionError(f"{path} is damaged at byte {place}: the head must end in zeros", str(path), place)
+            offset = min(found.length, len(data))
+            problem = f"it has {len(data)} bytes, but was created with {found.length}, so it was cut or extended"
+            raise CorruptionError(f"{path} is damaged at byte {offset}: {problem}", str(path), offset)
+        if data[_HEADER.size + _CHECKSUM.size : FRAMES_START].strip(b"\0"):
+            offset = _HEADER.size + _CHECKSUM.size
+            raise CorruptionError(f"{path} is damaged at byte {offset}: the head must end in zeros", str(path), offset)
         return found
 
 
@@ -93,12 +93,12 @@ class Segment:
     """What the open log remembers of a segment."""
 
     path: Path
-    head: SegmentHead
+    header: SegmentHeader
     last_index: int = 0
     """The highest index of all entries in it, including replaced ones; 0 if it has none."""
 
 
-class SegmentSupply:
+class SegmentAllocator:
     """Creates segments. With ``ahead``, a background thread fills the next one with zeros before it is needed.
 
     Only :meth:`prepare` starts the thread, and :meth:`close` waits for its end.
@@ -116,23 +116,23 @@ class SegmentSupply:
         self._closing = threading.Event()
 
     def prepare(self) -> None:
-        """Start to fill the next segment, unless it was started already. :meth:`take` reports errors."""
+        """Start to fill the next segment, unless it was started already. :meth:`allocate` reports errors."""
         if self._ahead and self._thread is None:
             thread = threading.Thread(target=self._prepare, name="replikv-wal-segment", daemon=True)
             with contextlib.suppress(RuntimeError):  # no thread can be started: take() fills the segment then
                 thread.start()
                 self._thread = thread
 
-    def take(self, head: SegmentHead, frame_bytes: int) -> tuple[Segment, File]:
+    def allocate(self, header: SegmentHeader, frame_bytes: int) -> tuple[Segment, File]:
         """Create a segment that has room for a frame of ``frame_bytes``. The length in the head is set here.
 
         On return, the segment is durable under its final name. After StorageFullError, none of it is left.
         """
-        head = head._replace(length=max(self._bytes, FRAMES_START + _sectors(frame_bytes)))
-        temporary, file = self._take_prepared(head.length) or self._fill(head.length)
-        path = self._directory / head.name
+        header = header._replace(length=max(self._bytes, FRAMES_START + _sectors(frame_bytes)))
+        temporary, file = self._take_prepared(header.length) or self._fill(header.length)
+        path = self._directory / header.name
         try:
-            file.pwrite(head.encode(), 0)
+            file.pwrite(header.encode(), 0)
             file.fsync()
             file.close()  # Windows does not rename open files
             self._filesystem.rename(temporary, path)
@@ -140,7 +140,7 @@ class SegmentSupply:
             self._discard(temporary, file)
             raise
         self._filesystem.sync_directory(self._directory)
-        return Segment(path, head), self._filesystem.open(path)
+        return Segment(path, header), self._filesystem.open(path)
 
     def close(self) -> None:
         """Wait for the thread, and delete the file that it filled."""
@@ -164,10 +164,10 @@ class SegmentSupply:
     def _prepare(self) -> None:
         # If this fails, take() fills a segment itself, and reports its own failure.
         with contextlib.suppress(StorageError):
-            self._prepared = self._fill(self._bytes, gently=True)
+            self._prepared = self._fill(self._bytes, paced=True)
 
-    def _fill(self, length: int, *, gently: bool = False) -> tuple[Path, File]:
-        """Create a temporary file of zeros. With ``gently``, sync it in steps, so that a sync of the log waits for one
+    def _fill(self, length: int, *, paced: bool = False) -> tuple[Path, File]:
+        """Create a temporary file of zeros. With ``paced``, sync it in steps, so that a sync of the log waits for one
         step at most.
         """
         temporary = self._directory / f"segment-{next(self._numbers)}{TEMPORARY_SUFFIX}"
@@ -180,7 +180,7 @@ class SegmentSupply:
                 if self._closing.is_set():
                     raise StorageError(f"{self._directory} is being closed")
                 file.pwrite(_ZEROS[: length - offset], offset)
-                if gently:
+                if paced:
                     file.fdatasync()
         except BaseException:
             self._discard(temporary, file)

@@ -22,7 +22,7 @@ from replikv.storage.records import pack_snapshot, unpack_snapshot
 
 __all__ = ["SnapshotReader", "Snapshotter", "snapshot_names"]
 
-_FORM: Final = ChunkFormat(
+_FORMAT: Final = ChunkFormat(
     b"replikvS",
     1,
     "snapshot",
@@ -118,7 +118,7 @@ class _Writer(SnapshotWriter):
     ) -> None:
         self._snapshotter = snapshotter
         self._metadata = metadata
-        self._file = ChunkFileWriter(filesystem, temporary, _FORM, pack_snapshot(metadata))
+        self._file = ChunkFileWriter(filesystem, temporary, _FORMAT, pack_snapshot(metadata))
 
     def write(self, chunk: bytes) -> None:
         self._file.write(chunk)
@@ -136,11 +136,11 @@ class SnapshotReader:
     """Reads one snapshot file. Raises CorruptionError, and StorageError for a newer format."""
 
     def __init__(self, filesystem: FileSystem, path: Path) -> None:
-        self._file = ChunkFileReader(filesystem.open(path), path, _FORM)
+        self._file = ChunkFileReader(filesystem.open(path), path, _FORMAT)
         try:
             self.metadata = SnapshotMetadata(*unpack_snapshot(self._file.body))
             if _name(self.metadata) != path.name:
-                raise self._file.damage(0, f"by its head, its name must be {_name(self.metadata)}")
+                raise self._file.corruption_error(0, f"by its head, its name must be {_name(self.metadata)}")
         except BaseException:
             self._file.close()
             raise

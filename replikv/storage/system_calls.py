@@ -23,7 +23,7 @@ __all__ = [
     "read_at",
     "sync",
     "sync_data",
-    "sync_names",
+    "sync_directory",
     "try_lock",
     "user_id",
     "write_at",
@@ -93,7 +93,7 @@ def sync_data(descriptor: int) -> None:
         sync(descriptor)
 
 
-def sync_names(directory: Path) -> None:
+def sync_directory(directory: Path) -> None:
     """Make the names in the directory durable. Does nothing on Windows, which has no such call."""
     if not hasattr(os, "O_DIRECTORY"):
         return

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from replikv.errors import ConfigurationError, CorruptionError, DataDirInUseError
 from replikv.raft.entries import SnapshotMetadata
-from replikv.storage.assembly import Assembly, assemble, find_owner
+from replikv.storage.assembly import RecoveredState, assemble, find_owner
 from replikv.storage.base import Identity
 from replikv.storage.filesystem import TEMPORARY_SUFFIX, FileSystem, ReadOnlyFileSystem
 from replikv.storage.frames import FIRST_SEQUENCE, Tail
@@ -22,11 +22,11 @@ from replikv.storage.replay import LogScan
 from replikv.storage.segments import segment_names
 from replikv.storage.snapshotter import SnapshotReader, snapshot_names
 
-__all__ = ["SegmentFound", "SnapshotFound", "TornWrite", "Verification", "verify"]
+__all__ = ["SegmentReport", "SnapshotReport", "TornWrite", "Verification", "verify"]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class SegmentFound:
+class SegmentReport:
     """The readable part of a segment of the log."""
 
     path: Path
@@ -41,7 +41,7 @@ class SegmentFound:
 
 
 @dataclasses.dataclass(slots=True)
-class SnapshotFound:
+class SnapshotReport:
     """The readable part of a snapshot."""
 
     path: Path
@@ -71,21 +71,21 @@ class Verification:
     """Whether the identity is from the log. The next start writes ``meta`` again."""
     incarnation: str | None = None
     """The incarnation that was drawn for the next initialization, if any."""
-    segments: list[SegmentFound] = dataclasses.field(default_factory=list)
-    snapshots: list[SnapshotFound] = dataclasses.field(default_factory=list)
+    segments: list[SegmentReport] = dataclasses.field(default_factory=list)
+    snapshots: list[SnapshotReport] = dataclasses.field(default_factory=list)
     """The newest last."""
     unfinished: list[Path] = dataclasses.field(default_factory=list)
     torn: TornWrite | None = None
     damage: list[CorruptionError] = dataclasses.field(default_factory=list)
     """Each error has the file and the offset."""
-    assembly: Assembly | None = None
+    recovered: RecoveredState | None = None
     """The state that a peer starts with. None without an identity, or if damage prevents the start."""
 
     @property
-    def starts(self) -> bool:
+    def can_start(self) -> bool:
         """Whether a peer can start here: nothing is damaged, except older snapshots, which it does not need."""
         needed = self.snapshots[-1].path if self.snapshots else None
-        spare = {str(found.path) for found in self.snapshots if found.path != needed}
+        spare = {str(snapshot.path) for snapshot in self.snapshots if snapshot.path != needed}
         return all(error.file in spare for error in self.damage)
 
 
@@ -100,24 +100,26 @@ def verify(directory: Path, filesystem: FileSystem | None = None) -> Verificatio
     if not {META_NAME, "wal", "snapshots"}.intersection(names):
         raise ConfigurationError(f"{directory} is not a data directory: it has neither {META_NAME} nor a log")
     with _locked(filesystem, directory, names):
-        found = Verification(directory)
-        found.unfinished = [directory / name for name in names if name.endswith(TEMPORARY_SUFFIX)]
-        with _noting(found):
-            found.identity = read_meta(filesystem, directory)
-        with _noting(found):
-            found.incarnation = read_incarnation(filesystem, directory)
-        _read_snapshots(filesystem, directory / "snapshots", found, there="snapshots" in names)
-        scan = _read_log(filesystem, directory / "wal", found, there="wal" in names)
-        if found.starts:
-            with _noting(found):
+        report = Verification(directory)
+        report.unfinished = [directory / name for name in names if name.endswith(TEMPORARY_SUFFIX)]
+        with _recording_damage(report):
+            report.identity = read_meta(filesystem, directory)
+        with _recording_damage(report):
+            report.incarnation = read_incarnation(filesystem, directory)
+        _read_snapshots(filesystem, directory / "snapshots", report, exists="snapshots" in names)
+        scan = _read_log(filesystem, directory / "wal", report, exists="wal" in names)
+        if report.can_start:
+            with _recording_damage(report):
                 replay = None if scan.replay.identity is None else scan.replay
-                meta = found.identity
-                found.identity = find_owner(directory, meta, found.incarnation, replay, scan.sequence - FIRST_SEQUENCE)
-                found.meta_lost = meta is None and found.identity is not None
-                if found.identity is not None and replay is not None:
-                    newest = found.snapshots[-1].metadata if found.snapshots else None
-                    found.assembly = assemble(directory, replay, newest)
-        return found
+                meta = report.identity
+                report.identity = find_owner(
+                    directory, meta, report.incarnation, replay, scan.sequence - FIRST_SEQUENCE
+                )
+                report.meta_lost = meta is None and report.identity is not None
+                if report.identity is not None and replay is not None:
+                    newest = report.snapshots[-1].metadata if report.snapshots else None
+                    report.recovered = assemble(directory, replay, newest)
+        return report
 
 
 @contextlib.contextmanager
@@ -135,18 +137,18 @@ def _locked(filesystem: FileSystem, directory: Path, names: list[str]) -> Iterat
 
 
 @contextlib.contextmanager
-def _noting(found: Verification) -> Iterator[None]:
+def _recording_damage(report: Verification) -> Iterator[None]:
     try:
         yield
     except CorruptionError as error:
-        found.damage.append(error)
+        report.damage.append(error)
 
 
-def _read_log(filesystem: FileSystem, directory: Path, found: Verification, *, there: bool) -> LogScan:
+def _read_log(filesystem: FileSystem, directory: Path, report: Verification, *, exists: bool) -> LogScan:
     """Read every segment. The result covers the last segments that continue each other without damage."""
     scan = LogScan()
-    names = filesystem.list_directory(directory) if there else []
-    found.unfinished += [directory / name for name in names if name.endswith(TEMPORARY_SUFFIX)]
+    names = filesystem.list_directory(directory) if exists else []
+    report.unfinished += [directory / name for name in names if name.endswith(TEMPORARY_SUFFIX)]
     segments = segment_names(names)
     for number, (_, name) in enumerate(segments, start=1):
         path = directory / name
@@ -156,7 +158,7 @@ def _read_log(filesystem: FileSystem, directory: Path, found: Verification, *, t
         try:
             scan.read_segment(path, data, last=last)
         except CorruptionError as error:
-            found.damage.append(error)
+            report.damage.append(error)
             # The damage may lie between the segments. So read this one again, starting from its own head, to find all
             # other damage in it.
             scan, before = LogScan(), 0
@@ -164,32 +166,32 @@ def _read_log(filesystem: FileSystem, directory: Path, found: Verification, *, t
                 scan.read_segment(path, data, last=last)
             except CorruptionError as another:
                 if (another.file, another.offset) != (error.file, error.offset):
-                    found.damage.append(another)
-                found.segments.append(_segment(scan, path, data, before))
+                    report.damage.append(another)
+                report.segments.append(_segment(scan, path, data, before))
                 scan = LogScan()
                 continue
-        found.segments.append(_segment(scan, path, data, before))
+        report.segments.append(_segment(scan, path, data, before))
         if scan.tail is Tail.TORN:
-            found.torn = TornWrite(path, scan.offset, len(data.rstrip(b"\0")) - scan.offset)
+            report.torn = TornWrite(path, scan.offset, len(data.rstrip(b"\0")) - scan.offset)
     return scan
 
 
-def _segment(scan: LogScan, path: Path, data: bytes, before: int) -> SegmentFound:
+def _segment(scan: LogScan, path: Path, data: bytes, before: int) -> SegmentReport:
     if not scan.segments:
-        return SegmentFound(path, len(data))
+        return SegmentReport(path, len(data))
     segment = scan.segments[-1]
-    frames = scan.sequence - segment.head.frame_sequence
-    return SegmentFound(path, len(data), frames, scan.entries - before, segment.last_index, scan.offset)
+    frames = scan.sequence - segment.header.frame_sequence
+    return SegmentReport(path, len(data), frames, scan.entries - before, segment.last_index, scan.offset)
 
 
-def _read_snapshots(filesystem: FileSystem, directory: Path, found: Verification, *, there: bool) -> None:
-    names = filesystem.list_directory(directory) if there else []
-    found.unfinished += [directory / name for name in names if name.endswith(TEMPORARY_SUFFIX)]
+def _read_snapshots(filesystem: FileSystem, directory: Path, report: Verification, *, exists: bool) -> None:
+    names = filesystem.list_directory(directory) if exists else []
+    report.unfinished += [directory / name for name in names if name.endswith(TEMPORARY_SUFFIX)]
     for name in snapshot_names(names):
         path = directory / name
-        snapshot = SnapshotFound(path)
-        found.snapshots.append(snapshot)
-        with _noting(found), contextlib.closing(SnapshotReader(filesystem, path)) as reader:
+        snapshot = SnapshotReport(path)
+        report.snapshots.append(snapshot)
+        with _recording_damage(report), contextlib.closing(SnapshotReader(filesystem, path)) as reader:
             snapshot.metadata = reader.metadata
             for chunk in reader.chunks():
                 snapshot.chunks += 1

@@ -17,14 +17,14 @@ from replikv.raft.stable import Write
 from replikv.storage.base import StorageFullError
 from replikv.storage.filesystem import File, FileSystem, OsFile, remove_temporaries
 from replikv.storage.frames import FIRST_SEQUENCE, encode_frame, frame_bytes
-from replikv.storage.records import encode_head, encode_writes
-from replikv.storage.replay import Replay, failed_sync, scan_log, settle_log, sync, wipe
-from replikv.storage.segments import FRAMES_START, Segment, SegmentHead, SegmentSupply, segment_names
+from replikv.storage.records import encode_header_records, encode_writes
+from replikv.storage.replay import Replay, failed_sync, open_log_for_append, scan_log, sync, wipe
+from replikv.storage.segments import FRAMES_START, Segment, SegmentAllocator, SegmentHeader, segment_names
 from replikv.storage.uring import IoUring
 
 __all__ = ["Wal"]
 
-BEGUN_BYTES_MAX = 256 * 1024
+ASYNC_WRITE_BYTES_MAX = 256 * 1024
 """How much :meth:`Wal.begin` accepts. It runs in the event loop, and copying more would take over a millisecond."""
 
 
@@ -47,7 +47,7 @@ class Wal:
     ) -> None:
         self._filesystem = filesystem
         self._directory = directory
-        self._supply = SegmentSupply(filesystem, directory, segment_bytes, ahead=ahead)
+        self._allocator = SegmentAllocator(filesystem, directory, segment_bytes, ahead=ahead)
         self._identity = identity
         self.marker = marker
         self._hard_state = hard_state
@@ -63,7 +63,7 @@ class Wal:
         # A write that failed on a full disk may have left bytes between _offset and here. 0 if there are none.
         self._leftover_end = 0
         # What finish() needs to know: the ring; the frame's length and checksum; its writes, and its last index.
-        self._begun: tuple[IoUring, int, int, Sequence[Write], int] | None = None
+        self._inflight: tuple[IoUring, int, int, Sequence[Write], int] | None = None
         self._failure: BaseException | None = None
 
     # -- creating and opening ------------------------------------------------------------------------------------------
@@ -125,7 +125,7 @@ class Wal:
             marker=replay.marker,
             hard_state=replay.hard_state,
         )
-        wal._segments, wal._file = scan.segments, settle_log(filesystem, scan)
+        wal._segments, wal._file = scan.segments, open_log_for_append(filesystem, scan)
         wal._offset, wal._sequence, wal._previous = scan.offset, scan.sequence, scan.previous
         wal._last_index = replay.last_index
         return wal, replay
@@ -142,13 +142,13 @@ class Wal:
 
         Raises InternalError, before anything is written, if the entries would leave a gap.
         """
-        self._expect_sound()
+        self._check_not_failed()
         last_index = self._last_index_after(writes)
-        parts = encode_writes(writes)
-        if not parts:
+        fragments = encode_writes(writes)
+        if not fragments:
             return
         try:
-            self._append(parts, writes)
+            self._append(fragments, writes)
         except StorageFullError:
             raise
         except BaseException as error:
@@ -158,31 +158,31 @@ class Wal:
 
     def begin(self, writes: Sequence[Write], ring: IoUring) -> bool:
         """Begin to append the writes as one frame. False if that takes more, or too long: call :meth:`write`."""
-        self._expect_sound()
+        self._check_not_failed()
         last_index = self._last_index_after(writes)
-        parts = encode_writes(writes)
-        length = _length(parts)
-        if not parts or length > BEGUN_BYTES_MAX or self._leftover_end or self._offset == FRAMES_START:
+        fragments = encode_writes(writes)
+        length = _length(fragments)
+        if not fragments or length > ASYNC_WRITE_BYTES_MAX or self._leftover_end or self._offset == FRAMES_START:
             return False
-        if self._offset + frame_bytes(length) > self._segments[-1].head.length:
+        if self._offset + frame_bytes(length) > self._segments[-1].header.length:
             return False
         file = self._file
         assert isinstance(file, OsFile)
-        frame, checksum = encode_frame(parts, self._sequence, self._previous)
+        frame, checksum = encode_frame(fragments, self._sequence, self._previous)
         try:
             if not file.begin_write(ring, frame, self._offset):
                 return False
         except StorageError as error:
             self._failure = error
             raise
-        self._begun = ring, len(frame), checksum, writes, last_index
+        self._inflight = ring, len(frame), checksum, writes, last_index
         return True
 
     def finish(self) -> bool:
         """End what :meth:`begin` has begun; whether it is durable. If not, call :meth:`write`."""
-        assert self._begun is not None
+        assert self._inflight is not None
         assert isinstance(self._file, OsFile)
-        (ring, length, checksum, writes, last_index), self._begun = self._begun, None
+        (ring, length, checksum, writes, last_index), self._inflight = self._inflight, None
         try:
             durable = self._file.end_write(ring)
         except StorageFullError as error:
@@ -204,7 +204,7 @@ class Wal:
         If the disk is too full to delete, the segments stay until the next call. Any other failure is final, as for a
         write: it is unknown which deletions are durable, so further ones could leave a gap.
         """
-        self._expect_sound()
+        self._check_not_failed()
         # The first frame of a segment repeats the identity, term and vote. While the last segment has no frame, the
         # segment before it is needed for them.
         needed = 1 if self._offset > FRAMES_START else 2
@@ -227,30 +227,30 @@ class Wal:
 
     def close(self) -> None:
         """Close the files, and end the background thread."""
-        self._supply.close()
+        self._allocator.close()
         if self._file is not None:
             self._file.close()
         if self._failure is None:
             self._failure = InternalError("the log was closed")
 
-    def _expect_sound(self) -> None:
+    def _check_not_failed(self) -> None:
         if self._failure is not None:
             raise StorageError(
                 f"{self._directory} accepts no more writes after a failure ({self._failure}): restart this peer"
             ) from self._failure
 
-    def _append(self, parts: list[bytes], writes: Sequence[Write]) -> None:
+    def _append(self, fragments: list[bytes], writes: Sequence[Write]) -> None:
         if self._leftover_end:
             self._wipe_leftover()
         if self._offset == FRAMES_START:
-            parts = self._head() + parts
-        if self._file is None or self._offset + frame_bytes(_length(parts)) > self._segments[-1].head.length:
+            fragments = self._header_records() + fragments
+        if self._file is None or self._offset + frame_bytes(_length(fragments)) > self._segments[-1].header.length:
             if self._offset != FRAMES_START:
-                parts = self._head() + parts
-            self._cut(parts, writes)
+                fragments = self._header_records() + fragments
+            self._cut(fragments, writes)
         file = self._file
         assert file is not None
-        frame, checksum = encode_frame(parts, self._sequence, self._previous)
+        frame, checksum = encode_frame(fragments, self._sequence, self._previous)
         try:
             file.pwrite(frame, self._offset)
         except StorageFullError:
@@ -269,26 +269,26 @@ class Wal:
                 segment.last_index = max(segment.last_index, write.entries[-1].index)
             if write.hard_state is not None:
                 self._hard_state = write.hard_state
-        if self._offset > segment.head.length // 2:
-            self._supply.prepare()
+        if self._offset > segment.header.length // 2:
+            self._allocator.prepare()
 
-    def _cut(self, parts: list[bytes], writes: Sequence[Write]) -> None:
+    def _cut(self, fragments: list[bytes], writes: Sequence[Write]) -> None:
         """Begin a new segment that has room for the parts."""
-        head = SegmentHead(
-            sequence=self._segments[-1].head.sequence + 1 if self._segments else 1,
+        header = SegmentHeader(
+            sequence=self._segments[-1].header.sequence + 1 if self._segments else 1,
             first_index=next((write.entries[0].index for write in writes if write.entries), self._last_index + 1),
             length=0,
             frame_sequence=self._sequence,
             previous=self._previous,
         )
-        segment, file = self._supply.take(head, frame_bytes(_length(parts)))
+        segment, file = self._allocator.allocate(header, frame_bytes(_length(fragments)))
         if self._file is not None:
             self._file.close()
         self._segments.append(segment)
         self._file, self._offset = file, FRAMES_START
 
-    def _head(self) -> list[bytes]:
-        return encode_head(self._identity, self.marker, self._hard_state)
+    def _header_records(self) -> list[bytes]:
+        return encode_header_records(self._identity, self.marker, self._hard_state)
 
     def _wipe_leftover(self) -> None:
         """Overwrite the bytes of a failed write with zeros. With them, a torn next frame could look damaged."""
@@ -309,5 +309,5 @@ class Wal:
         return last_index
 
 
-def _length(parts: list[bytes]) -> int:
-    return sum(map(len, parts))
+def _length(fragments: list[bytes]) -> int:
+    return sum(map(len, fragments))

@@ -27,7 +27,7 @@ from replikv.errors import (
 from replikv.machine.keyvalue import no_lease
 from replikv.process.forked import forked_error
 from replikv.process.forks import ProcessLocal, register_at_fork
-from replikv.process.stalls import current_pulse
+from replikv.process.stalls import current_stall_detector
 from replikv.store.replicator import Replicator
 
 __all__ = ["KEEP", "HeldLease", "Keep", "Lease", "LeaseStatus", "held_leases", "lease_id"]
@@ -95,12 +95,12 @@ class Lease(ProcessLocal):
         "_loss",
         "_now",
         "_overdue",
-        "_pulse",
         "_replicator",
         "_revoke",
         "_scope",
         "_sent",
         "_span_s",
+        "_stall_detector",
         "id",
         "ttl_s",
     )
@@ -116,7 +116,7 @@ class Lease(ProcessLocal):
         """The time to live in seconds, which each keep-alive grants again."""
         # As trio.current_time, in any thread.
         self._now = trio.lowlevel.current_clock().current_time
-        self._pulse = current_pulse()
+        self._stall_detector = current_stall_detector()
         # When the last answered request was sent. The body is cancelled when the time counted from then is up.
         self._sent = sent
         # The part of the TTL that the holder counts on.
@@ -279,7 +279,7 @@ class Lease(ProcessLocal):
 
     def _reason(self) -> ReplikvError:
         """Why the lease is lost. From any thread."""
-        stall = self._pulse.stall(self.ttl_s)
+        stall = self._stall_detector.stall(self.ttl_s)
         cause = f"; {stall}" if stall else ""
         if isinstance(self._loss, LeaseExpiredError):
             return LeaseExpiredError(

@@ -288,7 +288,7 @@ async def run_transaction(
     replicator.check_thread()
     settings = replicator.settings
     # As the deadlines of the peer, one tick early: so the caller gets the error within request_timeout_s.
-    deadline = trio.current_time() + settings.patience_s
+    deadline = trio.current_time() + settings.request_budget_s
     runs, fresh = 0, False
     while True:
         replicator.check_open()

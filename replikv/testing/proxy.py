@@ -33,7 +33,7 @@ from replikv.errors import ConfigurationError
 from replikv.settings import Settings
 from replikv.transport.addresses import Address, parse_address
 from replikv.transport.base import Channel, Hello
-from replikv.transport.sending import QuietStream
+from replikv.transport.sending import NoSigpipeStream
 from replikv.transport.tcp import TcpTransport
 
 __all__ = ["Faults", "RoutedTransport", "TcpProxy", "reserve_port"]
@@ -424,7 +424,7 @@ class TcpProxy:
                 raise trio.BrokenResourceError("the other side has reset the connection")
             else:
                 try:
-                    await (QuietStream(sink).send_all(data) if data else sink.send_eof())
+                    await (NoSigpipeStream(sink).send_all(data) if data else sink.send_eof())
                 except trio.BrokenResourceError:
                     if not opposite.faults.drop:
                         raise

@@ -27,7 +27,7 @@ from random import Random
 from typing import Final
 
 from replikv.errors import InternalError, StorageError
-from replikv.storage.filesystem import SECTOR_BYTES, File, FileSystem, directory_sync_refusal, refusal
+from replikv.storage.filesystem import SECTOR_BYTES, File, FileSystem, directory_sync_error, storage_error
 
 __all__ = ["Call", "PowerCut", "SimulatedDisk"]
 
@@ -178,7 +178,7 @@ class SimulatedDisk(FileSystem):
             content = _Content()
             directory.change(None, (path.name, content))
         if isinstance(content, _Directory):
-            raise refusal("open", path, OSError(errno.EISDIR, os.strerror(errno.EISDIR)))
+            raise storage_error("open", path, OSError(errno.EISDIR, os.strerror(errno.EISDIR)))
         if fault is not None:
             raise self._failure(fault, "open", path)
         return _OpenFile(self, path, content)
@@ -234,7 +234,7 @@ class SimulatedDisk(FileSystem):
                     raise self._failure(fault, "make the directory", above / part)
                 self.sync_directory(above)
             if not isinstance(found, _Directory):
-                raise refusal("make the directory", path, OSError(errno.ENOTDIR, os.strerror(errno.ENOTDIR)))
+                raise storage_error("make the directory", path, OSError(errno.ENOTDIR, os.strerror(errno.ENOTDIR)))
             directory, above = found, above / part
 
     def sync_directory(self, path: Path) -> None:
@@ -250,7 +250,7 @@ class SimulatedDisk(FileSystem):
             raise self._failure(fault, "sync the directory", path)
         else:
             directory.sync_failed_in = self._process
-            raise directory_sync_refusal(path, OSError(fault.error, os.strerror(fault.error)))
+            raise directory_sync_error(path, OSError(fault.error, os.strerror(fault.error)))
 
     # -- internals -----------------------------------------------------------------------------------------------------
 
@@ -273,7 +273,7 @@ class SimulatedDisk(FileSystem):
 
     def _failure(self, fault: _Fault, attempt: str, path: Path) -> BaseException:
         if fault.error is not None:
-            return refusal(attempt, path, OSError(fault.error, os.strerror(fault.error)))
+            return storage_error(attempt, path, OSError(fault.error, os.strerror(fault.error)))
         self._off = True
         self.on_stop()
         return PowerCut()
@@ -292,14 +292,14 @@ class SimulatedDisk(FileSystem):
         for part in path.parts:
             found = directory.names.get(part)
             if not isinstance(found, _Directory):
-                raise refusal(attempt, path, OSError(errno.ENOENT, os.strerror(errno.ENOENT)))
+                raise storage_error(attempt, path, OSError(errno.ENOENT, os.strerror(errno.ENOENT)))
             directory = found
         return directory
 
     def _file(self, path: Path) -> _Content:
         content = self._directory(path.parent).names.get(path.name)
         if not isinstance(content, _Content):
-            raise refusal("open", path, OSError(errno.ENOENT, os.strerror(errno.ENOENT)))
+            raise storage_error("open", path, OSError(errno.ENOENT, os.strerror(errno.ENOENT)))
         return content
 
     def _used_bytes(self) -> int:
@@ -377,7 +377,7 @@ class _OpenFile(File):
             content.lose(disk.random)
         raise disk._failure(fault, "sync", self.path)
 
-    def in_place(self) -> bool:
+    def is_at_path(self) -> bool:
         self._expect_open()
         try:
             return self._disk._file(self.path) is self._content

@@ -28,15 +28,15 @@ from replikv.transport.wire import FrameDecoder, ProtocolError, encode_frames
 
 __all__ = [
     "HMAC_SHA256",
+    "MAC_BYTES",
     "NONCE_BYTES",
-    "SEAL_BYTES",
     "SECRETS_MAX",
     "SECRET_BYTES_MIN",
     "Label",
-    "SealedFrameDecoder",
-    "Sealer",
+    "MacFrameDecoder",
+    "MacFrameEncoder",
     "SharedSecret",
-    "draw_nonce",
+    "generate_nonce",
     "tag",
     "transcript_of",
 ]
@@ -54,7 +54,7 @@ SECRETS_MAX: Final = 4
 NONCE_BYTES: Final = 32
 PROOF_BYTES: Final = hashlib.sha256().digest_size
 
-SEAL_BYTES: Final = 16
+MAC_BYTES: Final = 16
 """The length of a seal: HMAC-SHA-256, truncated to 128 bits (RFC 2104, section 5). An attacker has one attempt, because
 the first invalid seal ends the connection."""
 
@@ -80,7 +80,7 @@ class Label(enum.Enum):
     FRAMES_OF_RESPONDER = b"frames of responder"
 
 
-def draw_nonce() -> bytes:
+def generate_nonce() -> bytes:
     """Random bytes that are never used twice."""
     return secrets.token_bytes(NONCE_BYTES)
 
@@ -93,9 +93,9 @@ def transcript_of(hello: bytes, challenge: bytes) -> bytes:
     return digest.digest()
 
 
-def tag(secret: bytes, label: Label, transcript: bytes, words: str = "") -> bytes:
-    """A proof or a key, which can be computed only with the secret. A tag of a refusal also covers its ``words``."""
-    return hmac.digest(secret, b"replikv 1 " + label.value + b"\0" + transcript + words.encode(), "sha256")
+def tag(secret: bytes, label: Label, transcript: bytes, reason: str = "") -> bytes:
+    """A proof or a key, which can be computed only with the secret. A tag of a refusal also covers its ``reason``."""
+    return hmac.digest(secret, b"replikv 1 " + label.value + b"\0" + transcript + reason.encode(), "sha256")
 
 
 class SharedSecret:
@@ -113,7 +113,7 @@ class SharedSecret:
         self._secrets = tuple(map(_as_bytes, alternatives))
 
     @classmethod
-    def of_environment(cls) -> SharedSecret | None:
+    def from_environment(cls) -> SharedSecret | None:
         """The secrets in ``REPLIKV_SECRET``; None if it is not set. Raises ConfigurationError, also if it is empty."""
         text = os.environ.get(SECRET_VARIABLE)
         if text is None:
@@ -144,10 +144,10 @@ class SharedSecret:
                 return secret
         return None
 
-    def known(self, label: Label, transcript: bytes, proof: bytes, words: str = "") -> bytes | None:
+    def known(self, label: Label, transcript: bytes, proof: bytes, reason: str = "") -> bytes | None:
         """The one of our secrets that this tag was computed with, or None."""
         for secret in self._secrets:
-            if hmac.compare_digest(tag(secret, label, transcript, words), proof):
+            if hmac.compare_digest(tag(secret, label, transcript, reason), proof):
                 return secret
         return None
 
@@ -170,7 +170,7 @@ def _as_bytes(secret: str | bytes) -> bytes:
 # -- frames ------------------------------------------------------------------------------------------------------------
 
 
-class Sealer:
+class MacFrameEncoder:
     """Adds seals to the frames that one side of a connection sends. Encode the frames in the order of sending."""
 
     def __init__(self, key: bytes) -> None:
@@ -179,29 +179,29 @@ class Sealer:
 
     def encode(self, frames: Iterable[bytes]) -> bytes:
         """As :func:`encode_frames`, but each frame is followed by its seal."""
-        key, sealed = self._key, []
+        key, signed = self._key, []
         for frame in frames:
-            sealed.append(frame + hmac.digest(key, _SEQUENCE.pack(self._count) + frame, "sha256")[:SEAL_BYTES])
+            signed.append(frame + hmac.digest(key, _SEQUENCE.pack(self._count) + frame, "sha256")[:MAC_BYTES])
             self._count += 1
-        return encode_frames(sealed)
+        return encode_frames(signed)
 
 
-class SealedFrameDecoder(FrameDecoder):
+class MacFrameDecoder(FrameDecoder):
     """Splits a stream into frames and checks their seals. So it detects changed, missing, repeated and moved frames."""
 
     def __init__(self, limit: int, key: bytes) -> None:
-        super().__init__(limit + SEAL_BYTES)
+        super().__init__(limit + MAC_BYTES)
         self._key = key
         self._count = 0
 
     def feed(self, data: bytes) -> list[bytes]:
         """The frames that these bytes complete, without their seals. Raises ProtocolError."""
-        return [self._open(frame) for frame in super().feed(data)]
+        return [self._verify(frame) for frame in super().feed(data)]
 
-    def _open(self, sealed: bytes) -> bytes:
-        frame = sealed[:-SEAL_BYTES]
-        seal = hmac.digest(self._key, _SEQUENCE.pack(self._count) + frame, "sha256")[:SEAL_BYTES]
-        if not hmac.compare_digest(seal, sealed[-SEAL_BYTES:]):
+    def _verify(self, signed: bytes) -> bytes:
+        frame = signed[:-MAC_BYTES]
+        mac = hmac.digest(self._key, _SEQUENCE.pack(self._count) + frame, "sha256")[:MAC_BYTES]
+        if not hmac.compare_digest(mac, signed[-MAC_BYTES:]):
             raise ProtocolError(f"frame {self._count} of this connection was changed in transit: its seal is invalid")
         self._count += 1
         return frame

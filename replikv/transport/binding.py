@@ -13,7 +13,7 @@ import trio
 from replikv.errors import AddressError
 from replikv.transport.addresses import Address, is_ip_address
 
-__all__ = ["is_exposed", "listen_failure", "may_succeed_later", "open_listeners", "socket_for_both"]
+__all__ = ["dual_stack_socket", "is_exposed", "listen_failure", "may_succeed_later", "open_listeners"]
 
 
 async def open_listeners(host: str, port: int) -> list[trio.SocketListener]:
@@ -21,28 +21,28 @@ async def open_listeners(host: str, port: int) -> list[trio.SocketListener]:
     if host != "::":
         return await trio.open_tcp_listeners(port, host=host)
     try:
-        both = socket_for_both()
+        dual_stack = dual_stack_socket()
     except OSError as exc:
         if exc.errno != errno.EAFNOSUPPORT:
             raise
         return await trio.open_tcp_listeners(port, host="0.0.0.0")  # noqa: S104  # all addresses were asked for
     try:
-        await both.bind((host, port))
-        both.listen(socket.SOMAXCONN)
-        return [trio.SocketListener(both)]
+        await dual_stack.bind((host, port))
+        dual_stack.listen(socket.SOMAXCONN)
+        return [trio.SocketListener(dual_stack)]
     except BaseException:
-        both.close()
+        dual_stack.close()
         raise
 
 
-def socket_for_both() -> trio.socket.SocketType:
+def dual_stack_socket() -> trio.socket.SocketType:
     """A socket for IPv6 and IPv4, not bound yet. Raises OSError."""
-    both = trio.socket.socket(socket.AF_INET6, socket.SOCK_STREAM)
+    dual_stack = trio.socket.socket(socket.AF_INET6, socket.SOCK_STREAM)
     with contextlib.suppress(OSError):  # some systems have no sockets for both
         if not hasattr(socket, "SO_EXCLUSIVEADDRUSE"):  # on Windows, this would let others take the port
-            both.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        both.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
-    return both
+            dual_stack.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        dual_stack.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+    return dual_stack
 
 
 def listen_failure(address: Address, exc: OSError) -> str:

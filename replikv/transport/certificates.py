@@ -7,14 +7,14 @@ import time
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
-__all__ = ["Validity", "expiring"]
+__all__ = ["Validity", "expiry_warning"]
 
 DAY_S: Final = 86_400.0
 
-NOTICE_S: Final = 30 * DAY_S
+EXPIRY_WARNING_S: Final = 30 * DAY_S
 """How long before its end a certificate causes a warning. Clients of Let's Encrypt renew at that time, too."""
 
-NOTICE_SHARE: Final = 1 / 6
+EXPIRY_WARNING_FRACTION: Final = 1 / 6
 """The warning never comes earlier than in this last part of the validity. cert-manager renews in the last third, so
 certificates that it renews never cause a warning."""
 
@@ -34,10 +34,10 @@ class Validity(NamedTuple):
         return cls(ssl.cert_time_to_seconds(begin), ssl.cert_time_to_seconds(end))
 
 
-def expiring(owner: str, validity: Validity, now: float) -> str | None:
+def expiry_warning(owner: str, validity: Validity, now: float) -> str | None:
     """The warning for a certificate that expires soon, or has expired. None if there is no need for one."""
     left_s = validity.end - now
-    if left_s > min(NOTICE_S, NOTICE_SHARE * (validity.end - validity.begin)):
+    if left_s > min(EXPIRY_WARNING_S, EXPIRY_WARNING_FRACTION * (validity.end - validity.begin)):
         return None
     until = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(validity.end))
     if left_s <= 0:

@@ -15,12 +15,12 @@ import trio
 
 from replikv.errors import InternalError
 from replikv.process.forks import register_at_fork
-from replikv.transport.authentication import SealedFrameDecoder, Sealer
+from replikv.transport.authentication import MacFrameDecoder, MacFrameEncoder
 from replikv.transport.base import Channel, Hello
 from replikv.transport.certificates import Validity
 from replikv.transport.handshake import HANDSHAKE_BYTES_MAX, MAGIC, REFUSAL_WITHOUT_TLS, Handshake
 from replikv.transport.refusals import TLS
-from replikv.transport.sending import QuietStream
+from replikv.transport.sending import NoSigpipeStream
 from replikv.transport.tls import TlsSession
 from replikv.transport.wire import (
     HEADER_BYTES,
@@ -34,7 +34,14 @@ from replikv.transport.wire import (
     frame_length,
 )
 
-__all__ = ["RECEIVE_BYTES_MAX", "Connection", "ConnectionLostError", "StreamChannel", "close_inherited", "tune"]
+__all__ = [
+    "RECEIVE_BYTES_MAX",
+    "Connection",
+    "ConnectionLostError",
+    "StreamChannel",
+    "close_inherited",
+    "set_tcp_options",
+]
 
 RECEIVE_BYTES_MAX: Final = 64 * 1024
 """The buffer of one read, as in trio. Python allocates it before it knows how many bytes come. Above the mmap threshold
@@ -64,7 +71,7 @@ DEAD_AFTER_MAX_S: Final = 86_400.0
 """Linux rejects keep-alive times above 32,767 s, and a third of this is below."""
 
 
-def tune(stream: trio.SocketStream, dead_after_s: float) -> None:
+def set_tcp_options(stream: trio.SocketStream, dead_after_s: float) -> None:
     """Set TCP options, so that the kernel ends a connection whose other side has not answered for ``dead_after_s``.
 
     Without them, a connection to a machine that vanished stays open, and so does the memory of its queue. Raises
@@ -97,11 +104,11 @@ class Connection:
     """
 
     def __init__(self, stream: trio.SocketStream) -> None:
-        self._stream = QuietStream(stream)
+        self._stream = NoSigpipeStream(stream)
         self._tls: TlsSession | None = None
         self._plain = b""
         """Decrypted bytes that ``receive`` has not returned yet."""
-        self._key_of_theirs = b""
+        self._receive_key = b""
         self._encode: Callable[[Iterable[bytes]], bytes] = encode_frames
         register_at_fork(self)
 
@@ -120,14 +127,14 @@ class Connection:
 
     def decoder(self, limit: int) -> FrameDecoder:
         """A decoder for the frames that follow the handshake. It checks their seals. Call this only once."""
-        return SealedFrameDecoder(limit, self._key_of_theirs) if self._key_of_theirs else FrameDecoder(limit)
+        return MacFrameDecoder(limit, self._receive_key) if self._receive_key else FrameDecoder(limit)
 
     async def send(self, encoded: bytes) -> None:
         """Send all the bytes."""
         try:
             await self._stream.send_all(encoded)
         except (trio.BrokenResourceError, trio.ClosedResourceError) as exc:
-            raise ConnectionLostError(_in_words(exc)) from exc
+            raise ConnectionLostError(_describe(exc)) from exc
 
     def send_nowait(self, encoded: bytes) -> int:
         """Write as many bytes as the kernel accepts without waiting, and return their number.
@@ -148,13 +155,13 @@ class Connection:
 
     async def start_tls(self, session: TlsSession) -> None:
         """Do the TLS handshake, and encrypt from now on. Raises UnauthenticatedError, ConnectionLostError."""
-        fault = session.shake_hands(b"")
+        error = session.do_handshake(b"")
         while True:
             outgoing = session.outgoing()
             if outgoing:
                 await self.send(outgoing)
-            if fault is not None:
-                raise fault
+            if error is not None:
+                raise error
             if session.established:
                 break
             data = await self._receive_raw(RECEIVE_BYTES_MAX)
@@ -163,11 +170,11 @@ class Connection:
             if data.startswith(MAGIC, HEADER_BYTES):
                 await self.send(REFUSAL_WITHOUT_TLS)
                 raise UnauthenticatedError(f"this peer uses {TLS}, and the other side does not: configure both alike")
-            fault = session.shake_hands(data)
+            error = session.do_handshake(data)
         self._tls = session
         self._plain = session.decrypt(b"") or b""  # bytes that came in one packet with the end of the handshake
 
-    async def shake_hands(self, handshake: Handshake) -> Hello:
+    async def do_handshake(self, handshake: Handshake) -> Hello:
         """Do the handshake of replikv, and return the hello of the other side. Raises PeerConnectionError.
 
         Reads no bytes after the handshake: the caller reads them.
@@ -181,8 +188,8 @@ class Connection:
             if handshake.established:
                 assert handshake.theirs is not None
                 if handshake.keys is not None:
-                    key_of_ours, self._key_of_theirs = handshake.keys
-                    self._encode = Sealer(key_of_ours).encode
+                    send_key, self._receive_key = handshake.keys
+                    self._encode = MacFrameEncoder(send_key).encode
                 return handshake.theirs
             header = await self._receive_exactly(HEADER_BYTES)
             if header.startswith(TLS_RECORDS):
@@ -191,9 +198,9 @@ class Connection:
                 raise UnauthenticatedError(f"the other side uses {TLS}, and this peer does not: configure both alike")
             outgoing = handshake.receive(await self._receive_exactly(frame_length(header, HANDSHAKE_BYTES_MAX)))
 
-    def objection(self, hello: Hello) -> str | None:
+    def certificate_mismatch(self, hello: Hello) -> str | None:
         """Why the certificate of the other side does not fit its hello; None if it does."""
-        return None if self._tls is None else self._tls.objection(hello)
+        return None if self._tls is None else self._tls.certificate_mismatch(hello)
 
     def validity(self) -> Validity | None:
         """The validity of the other side's certificate; None without TLS."""
@@ -222,13 +229,13 @@ class Connection:
             return b""
         return encrypted
 
-    def _refused(self, handshake: Handshake, sentence: str) -> PeerConnectionError:
+    def _refused(self, handshake: Handshake, reason: str) -> PeerConnectionError:
         # Before its hello, the other side has no node id that its certificate could be for.
         nameless = self._tls is not None and self._tls.names and handshake.theirs is None
         if not (handshake.unauthenticated or nameless):
-            return (DeclinedError if handshake.declined else RefusedError)(sentence)
+            return (DeclinedError if handshake.declined else RefusedError)(reason)
         return UnauthenticatedError(
-            sentence if handshake.declined else f"the other side rejects us without authenticating itself: {sentence}"
+            reason if handshake.declined else f"the other side rejects us without authenticating itself: {reason}"
         )
 
     async def _receive_some(self, bytes_max: int) -> bytes:
@@ -260,7 +267,7 @@ class Connection:
                 except BlockingIOError:
                     continue
         except (OSError, trio.BrokenResourceError, trio.ClosedResourceError) as exc:
-            raise ConnectionLostError(_in_words(exc)) from exc
+            raise ConnectionLostError(_describe(exc)) from exc
 
     async def _receive_exactly(self, count: int) -> bytes:
         received = b""
@@ -272,7 +279,7 @@ class Connection:
         return received
 
 
-def _in_words(exc: Exception) -> str:
+def _describe(exc: Exception) -> str:
     cause = exc if isinstance(exc, OSError) else exc.__cause__
     if isinstance(cause, OSError) and cause.errno == errno.ETIMEDOUT:
         return "the other side has not answered for too long"
@@ -324,10 +331,10 @@ class StreamChannel(Channel):
         if self._closed:
             raise trio.ClosedResourceError("this channel was closed by this side")
 
-    def _failure(self, fault: PeerConnectionError) -> Exception:
+    def _failure(self, error: PeerConnectionError) -> Exception:
         """ClosedResourceError if this side closed the channel; otherwise BrokenResourceError, also after the end of
         ``Transport.run``.
         """
         if self._closed:
             return trio.ClosedResourceError("this channel was closed by this side")
-        return trio.BrokenResourceError(str(fault))
+        return trio.BrokenResourceError(str(error))

@@ -13,7 +13,7 @@ from replikv.transport.addresses import is_ip_address
 
 __all__ = ["Dialer"]
 
-NEXT_AFTER_S: Final = 0.25
+HAPPY_EYEBALLS_DELAY_S: Final = 0.25
 """How long to wait for an address of a host before the next one is tried, too (RFC 8305, section 5)."""
 
 Resolved: TypeAlias = tuple[Any, Any, int, str, Any]
@@ -56,17 +56,17 @@ class Dialer:
         try:
             async with trio.open_nursery() as nursery:
                 for resolved in addresses:
-                    over = trio.Event()
-                    nursery.start_soon(attempts.run, resolved, over, nursery.cancel_scope)
-                    with trio.move_on_after(NEXT_AFTER_S):
-                        await over.wait()
+                    failed = trio.Event()
+                    nursery.start_soon(attempts.run, resolved, failed, nursery.cancel_scope)
+                    with trio.move_on_after(HAPPY_EYEBALLS_DELAY_S):
+                        await failed.wait()
         except BaseException:
             if attempts.connected is not None:
                 attempts.connected.close()
             raise
         if attempts.connected is None:
             message = f"no address of {host} answers on port {port}"
-            raise OSError(message) from ExceptionGroup(message, attempts.faults)
+            raise OSError(message) from ExceptionGroup(message, attempts.errors)
         return trio.SocketStream(attempts.connected)
 
 
@@ -75,10 +75,10 @@ class _Attempts:
 
     def __init__(self) -> None:
         self.connected: trio.socket.SocketType | None = None
-        self.faults: list[OSError] = []
+        self.errors: list[OSError] = []
 
     @trio.lowlevel.enable_ki_protection
-    async def run(self, resolved: Resolved, over: trio.Event, all_attempts: trio.CancelScope) -> None:
+    async def run(self, resolved: Resolved, failed: trio.Event, all_attempts: trio.CancelScope) -> None:
         """Try one address. The first that answers cancels the other attempts."""
         family, kind, protocol, _, address = resolved
         try:
@@ -92,5 +92,5 @@ class _Attempts:
                 if self.connected is not attempt:
                     attempt.close()
         except OSError as exc:
-            self.faults.append(exc)
-            over.set()
+            self.errors.append(exc)
+            failed.set()

@@ -31,7 +31,7 @@ from replikv.transport.authentication import (
     NONCE_BYTES,
     Label,
     SharedSecret,
-    draw_nonce,
+    generate_nonce,
     tag,
     transcript_of,
 )
@@ -201,16 +201,16 @@ class Handshake(abc.ABC):
     The handshake ends when ``refusal`` or ``established`` is set. Send the last answer before you check them.
     """
 
-    _refuses: Label
+    _our_refusal_label: Label
     """The label for the proofs of our refusals."""
-    _refused: Label
+    _their_refusal_label: Label
     """The label for the proofs of the other side's refusals."""
 
     def __init__(self, hello: Hello, secret: SharedSecret | None) -> None:
         self._ours = hello
         self._secrets = secret
         self._auth = AUTH_NONE if secret is None else HMAC_SHA256
-        self._nonce = b"" if secret is None else draw_nonce()
+        self._nonce = b"" if secret is None else generate_nonce()
         self._transcript = b""
         """The hash of hello and challenge. Set if there is a secret, once both frames are known."""
         self._secret = b""
@@ -244,37 +244,37 @@ class Handshake(abc.ABC):
         """The fields of a frame of this kind. None if it is a refusal."""
         got, fields = _decode(body)
         if got == "refusal":
-            self._take_refusal(fields)
+            self._on_refusal(fields)
             return None
         if got != kind:
             raise ProtocolError(f"a handshake frame is of the kind {got!r}, but {kind!r} was expected")
         return fields
 
-    def _take_refusal(self, fields: dict[str, Any]) -> None:
+    def _on_refusal(self, fields: dict[str, Any]) -> None:
         self.refusal = _reason(fields)
         self.unauthenticated = fields.get("auth", self._auth) != self._auth
         if self._secrets is not None:
-            words, proof = _field(fields, "reason", str), fields.get("proof")
+            text, proof = _field(fields, "reason", str), fields.get("proof")
             self.unauthenticated = not (
                 self._transcript
                 and type(proof) is bytes
-                and self._secrets.known(self._refused, self._transcript, proof, words)
+                and self._secrets.known(self._their_refusal_label, self._transcript, proof, text)
             )
 
     def _refuse(self, reason: str) -> bytes:
         self.refusal = reason
         self.declined = True
-        words = reason[:REASON_CHARACTERS_MAX]
-        fields: dict[str, Any] = {"reason": words, "auth": self._auth}
+        text = reason[:REASON_CHARACTERS_MAX]
+        fields: dict[str, Any] = {"reason": text, "auth": self._auth}
         if self._secret:
-            fields["proof"] = tag(self._secret, self._refuses, self._transcript, words)
+            fields["proof"] = tag(self._secret, self._our_refusal_label, self._transcript, text)
         return _encode("refusal", fields)
 
     def _refuse_unauthenticated(self, reason: str) -> bytes:
         self.unauthenticated = True
         return self._refuse(reason)
 
-    def _agree(self, fields: dict[str, Any]) -> str | None:
+    def _negotiate(self, fields: dict[str, Any]) -> str | None:
         """Read the hello or challenge of the other side. Returns the reason if the two sides are incompatible."""
         ours = self._ours
         theirs = self.theirs = _hello(fields)
@@ -299,12 +299,12 @@ class Handshake(abc.ABC):
             return f"{ours.node_id} is the node id of both sides: give each peer its own, and do not dial this peer"
         return None
 
-    def _known(self) -> Hello:
+    def _remote(self) -> Hello:
         assert self.theirs is not None
         return self.theirs
 
     def _no_common_secret(self) -> str:
-        return f"{self._ours.node_id} and {self._known().node_id} do not know the {SAME_SECRET}: configure both alike"
+        return f"{self._ours.node_id} and {self._remote().node_id} do not know the {SAME_SECRET}: configure both alike"
 
     def _proof(self, label: Label) -> bytes:
         return _encode("proof", {"proof": tag(self._secret, label, self._transcript) if self._secret else b""})
@@ -318,8 +318,8 @@ class Handshake(abc.ABC):
 class Initiator(Handshake):
     """The side of the dialer. It calls ``admit`` to decide on the responder, once that is authenticated."""
 
-    _refuses = Label.DIALER_REFUSES
-    _refused = Label.RESPONDER_REFUSES
+    _our_refusal_label = Label.DIALER_REFUSES
+    _their_refusal_label = Label.RESPONDER_REFUSES
 
     def __init__(
         self, hello: Hello, purpose: str, admit: Callable[[Hello], str | None], secret: SharedSecret | None = None
@@ -339,7 +339,7 @@ class Initiator(Handshake):
     def receive(self, body: bytes) -> bytes:
         """Answer the challenge with a proof or a refusal, and check the proofs. Raises ProtocolError."""
         if self.theirs is None:
-            return self._take_challenge(body)
+            return self._on_challenge(body)
         fields = self._expect(body, "proof")
         if fields is None:
             return b""
@@ -347,7 +347,7 @@ class Initiator(Handshake):
         if self._secrets is None:
             self._check_empty(proof)
         elif not self._proved:
-            return self._take_proof(proof, self._secrets)
+            return self._on_proof(proof, self._secrets)
         else:
             if self._secrets.known(Label.ADMITTED, self._transcript, proof) != self._secret:
                 raise ProtocolError("the responder has admitted us with an invalid proof")
@@ -358,11 +358,11 @@ class Initiator(Handshake):
         self.established = True
         return b""
 
-    def _take_challenge(self, body: bytes) -> bytes:
+    def _on_challenge(self, body: bytes) -> bytes:
         fields = self._expect(body, "challenge")
         if fields is None:
             return b""
-        reason = self._agree(fields)
+        reason = self._negotiate(fields)
         if reason is not None:
             return self._refuse(reason)
         if self._secrets is not None:
@@ -370,7 +370,7 @@ class Initiator(Handshake):
             return b""
         return self._decide()
 
-    def _take_proof(self, proof: bytes, secrets: SharedSecret) -> bytes:
+    def _on_proof(self, proof: bytes, secrets: SharedSecret) -> bytes:
         secret = secrets.shared(self._transcript, proof)
         if secret is None:
             return self._refuse_unauthenticated(self._no_common_secret())
@@ -378,11 +378,11 @@ class Initiator(Handshake):
         return self._decide()
 
     def _decide(self) -> bytes:
-        reason = self._admit(self._known())
+        reason = self._admit(self._remote())
         return self._proof(Label.DIALER) if reason is None else self._refuse(reason)
 
-    def _agree(self, fields: dict[str, Any]) -> str | None:
-        reason = super()._agree(fields)
+    def _negotiate(self, fields: dict[str, Any]) -> str | None:
+        reason = super()._negotiate(fields)
         if self.purpose != self._purpose:
             raise ProtocolError(f"the purpose is {self._purpose!r}, but the responder answered {self.purpose!r}")
         return reason
@@ -391,8 +391,8 @@ class Initiator(Handshake):
 class Responder(Handshake):
     """The accepting side. It calls ``admit`` to decide on the dialer and its purpose, once that is authenticated."""
 
-    _refuses = Label.RESPONDER_REFUSES
-    _refused = Label.DIALER_REFUSES
+    _our_refusal_label = Label.RESPONDER_REFUSES
+    _their_refusal_label = Label.DIALER_REFUSES
 
     def __init__(
         self, hello: Hello, admit: Callable[[Hello, str], str | None], secret: SharedSecret | None = None
@@ -407,7 +407,7 @@ class Responder(Handshake):
     def receive(self, body: bytes) -> bytes:
         """Answer the hello with a challenge, the proof with a proof, or either with a refusal. Raises ProtocolError."""
         if self.theirs is None:
-            return self._take_hello(body)
+            return self._on_hello(body)
         fields = self._expect(body, "proof")
         if fields is None:
             return b""
@@ -419,7 +419,7 @@ class Responder(Handshake):
             if secret is None:
                 return self._refuse_unauthenticated(self._no_common_secret())
             self._secret = secret
-        reason = self._admit(self._known(), self.purpose)
+        reason = self._admit(self._remote(), self.purpose)
         if reason is not None:
             return self._refuse(reason)
         if self._secret:
@@ -430,11 +430,11 @@ class Responder(Handshake):
         self.established = True
         return self._proof(Label.ADMITTED)
 
-    def _take_hello(self, body: bytes) -> bytes:
+    def _on_hello(self, body: bytes) -> bytes:
         fields = self._expect(body, "hello")
         if fields is None:
             return b""
-        reason = self._agree(fields)
+        reason = self._negotiate(fields)
         if reason is not None:
             return self._refuse(reason)
         challenge = _encode("challenge", _hello_fields(self._ours, self.purpose, self._auth, self._nonce))

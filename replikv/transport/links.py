@@ -16,14 +16,14 @@ from replikv.transport.base import Hello, Receiver, Transport
 from replikv.transport.refusals import DIALED_AS
 from replikv.transport.wire import DeclinedError, PeerConnectionError, RefusedError, UnauthenticatedError
 
-__all__ = ["STRANGERS_MAX", "Backoff", "Link", "LinkedTransport", "admit_expected", "admit_stranger"]
+__all__ = ["NON_MEMBER_CALLS_MAX", "Backoff", "Link", "LinkedTransport", "admit_expected", "admit_non_member"]
 
-STRANGERS_MAX: Final = 16
+NON_MEMBER_CALLS_MAX: Final = 16
 """How many strangers, that is processes that may not be members, are served at the same time. They ask to join, and
 changes of the membership run one by one, so more would only wait. Connections of members have separate limits.
 """
 
-RARE_PAUSE_MAX_S: Final = 60.0
+RARE_DIAL_DELAY_MAX_S: Final = 60.0
 """The longest pause for a peer that is dialed rarely. Below that, it is half of the time since the peer was lost."""
 
 JITTER: Final = 0.5
@@ -34,16 +34,16 @@ do not dial at the same time."""
 class Backoff:
     """The pauses between dials. They double up to a limit, and have jitter."""
 
-    def __init__(self, settings: Settings, chance: random.Random) -> None:
+    def __init__(self, settings: Settings, rng: random.Random) -> None:
         self._first_s = min(settings.reconnect_delay_s, settings.reconnect_delay_max_s)
         self._max_s = settings.reconnect_delay_max_s
         self._next_s = self._first_s
-        self._random = chance
+        self._random = rng
 
-    def pause_s(self) -> float:
+    def next_delay_s(self) -> float:
         """The next pause, in seconds."""
-        pause_s, self._next_s = self._next_s, min(2 * self._next_s, self._max_s)
-        return self.jittered(pause_s)
+        delay_s, self._next_s = self._next_s, min(2 * self._next_s, self._max_s)
+        return self.jittered(delay_s)
 
     def longest_s(self) -> float:
         """The longest pause, used after a refusal."""
@@ -53,9 +53,9 @@ class Backoff:
         """Start again with the shortest pause."""
         self._next_s = self._first_s
 
-    def jittered(self, pause_s: float) -> float:
+    def jittered(self, delay_s: float) -> float:
         """The pause, shortened by a random part."""
-        return pause_s * (1 - JITTER * self._random.random())
+        return delay_s * (1 - JITTER * self._random.random())
 
 
 def admit_expected(receiver: Receiver, node_id: str, address: str, hello: Hello) -> str | None:
@@ -65,9 +65,9 @@ def admit_expected(receiver: Receiver, node_id: str, address: str, hello: Hello)
     return receiver.admit(hello)
 
 
-def admit_stranger(served: int) -> str | None:
+def admit_non_member(served: int) -> str | None:
     """The decision on another stranger while ``served`` are being served."""
-    if served >= STRANGERS_MAX:
+    if served >= NON_MEMBER_CALLS_MAX:
         return f"{served} strangers are being served already: try again later, or try another member"
     return None
 
@@ -78,29 +78,29 @@ class Link(abc.ABC):
     The task of the link calls ``receiver.connected`` and ``receiver.disconnected``, in turns.
     """
 
-    def __init__(self, node_id: str, receiver: Receiver, settings: Settings, chance: random.Random) -> None:
+    def __init__(self, node_id: str, receiver: Receiver, settings: Settings, rng: random.Random) -> None:
         self.node_id = node_id
         self.connected = False
         self.sent_frames = 0
         self.dropped_frames = 0
         self.received_frames = 0
-        self.objection = ""
+        self.rejection = ""
         """Why we rejected the peer that answered last. Empty if we admitted it, or if none answered."""
         self.rarely = False
         """As set by :meth:`Transport.dial_rarely`."""
         self._seen_at = trio.current_time()
         """When the peer was last connected, has dialed us, or has got its address."""
-        self._fault = ""
+        self._last_error = ""
         """Why the last attempt has failed. Each cause is logged once."""
         self._receiver = receiver
         self._settings = settings
-        self._backoff = Backoff(settings, chance)
+        self._backoff = Backoff(settings, rng)
         self._address: str | None = None
         self._up_since: float | None = None
         """When ``receiver.connected`` was called. None again after ``receiver.disconnected``."""
         self._attempt = trio.CancelScope()
         """Contains the current dial, connection and pause. Cancelled when the address changes."""
-        self._pause = trio.CancelScope()
+        self._delay_scope = trio.CancelScope()
         """Contains the current pause, or the last one."""
         self._log = get_logger("transport", node=receiver.hello().node_id)
 
@@ -122,7 +122,7 @@ class Link(abc.ABC):
     def dial_now(self) -> None:
         """End a pause between two dials. The next pauses are short again."""
         self._seen_at = trio.current_time()
-        self._pause.cancel()
+        self._delay_scope.cancel()
 
     def send(self, frame: bytes) -> bool:
         """Queue a frame. False if it was dropped."""
@@ -142,14 +142,14 @@ class Link(abc.ABC):
         while (address := self._address) is not None:
             self._attempt = trio.CancelScope()
             with self._attempt:
-                pause_s = await self._attempt_once(address)
+                delay_s = await self._attempt_once(address)
                 if self.rarely:
                     away_s = trio.current_time() - self._seen_at
-                    pause_s = max(pause_s, self._backoff.jittered(min(away_s / 2, RARE_PAUSE_MAX_S)))
-                self._pause = trio.CancelScope()
-                with self._pause:
-                    await trio.sleep(pause_s)
-                if self._pause.cancelled_caught:
+                    delay_s = max(delay_s, self._backoff.jittered(min(away_s / 2, RARE_DIAL_DELAY_MAX_S)))
+                self._delay_scope = trio.CancelScope()
+                with self._delay_scope:
+                    await trio.sleep(delay_s)
+                if self._delay_scope.cancelled_caught:
                     self._backoff.reset()
 
     @property
@@ -171,7 +171,7 @@ class Link(abc.ABC):
 
     def _up(self) -> None:
         self.connected = True
-        self.objection = self._fault = ""
+        self.rejection = self._last_error = ""
         self._up_since = trio.current_time()
         self._log.debug("connected to peer", peer=self.node_id, address=self._address)
         self._receiver.connected(self.node_id)
@@ -182,24 +182,24 @@ class Link(abc.ABC):
 
     async def _attempt_once(self, address: str) -> float:
         """Dial, and keep the connection until it ends. Returns the pause before the next dial, in seconds."""
-        fault, held_s = "the connection was closed", 0.0
+        error, held_s = "the connection was closed", 0.0
         refused = declined = False
         try:
             await self._connect_and_hold(address)
         except PeerConnectionError as exc:
-            fault = str(exc)
+            error = str(exc)
             refused, declined = isinstance(exc, RefusedError | UnauthenticatedError), isinstance(exc, DeclinedError)
             if isinstance(exc, UnauthenticatedError):  # so that receivers do not take it for an authenticated refusal
-                fault = f"not authenticated: {exc}"
+                error = f"not authenticated: {exc}"
         finally:
             was_up = self._up_since is not None
             held_s = self._down()
-        self.objection = fault if declined else ""
+        self.rejection = error if declined else ""
         if refused:
-            self._receiver.refused(self.node_id, fault)  # which logs it
-        elif fault != self._fault:
-            self._log.info("not connected to peer", peer=self.node_id, address=address, reason=fault)
-        self._fault = fault
+            self._receiver.refused(self.node_id, error)  # which logs it
+        elif error != self._last_error:
+            self._log.info("not connected to peer", peer=self.node_id, address=address, reason=error)
+        self._last_error = error
         if refused or declined:
             return self._backoff.longest_s()
         # Only after a long connection: a peer that accepts and closes at once must not be dialed without pauses.
@@ -209,7 +209,7 @@ class Link(abc.ABC):
             return 0.0  # the next dial shows whether the process has ended, or only this connection
         if not was_up and hasattr(self._receiver, "unreachable"):  # receivers of applications may be older than it
             self._receiver.unreachable(self.node_id)
-        return self._backoff.pause_s()
+        return self._backoff.next_delay_s()
 
     def _down(self) -> float:
         """Clean up after an attempt. Returns how long the link was connected, in seconds."""
@@ -282,7 +282,7 @@ class LinkedTransport(Transport):
 
     def objections(self) -> Mapping[str, str]:
         """As :meth:`Transport.objections`."""
-        return {node_id: link.objection for node_id, link in self._links.items() if link.objection and link.address}
+        return {node_id: link.rejection for node_id, link in self._links.items() if link.rejection and link.address}
 
     def _start_links(self) -> None:
         for node_id, address in self._addresses.items():

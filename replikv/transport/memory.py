@@ -17,7 +17,7 @@ import trio
 from replikv.errors import AddressError, ConfigurationError, WrongThreadError
 from replikv.settings import Settings
 from replikv.transport.base import Channel, Hello, Receiver
-from replikv.transport.links import Link, LinkedTransport, admit_expected, admit_stranger
+from replikv.transport.links import Link, LinkedTransport, admit_expected, admit_non_member
 from replikv.transport.outbox import FRAME_OVERHEAD_BYTES
 from replikv.transport.wire import DeclinedError, PeerConnectionError, RefusedError
 
@@ -27,7 +27,7 @@ CHANNEL_FRAMES_MAX: Final = 16
 """How many frames may be in transit in one direction of a channel. The buffers of two sockets hold about as many chunks
 of a snapshot."""
 
-HELD_BACK_S: Final = 0.01
+REORDER_DELAY_S: Final = 0.01
 """The longest delay of a reordered frame if ``delay_s`` is 0."""
 
 
@@ -141,24 +141,24 @@ class MemoryNetwork:
                 " between threads"
             )
 
-    def _leave(self, address: str) -> None:
+    def _unlisten(self, address: str) -> None:
         transport = self._listening.pop(address)
         for pipe in [pipe for pipe in self._channels if transport in (pipe.near, pipe.far)]:
             pipe.break_ends()
 
-    def _expel(self, node_id: str, target: MemoryTransport) -> None:
+    def _break_channels_from(self, node_id: str, target: MemoryTransport) -> None:
         """Break every channel that the node has opened to the transport."""
         for pipe in [pipe for pipe in self._channels if pipe.far is target]:
             if pipe.near is not None and pipe.near.node_id == node_id:
                 pipe.break_ends()
 
-    def _lag_s(self) -> float:
+    def _latency_s(self) -> float:
         """The delay of the next frame."""
         return self.random.uniform(*self.delay_s)
 
     async def _round_trip(self) -> None:
         """Wait as long as a frame and its answer take."""
-        await trio.sleep(self._lag_s() + self._lag_s())
+        await trio.sleep(self._latency_s() + self._latency_s())
 
     def _connect(self, caller: MemoryTransport, node_id: str, address: str) -> MemoryTransport:
         """The transport at an address, if both sides admit each other. Raises PeerConnectionError."""
@@ -189,20 +189,20 @@ class MemoryNetwork:
     def _both_ways(self, one: str, other: str) -> bool:
         return self.reaches(one, other) and self.reaches(other, one)
 
-    def _carry(self, session: _Session, frame: bytes) -> None:
+    def _transmit(self, session: _Session, frame: bytes) -> None:
         """Schedule the arrival of a frame, or drop or duplicate it."""
         if self.random.random() < self.loss or not self.reaches(session.sender, session.target.node_id):
             return
         session.frames += 1
         session.queued_bytes += len(frame) + FRAME_OVERHEAD_BYTES
-        session.target._expect(self._due(session), session, frame, len(frame) + FRAME_OVERHEAD_BYTES)
+        session.target._schedule(self._due(session), session, frame, len(frame) + FRAME_OVERHEAD_BYTES)
         if self.random.random() < self.duplication:
-            session.target._expect(self._due(session), session, frame, 0)
+            session.target._schedule(self._due(session), session, frame, 0)
 
     def _due(self, session: _Session) -> float:
-        due = trio.current_time() + self._lag_s()
+        due = trio.current_time() + self._latency_s()
         if self.random.random() < self.reordering:
-            return due + self.random.uniform(0.0, self.delay_s[1] or HELD_BACK_S)
+            return due + self.random.uniform(0.0, self.delay_s[1] or REORDER_DELAY_S)
         session.in_order_due = max(session.in_order_due, due)
         return session.in_order_due
 
@@ -266,7 +266,7 @@ class MemoryTransport(LinkedTransport):
         self._arrival = trio.Event()
         self._incoming: set[_Session] = set()
         """The open sessions from other peers to us."""
-        self._strangers = 0
+        self._non_member_calls = 0
         """How many calls are being served, or will be soon."""
         self.stopped = False
         """Whether ``run`` has ended."""
@@ -305,7 +305,7 @@ class MemoryTransport(LinkedTransport):
                     task_status.started(listen)
                     await self._deliver()
                 finally:
-                    self.network._leave(listen)  # while the nursery can still take a caller's task
+                    self.network._unlisten(listen)  # while the nursery can still take a caller's task
         finally:
             self._nursery = None
             self.stopped = True
@@ -338,14 +338,14 @@ class MemoryTransport(LinkedTransport):
             await self.network._round_trip()
             try:
                 target = self.network._reach(hello, address)
-                reason = admit_stranger(target._strangers)
+                reason = admit_non_member(target._non_member_calls)
                 if reason is not None:
                     raise RefusedError(reason)
             except PeerConnectionError as exc:
                 raise OSError(errno.ECONNREFUSED, f"no call to {address!r}: {exc}") from exc
             near_end, far_end = _Pipe(self.network, (hello.node_id, target.node_id), None, target, settings).ends
             near_end.hello = target.receiver.hello()
-            target._serve_stranger(hello, far_end)
+            target._serve_non_member(hello, far_end)
             return near_end
         raise OSError(
             errno.ETIMEDOUT, f"no call to {address!r}: it did not answer within {settings.connect_timeout_s} s"
@@ -365,11 +365,11 @@ class MemoryTransport(LinkedTransport):
         for session in self._incoming:
             if session.sender == node_id:
                 session.hang_up()
-        self.network._expel(node_id, self)
+        self.network._break_channels_from(node_id, self)
 
     # -- arriving ------------------------------------------------------------------------------------------------------
 
-    def _expect(self, due: float, session: _Session, frame: bytes, cost: int) -> None:
+    def _schedule(self, due: float, session: _Session, frame: bytes, cost: int) -> None:
         heapq.heappush(self._arriving, _Delivery(due, next(self._numbers), session, frame, cost))
         self._arrival.set()
 
@@ -377,12 +377,12 @@ class MemoryTransport(LinkedTransport):
         while True:
             now = trio.current_time()
             while self._arriving and self._arriving[0].due <= now:
-                self._take(heapq.heappop(self._arriving))
+                self._on_arrival(heapq.heappop(self._arriving))
             self._arrival = trio.Event()
             with trio.move_on_at(self._arriving[0].due if self._arriving else math.inf):
                 await self._arrival.wait()
 
-    def _take(self, delivery: _Delivery) -> None:
+    def _on_arrival(self, delivery: _Delivery) -> None:
         session = delivery.session
         if delivery.cost:
             session.frames -= 1
@@ -396,19 +396,19 @@ class MemoryTransport(LinkedTransport):
     def _serve_channel(self, node_id: str, channel: Channel) -> None:
         assert self._nursery is not None
         serve = functools.partial(self.receiver.serve_channel, node_id, channel)
-        self._nursery.start_soon(_until_over, serve, channel)
+        self._nursery.start_soon(_serve_and_close, serve, channel)
 
-    def _serve_stranger(self, hello: Hello, channel: Channel) -> None:
+    def _serve_non_member(self, hello: Hello, channel: Channel) -> None:
         assert self._nursery is not None
-        self._strangers += 1  # now, not when the task starts: others may call before that
+        self._non_member_calls += 1  # now, not when the task starts: others may call before that
 
         async def serve() -> None:
             try:
                 await self.receiver.serve_stranger(hello, channel)
             finally:
-                self._strangers -= 1
+                self._non_member_calls -= 1
 
-        self._nursery.start_soon(_until_over, serve, channel)
+        self._nursery.start_soon(_serve_and_close, serve, channel)
 
 
 class _MemoryLink(Link):
@@ -433,7 +433,7 @@ class _MemoryLink(Link):
         if len(frame) > session.target._settings.frame_bytes_max:
             session.hang_up()  # as over TCP
         else:
-            self._near.network._carry(session, frame)
+            self._near.network._transmit(session, frame)
         return True
 
     def _discard(self) -> int:
@@ -446,9 +446,9 @@ class _MemoryLink(Link):
     async def _connect_and_hold(self, address: str) -> None:
         await self._near.network._round_trip()
         target = self._near.network._connect(self._near, self.node_id, address)
-        for former in target._incoming:
-            if former.sender == self._near.node_id:
-                former.hang_up()  # as over TCP: an earlier process of this node left it open
+        for previous in target._incoming:
+            if previous.sender == self._near.node_id:
+                previous.hang_up()  # as over TCP: an earlier process of this node left it open
         session = self._session = _Session(self._near.node_id, target)
         target._incoming.add(session)
         try:
@@ -463,7 +463,7 @@ class _MemoryLink(Link):
 
 
 @trio.lowlevel.enable_ki_protection
-async def _until_over(serve: Callable[[], Awaitable[None]], channel: Channel) -> None:
+async def _serve_and_close(serve: Callable[[], Awaitable[None]], channel: Channel) -> None:
     """Run ``serve`` until it returns or the channel breaks, then close the channel."""
     try:
         await serve()
@@ -532,7 +532,7 @@ class _MemoryChannel(Channel):
     async def send(self, frame: bytes) -> None:
         """Send one frame. Waits while the other side is slow."""
         self._check()
-        await trio.sleep(self._pipe.network._lag_s())
+        await trio.sleep(self._pipe.network._latency_s())
         try:
             await self._outgoing.send(frame)
         except (trio.BrokenResourceError, trio.ClosedResourceError) as exc:

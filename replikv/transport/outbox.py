@@ -29,8 +29,8 @@ class Outbox:
         self._sending_bytes = 0
         """The cost of the frames that the reader took last. They count as queued until the reader calls again."""
         self.queued_bytes = 0
-        """The cost of ``_frames``, ``_rest``, and the frames that the reader took last."""
-        self._rest = b""
+        """The cost of ``_frames``, ``_remainder``, and the frames that the reader took last."""
+        self._remainder = b""
         """The rest of a frame whose first bytes were sent without the reader. It must be sent first."""
         self._wakeup: trio.Event | None = None
         """Set by the next ``put``. None unless the reader waits."""
@@ -50,22 +50,24 @@ class Outbox:
         self._wake()
         return True
 
-    def put_rest(self, rest: bytes) -> None:
+    def put_remainder(self, remainder: bytes) -> None:
         """Queue the rest of an encoded frame. The outbox must be empty."""
-        self.queued_bytes += len(rest)
-        self._rest = rest
+        self.queued_bytes += len(remainder)
+        self._remainder = remainder
         self._wake()
 
     async def take(self, encode: Callable[[Iterable[bytes]], bytes]) -> bytes:
         """Wait for frames, and return the next ones, encoded. A cancelled call loses none."""
         self._finish_sending()
-        while not self._frames and not self._rest:  # a loop, because clear() may run between the wake-up and this task
+        while (
+            not self._frames and not self._remainder
+        ):  # a loop, because clear() may run between the wake-up and this task
             self._wakeup = trio.Event()
             await self._wakeup.wait()
-        if self._rest:
-            rest, self._rest = self._rest, b""
-            self._sending_bytes = len(rest)
-            return rest
+        if self._remainder:
+            remainder, self._remainder = self._remainder, b""
+            self._sending_bytes = len(remainder)
+            return remainder
         batch = [self._frames.popleft()]
         batch_bytes = len(batch[0])
         while self._frames and batch_bytes + len(self._frames[0]) <= BATCH_BYTES_MAX:
@@ -77,9 +79,9 @@ class Outbox:
 
     def clear(self) -> int:
         """Drop all queued frames, and return their number."""
-        dropped = len(self._frames) + bool(self._rest)
+        dropped = len(self._frames) + bool(self._remainder)
         self._frames.clear()
-        self._rest = b""
+        self._remainder = b""
         self.queued_bytes = self._sending_bytes = 0
         return dropped
 

@@ -8,10 +8,10 @@ import trio
 
 from replikv.process.sigpipe import NO_SIGNAL
 
-__all__ = ["QuietStream"]
+__all__ = ["NoSigpipeStream"]
 
 
-class QuietStream(trio.abc.Stream):
+class NoSigpipeStream(trio.abc.Stream):
     """A ``trio.SocketStream`` whose writes raise no signal. It has the same errors."""
 
     def __init__(self, stream: trio.SocketStream) -> None:

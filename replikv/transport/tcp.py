@@ -22,11 +22,17 @@ from replikv.transport.addresses import Address, is_ip_address, parse_address
 from replikv.transport.authentication import SharedSecret
 from replikv.transport.base import Channel, Hello, Receiver
 from replikv.transport.binding import is_exposed, listen_failure, may_succeed_later, open_listeners
-from replikv.transport.certificates import Validity, expiring
-from replikv.transport.connection import Connection, ConnectionLostError, StreamChannel, close_inherited, tune
+from replikv.transport.certificates import Validity, expiry_warning
+from replikv.transport.connection import (
+    Connection,
+    ConnectionLostError,
+    StreamChannel,
+    close_inherited,
+    set_tcp_options,
+)
 from replikv.transport.dialing import Dialer
 from replikv.transport.handshake import CALL, CHANNEL, FRAMES, Initiator, Responder
-from replikv.transport.links import Backoff, Link, LinkedTransport, admit_expected, admit_stranger
+from replikv.transport.links import Backoff, Link, LinkedTransport, admit_expected, admit_non_member
 from replikv.transport.outbox import Outbox
 from replikv.transport.tls import TlsContexts
 from replikv.transport.wire import PeerConnectionError, RefusedError, UnauthenticatedError
@@ -44,16 +50,16 @@ CONNECTIONS_MAX: Final = 1024
 CHANNELS_PER_PEER_MAX: Final = 8
 """How many channels one peer may have open to us. A snapshot takes one."""
 
-TAKEN_S: Final = 3.0
+BIND_RETRY_S: Final = 3.0
 """How long a bind is repeated if the port is taken, since the former process of this peer may still be stopping."""
 
-CERTIFICATES_S: Final = 3600.0
+CERTIFICATE_CHECK_INTERVAL_S: Final = 3600.0
 """The interval between two checks whether a certificate expires soon."""
 
-ACCEPT_LATER: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS})
+ACCEPT_RETRY_ERRNOS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS})
 """Errors of ``accept`` that pass, because the process or the machine lacks descriptors or memory at the moment."""
 
-ACCEPT_AGAIN_S: Final = 0.1
+ACCEPT_RETRY_S: Final = 0.1
 """The pause after such an error."""
 
 PORT_ATTEMPTS_MAX: Final = 8
@@ -92,7 +98,7 @@ class TcpTransport(LinkedTransport):
         tls: ssl.SSLContext | tuple[ssl.SSLContext, ssl.SSLContext] | None = None,
         tls_names: bool = False,
     ) -> None:
-        self._secret = SharedSecret.of_environment() if secret is None else SharedSecret(secret)
+        self._secret = SharedSecret.from_environment() if secret is None else SharedSecret(secret)
         self._tls = None if tls is None else TlsContexts(tls, names=tls_names)
         if tls_names and tls is None:
             raise ConfigurationError("tls_names=True checks the names in certificates, so it needs tls=")
@@ -167,7 +173,7 @@ class TcpTransport(LinkedTransport):
     async def _listen(self, address: Address) -> list[trio.SocketListener]:
         """Bind the address. Waits while that may still succeed. Raises AddressError."""
         backoff = Backoff(self._settings, self._random)
-        taken_until = trio.current_time() + TAKEN_S
+        taken_until = trio.current_time() + BIND_RETRY_S
         while True:
             try:
                 listeners = await _listen(self._dialer, address)
@@ -178,7 +184,7 @@ class TcpTransport(LinkedTransport):
                     raise
                 self._listen_problems = [f"{self._node_id} {exc.strerror}; this peer tries again"]
                 self._log.warning("waiting for the own address", reason=exc.strerror)
-            await trio.sleep(backoff.pause_s())
+            await trio.sleep(backoff.next_delay_s())
         if self._listen_problems:
             self._log.warning("the own address can be bound", address=str(address))
         self._listen_problems = []
@@ -196,7 +202,7 @@ class TcpTransport(LinkedTransport):
     def doctor(self) -> list[str]:
         """As :meth:`Transport.doctor`. Reports problems with the own address, and certificates that expire soon."""
         now = time.time()
-        warnings = [expiring(node_id, validity, now) for node_id, validity in sorted(self._certificates.items())]
+        warnings = [expiry_warning(node_id, validity, now) for node_id, validity in sorted(self._certificates.items())]
         return [*self._listen_problems, *filter(None, warnings)]
 
     @trio.lowlevel.enable_ki_protection
@@ -210,16 +216,16 @@ class TcpTransport(LinkedTransport):
                     self._certificates[self._node_id] = own
             for node_id, validity in self._certificates.items():
                 self._log_expiry(node_id, validity)
-            await trio.sleep(CERTIFICATES_S)
+            await trio.sleep(CERTIFICATE_CHECK_INTERVAL_S)
 
-    def _note_certificate(self, node_id: str, connection: Connection) -> None:
+    def _record_certificate(self, node_id: str, connection: Connection) -> None:
         validity = connection.validity()
         if validity is not None:
             self._certificates[node_id] = validity
             self._log_expiry(node_id, validity)
 
     def _log_expiry(self, node_id: str, validity: Validity) -> None:
-        reason = expiring(node_id, validity, time.time())
+        reason = expiry_warning(node_id, validity, time.time())
         if reason is not None:
             self._log.bind(reason=reason).warning("certificate expires", owner=node_id)
 
@@ -295,7 +301,7 @@ class TcpTransport(LinkedTransport):
         assert receiver is not None
         admit = functools.partial(admit_expected, receiver, node_id, address)
         connection = await self._dial(address, receiver.hello, purpose, admit, self._settings.connect_timeout_s)
-        self._note_certificate(node_id, connection)
+        self._record_certificate(node_id, connection)
         return connection
 
     async def _dial(
@@ -318,12 +324,15 @@ class TcpTransport(LinkedTransport):
                 raise ConnectionLostError(f"{address} cannot be reached: {_dial_failure(exc)}") from exc
             connection = Connection(stream)
             try:
-                tune(stream, timeout_s)
+                set_tcp_options(stream, timeout_s)
                 if self._tls is not None:
                     await connection.start_tls(self._tls.dial(self._names.get(address, host)))
-                await connection.shake_hands(
+                await connection.do_handshake(
                     Initiator(
-                        hello(), purpose, lambda theirs: connection.objection(theirs) or admit(theirs), self._secret
+                        hello(),
+                        purpose,
+                        lambda theirs: connection.certificate_mismatch(theirs) or admit(theirs),
+                        self._secret,
                     )
                 )
             except BaseException:
@@ -342,10 +351,10 @@ class TcpTransport(LinkedTransport):
             try:
                 stream = await listener.accept()
             except OSError as exc:
-                if exc.errno not in ACCEPT_LATER:
+                if exc.errno not in ACCEPT_RETRY_ERRNOS:
                     raise
                 self._log.warning("no connection can be accepted", reason=str(exc))
-                await trio.sleep(ACCEPT_AGAIN_S)
+                await trio.sleep(ACCEPT_RETRY_S)
             else:
                 self._nursery.start_soon(self._accept, stream)
 
@@ -353,18 +362,18 @@ class TcpTransport(LinkedTransport):
     async def _accept(self, stream: trio.SocketStream) -> None:
         async with Connection(stream) as connection:
             try:
-                tune(stream, self._settings.connect_timeout_s)
-                hello, purpose = await self._shake_hands(connection)
-            except PeerConnectionError as fault:
-                self._log.info("connection not admitted", reason=str(fault))
+                set_tcp_options(stream, self._settings.connect_timeout_s)
+                hello, purpose = await self._do_handshake(connection)
+            except PeerConnectionError as error:
+                self._log.info("connection not admitted", reason=str(error))
             else:
                 if purpose != CALL:
-                    self._note_certificate(hello.node_id, connection)
+                    self._record_certificate(hello.node_id, connection)
                 await self._serve(connection, hello, purpose)
             finally:
                 self._accepted.pop(connection, None)
 
-    async def _shake_hands(self, connection: Connection) -> tuple[Hello, str]:
+    async def _do_handshake(self, connection: Connection) -> tuple[Hello, str]:
         """Do the handshake as the responder. Returns the dialer's hello and purpose. Raises PeerConnectionError."""
         assert self._receiver is not None
         if len(self._handshakes) >= HANDSHAKES_MAX:
@@ -378,9 +387,9 @@ class TcpTransport(LinkedTransport):
                     await connection.start_tls(self._tls.accept())
                 handshake = Responder(self._receiver.hello(), functools.partial(self._admit, connection), self._secret)
                 try:
-                    return await connection.shake_hands(handshake), handshake.purpose
+                    return await connection.do_handshake(handshake), handshake.purpose
                 except RefusedError as refusal:
-                    if handshake.theirs is not None and connection.objection(handshake.theirs) is None:
+                    if handshake.theirs is not None and connection.certificate_mismatch(handshake.theirs) is None:
                         self._receiver.turned_away(handshake.theirs, str(refusal))
                     raise
             finally:
@@ -388,7 +397,7 @@ class TcpTransport(LinkedTransport):
         raise ConnectionLostError("its handshake took too long")
 
     def _admit(self, connection: Connection, hello: Hello, purpose: str) -> str | None:
-        reason = connection.objection(hello) or self._decide(hello, purpose)
+        reason = connection.certificate_mismatch(hello) or self._decide(hello, purpose)
         if reason is None:
             inbound = _Inbound(hello.node_id, purpose)
             if purpose == FRAMES:  # replaces the former connection, which may be half-open forever
@@ -399,10 +408,10 @@ class TcpTransport(LinkedTransport):
     def _decide(self, hello: Hello, purpose: str) -> str | None:
         assert self._receiver is not None
         inbound = list(self._accepted.values())
-        strangers = sum(one.purpose == CALL for one in inbound)
+        non_members = sum(one.purpose == CALL for one in inbound)
         if purpose == CALL:
-            return admit_stranger(strangers)
-        if len(inbound) - strangers >= CONNECTIONS_MAX:
+            return admit_non_member(non_members)
+        if len(inbound) - non_members >= CONNECTIONS_MAX:
             return f"{CONNECTIONS_MAX} connections are open already"
         if purpose == CHANNEL and inbound.count(_Inbound(hello.node_id, CHANNEL)) >= CHANNELS_PER_PEER_MAX:
             return f"{hello.node_id} has {CHANNELS_PER_PEER_MAX} channels open already"
@@ -444,8 +453,8 @@ class TcpTransport(LinkedTransport):
             try:
                 data = await connection.receive()
                 frames = decoder.feed(data)
-            except PeerConnectionError as fault:
-                self._log.info("connection of peer lost", peer=node_id, reason=str(fault))
+            except PeerConnectionError as error:
+                self._log.info("connection of peer lost", peer=node_id, reason=str(error))
                 return
             if not data:
                 return
@@ -467,8 +476,8 @@ Dial: TypeAlias = Callable[[str, str, str], Awaitable[Connection]]
 class _TcpLink(Link):
     """Sends our frames over a connection that we dialed. The other side sends nothing on it."""
 
-    def __init__(self, dial: Dial, node_id: str, receiver: Receiver, settings: Settings, chance: random.Random) -> None:
-        super().__init__(node_id, receiver, settings, chance)
+    def __init__(self, dial: Dial, node_id: str, receiver: Receiver, settings: Settings, rng: random.Random) -> None:
+        super().__init__(node_id, receiver, settings, rng)
         self._dial = dial
         self._outbox = Outbox(settings.outbox_bytes_max)
         self._connection: Connection | None = None
@@ -486,7 +495,7 @@ class _TcpLink(Link):
         data = self._connection.encode([frame])
         sent = self._connection.send_nowait(data)
         if sent < len(data):
-            self._outbox.put_rest(data[sent:])
+            self._outbox.put_remainder(data[sent:])
         return True
 
     def _discard(self) -> int:
@@ -497,26 +506,26 @@ class _TcpLink(Link):
             self._connection = connection
             try:
                 self._up()
-                faults: list[PeerConnectionError] = []
+                errors: list[PeerConnectionError] = []
                 async with trio.open_nursery() as nursery:
                     for work in (self._write, self._watch):
-                        nursery.start_soon(self._until_fault, work, connection, faults, nursery.cancel_scope)
+                        nursery.start_soon(self._until_error, work, connection, errors, nursery.cancel_scope)
             finally:
                 self._connection = None
-            raise faults[0]
+            raise errors[0]
 
     @staticmethod
     @trio.lowlevel.enable_ki_protection
-    async def _until_fault(
+    async def _until_error(
         work: Callable[[Connection], Awaitable[None]],
         connection: Connection,
-        faults: list[PeerConnectionError],
+        errors: list[PeerConnectionError],
         both: trio.CancelScope,
     ) -> None:
         try:
             await work(connection)
-        except PeerConnectionError as fault:
-            faults.append(fault)
+        except PeerConnectionError as error:
+            errors.append(error)
             both.cancel()
 
     async def _write(self, connection: Connection) -> None:

@@ -79,7 +79,7 @@ class TlsContexts:
         answered = b""
         for _ in range(ROUNDS_MAX):
             for side, other in (sides[1], sides[0]), (sides[0], sides[1]):
-                if side.shake_hands(answered) is not None:
+                if side.do_handshake(answered) is not None:
                     return None
                 answered = side.outgoing()
                 if side.established and other.established:
@@ -98,7 +98,7 @@ class TlsSession:
         """Whether the certificate of the other side must be for its node id."""
         self.established = False
 
-    def shake_hands(self, data: bytes) -> PeerConnectionError | None:
+    def do_handshake(self, data: bytes) -> PeerConnectionError | None:
         """Process incoming bytes of the handshake. Returns the error if it failed; sets ``established`` at its end.
 
         Always send the :meth:`outgoing` bytes afterwards, also after an error.
@@ -109,7 +109,7 @@ class TlsSession:
         except ssl.SSLWantReadError:
             return None
         except ssl.SSLError as exc:
-            return _fault(exc)
+            return _tls_error(exc)
         self.established = True
         return None
 
@@ -139,7 +139,7 @@ class TlsSession:
         except ssl.SSLWantReadError:
             return b"".join(plain)
         except ssl.SSLError as exc:
-            raise _fault(exc) from exc
+            raise _tls_error(exc) from exc
         return b"".join(plain) or None
 
     def close_notify(self) -> bytes:
@@ -152,7 +152,7 @@ class TlsSession:
         """The validity of the other side's certificate."""
         return Validity.of(self._object.getpeercert() or {})
 
-    def objection(self, hello: Hello) -> str | None:
+    def certificate_mismatch(self, hello: Hello) -> str | None:
         """Why the certificate does not fit the node id in the hello. None if it does, or if names are not checked."""
         if not self.names:
             return None
@@ -166,7 +166,7 @@ class TlsSession:
         )
 
 
-def _fault(exc: ssl.SSLError) -> UnauthenticatedError:
+def _tls_error(exc: ssl.SSLError) -> UnauthenticatedError:
     reason = exc.reason or str(exc)
     if isinstance(exc, ssl.SSLCertVerificationError):
         return UnauthenticatedError(f"the {CERTIFICATE} of the other side is rejected: {exc.verify_message}")

@@ -78,7 +78,7 @@ from replikv.raft.messages import (
     TimeoutNow,
     TransferLeadership,
 )
-from replikv.transport.authentication import SealedFrameDecoder, Sealer, SharedSecret
+from replikv.transport.authentication import MacFrameDecoder, MacFrameEncoder, SharedSecret
 from replikv.transport.base import Hello
 from replikv.transport.handshake import CALL, CHANNEL, HANDSHAKE_BYTES_MAX, MAGIC, Initiator, Responder
 from replikv.transport.wire import FrameDecoder, ProtocolError, encode_frames
@@ -136,11 +136,11 @@ def cut_into_frames(data: bytes) -> None:
 
 
 def cut_into_sealed_frames(data: bytes) -> None:
-    decoder, frames = SealedFrameDecoder(4096, KEY), list[bytes]()
+    decoder, frames = MacFrameDecoder(4096, KEY), list[bytes]()
     with contextlib.suppress(ProtocolError):
         for piece in in_pieces(data):
             frames += decoder.feed(piece)
-    assert data.startswith(Sealer(KEY).encode(frames))
+    assert data.startswith(MacFrameEncoder(KEY).encode(frames))
 
 
 def never(*_: object) -> str | None:
@@ -360,7 +360,10 @@ def read_value(data: bytes) -> None:
 
 TARGETS: dict[str, tuple[Callable[[], Callable[[bytes], Any]], list[bytes]]] = {
     "frames": (lambda: cut_into_frames, [encode_frames(HANDSHAKES[:6]), encode_frames([b"", b"x" * 4096]), *BOMBS]),
-    "sealed frames": (lambda: cut_into_sealed_frames, [Sealer(KEY).encode([b"", b"frame", b"x" * 4096]), *BOMBS]),
+    "sealed frames": (
+        lambda: cut_into_sealed_frames,
+        [MacFrameEncoder(KEY).encode([b"", b"frame", b"x" * 4096]), *BOMBS],
+    ),
     "handshakes": (lambda: shake_hands_somehow, HANDSHAKES),
     "messages": (lambda: read_message, FRAMES),
     "requests": (lambda: read_request, REQUESTS),

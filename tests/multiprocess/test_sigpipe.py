@@ -18,7 +18,7 @@ from replikv.control.client import ControlClient, NoPeerError
 from replikv.control.server import Client
 from replikv.etcd.http2 import PREFACE, Http2Server
 from replikv.transport.connection import Connection, ConnectionLostError
-from replikv.transport.sending import QuietStream
+from replikv.transport.sending import NoSigpipeStream
 
 pytestmark = pytest.mark.skipif(not hasattr(signal, "sigtimedwait"), reason="needs the signals of Linux")
 
@@ -99,8 +99,8 @@ def test_waking_a_closing_asyncio_loop_raises_no_sigpipe(signals: list[int]) -> 
 async def test_the_stream_behaves_as_that_of_trio() -> None:
     """Trio's suite checks large writes, closed streams and cancellations."""
 
-    async def pair() -> tuple[QuietStream, QuietStream]:
+    async def pair() -> tuple[NoSigpipeStream, NoSigpipeStream]:
         one, other = trio.socket.socketpair()
-        return QuietStream(trio.SocketStream(one)), QuietStream(trio.SocketStream(other))
+        return NoSigpipeStream(trio.SocketStream(one)), NoSigpipeStream(trio.SocketStream(other))
 
     await trio.testing.check_two_way_stream(pair, None)

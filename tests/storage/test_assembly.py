@@ -39,7 +39,7 @@ def test_a_log_follows_its_snapshot_without_a_gap() -> None:
     """The log may begin before s, at s, or at s + 1. If it begins at s + 2, an entry is missing."""
     for first in (2, 3, 4):
         found = assemble(DIRECTORY, log(*((index, 1) for index in range(first, 7))), at(3))
-        assert ([4, 5, 6], True) == ([entry.index for entry in found.following], found.agrees)
+        assert ([4, 5, 6], True) == ([entry.index for entry in found.following], found.log_matches)
     with pytest.raises(CorruptionError, match="its first entry is 5, but the newest snapshot is at 3"):
         assemble(DIRECTORY, log((5, 1), (6, 1)), at(3))
 
@@ -61,7 +61,7 @@ def test_a_log_that_the_snapshot_contradicts_is_discarded(entries: list[tuple[in
     than S.
     """
     found = assemble(DIRECTORY, log(*entries), at(3, 2))
-    assert agrees == found.agrees
+    assert agrees == found.log_matches
     assert [index for index, _ in entries if agrees and index > 3] == [entry.index for entry in found.following]
 
 

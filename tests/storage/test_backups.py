@@ -185,7 +185,7 @@ def test_a_wrong_digest_is_damage(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
 def test_a_later_format_asks_for_an_upgrade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A newer format is not damage: the message says to upgrade."""
     with monkeypatch.context() as later:
-        later.setattr(backups, "_FORM", dataclasses.replace(backups._FORM, version=2))
+        later.setattr(backups, "_FORMAT", dataclasses.replace(backups._FORMAT, version=2))
         write(tmp_path / "backup")
     with pytest.raises(StorageError, match="in format 2; this version of replikv reads format 1: upgrade") as caught:
         read(tmp_path / "backup")

@@ -110,11 +110,11 @@ def test_any_sectors_of_an_earlier_frame_missing_are_damage() -> None:
     tried = 0
     for path in SEGMENTS:
         data = FILES[path]
-        starts = [at for at in range(SECTOR_BYTES, len(data), SECTOR_BYTES) if data[at] == 0xA5]
+        can_start = [at for at in range(SECTOR_BYTES, len(data), SECTOR_BYTES) if data[at] == 0xA5]
         used = len(data.rstrip(b"\0")) + SECTOR_BYTES - 1
-        ends = [*starts[1:], used // SECTOR_BYTES * SECTOR_BYTES]
-        for begin, end in zip(starts, ends, strict=True):
-            if path == SEGMENTS[-1] and begin == starts[-1]:
+        ends = [*can_start[1:], used // SECTOR_BYTES * SECTOR_BYTES]
+        for begin, end in zip(can_start, ends, strict=True):
+            if path == SEGMENTS[-1] and begin == can_start[-1]:
                 continue
             sectors = range(begin, end, SECTOR_BYTES)
             for count in range(1, len(sectors) + 1):
@@ -154,5 +154,5 @@ def test_verify_finds_damage_in_every_file() -> None:
             disk = SimulatedDisk(Random(0), files=FILES | {path: bytes(changed)})
             found = verify(DIRECTORY, disk)
             assert str(path) in {error.file for error in found.damage}
-            assert found.starts == (path == OLDER)
+            assert found.can_start == (path == OLDER)
             assert disk.files() == FILES | {path: bytes(changed)}

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from support.tiers import examples
 
 from replikv.storage.filesystem import SECTOR_BYTES
-from replikv.storage.frames import HEADER_BYTES, Tail, decode_frame, encode_frame, frame_bytes, judge_tail
+from replikv.storage.frames import HEADER_BYTES, Tail, classify_tail, decode_frame, encode_frame, frame_bytes
 
 ROOM = bytes(8 * SECTOR_BYTES)
 ONE_SECTOR = SECTOR_BYTES - HEADER_BYTES
@@ -76,7 +76,7 @@ def test_any_changed_bit_of_the_last_frame_is_damage() -> None:
     data = bytes(frame) + ROOM
     for position in range(len(frame)):
         changed = data[:position] + bytes([data[position] ^ 4]) + data[position + 1 :]
-        assert judge_tail(changed, 0, 1, 0) is Tail.DAMAGED, position
+        assert classify_tail(changed, 0, 1, 0) is Tail.DAMAGED, position
 
 
 @given(payload=st.binary(max_size=3000), written=st.sets(st.integers(0, 6)))
@@ -96,7 +96,7 @@ def test_any_missing_sectors_are_torn(payload: bytes, written: set[int]) -> None
         assert decode_frame(bytes(data), 0, 1, 0) is not None
     else:
         assert decode_frame(bytes(data), 0, 1, 0) is None
-        assert judge_tail(bytes(data), 0, 1, 0) is (Tail.TORN if kept else Tail.CLEAN)
+        assert classify_tail(bytes(data), 0, 1, 0) is (Tail.TORN if kept else Tail.CLEAN)
 
 
 def test_frame_begun_behind_a_bad_one_proves_damage() -> None:
@@ -108,8 +108,8 @@ def test_frame_begun_behind_a_bad_one_proves_damage() -> None:
     first, checksum = encode_frame((b"x" * 1200,), 1, 0)
     second, _ = encode_frame((b"y" * 1200,), 2, checksum)
     first[SECTOR_BYTES : 2 * SECTOR_BYTES] = bytes(SECTOR_BYTES)
-    assert judge_tail(bytes(first) + ROOM, 0, 1, 0) is Tail.TORN
-    assert judge_tail(bytes(first + second[:SECTOR_BYTES]) + ROOM, 0, 1, 0) is Tail.DAMAGED
+    assert classify_tail(bytes(first) + ROOM, 0, 1, 0) is Tail.TORN
+    assert classify_tail(bytes(first + second[:SECTOR_BYTES]) + ROOM, 0, 1, 0) is Tail.DAMAGED
 
 
 def test_bytes_behind_the_frame_prove_damage() -> None:
@@ -119,9 +119,9 @@ def test_bytes_behind_the_frame_prove_damage() -> None:
     frame, _ = encode_frame((b"x" * 1200,), 1, 0)
     for missing in (1, 2):
         frame[missing * SECTOR_BYTES : (missing + 1) * SECTOR_BYTES] = bytes(SECTOR_BYTES)
-        assert judge_tail(bytes(frame) + ROOM, 0, 1, 0) is Tail.TORN
-        assert judge_tail(bytes(frame) + b"\x5a" + ROOM, 0, 1, 0) is Tail.DAMAGED
-    assert judge_tail(bytes(SECTOR_BYTES) + b"\x01" + ROOM, 0, 1, 0) is Tail.DAMAGED
+        assert classify_tail(bytes(frame) + ROOM, 0, 1, 0) is Tail.TORN
+        assert classify_tail(bytes(frame) + b"\x5a" + ROOM, 0, 1, 0) is Tail.DAMAGED
+    assert classify_tail(bytes(SECTOR_BYTES) + b"\x01" + ROOM, 0, 1, 0) is Tail.DAMAGED
 
 
 def test_length_beyond_the_file_is_damage() -> None:
@@ -129,4 +129,4 @@ def test_length_beyond_the_file_is_damage() -> None:
     frame, _ = encode_frame((b"x" * 5000,), 1, 0)
     data = bytes(frame[: 2 * SECTOR_BYTES])
     assert decode_frame(data, 0, 1, 0) is None
-    assert judge_tail(data, 0, 1, 0) is Tail.DAMAGED
+    assert classify_tail(data, 0, 1, 0) is Tail.DAMAGED

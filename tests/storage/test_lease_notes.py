@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from replikv.storage.lease_notes import FEW, NAME, LeaseNotes
+from replikv.storage.lease_notes import NAME, PRUNE_THRESHOLD, LeaseNotes
 
 
 @pytest.fixture
@@ -23,7 +23,7 @@ def test_the_next_process_reads_the_noted_leases(directory: Path) -> None:
     gone, and adds its own.
     """
     notes = LeaseNotes(directory, "one")
-    assert () == notes.former
+    assert () == notes.previous
     assert not (directory / NAME).exists()
     for lease in (5, 6, 7):
         notes.add(lease, ())
@@ -31,11 +31,11 @@ def test_the_next_process_reads_the_noted_leases(directory: Path) -> None:
     notes.add(8, ())
 
     second = LeaseNotes(directory, "one")
-    assert (5, 8, 7) == second.former
+    assert (5, 8, 7) == second.previous
     second.discard(5)
     second.add(9, ())
 
-    assert {7, 8, 9} == set(LeaseNotes(directory, "one").former)
+    assert {7, 8, 9} == set(LeaseNotes(directory, "one").previous)
 
 
 def test_notes_in_a_copied_directory_are_ignored(directory: Path, tmp_path: Path) -> None:
@@ -46,9 +46,9 @@ def test_notes_in_a_copied_directory_are_ignored(directory: Path, tmp_path: Path
     copy = tmp_path / "copy"
     shutil.copytree(directory, copy)
 
-    assert () == LeaseNotes(copy, "one").former
+    assert () == LeaseNotes(copy, "one").previous
     assert not (copy / NAME).exists()
-    assert () == LeaseNotes(directory, "another").former
+    assert () == LeaseNotes(directory, "another").previous
 
 
 def test_unrevoked_leases_stay_noted_at_shutdown(directory: Path) -> None:
@@ -59,7 +59,7 @@ def test_unrevoked_leases_stay_noted_at_shutdown(directory: Path) -> None:
     for lease in (5, 6):
         notes.add(lease, ())
     notes.close(running={6})
-    assert (5,) == LeaseNotes(directory, "one").former
+    assert (5,) == LeaseNotes(directory, "one").previous
 
     notes = LeaseNotes(directory, "one")
     notes.discard(5)
@@ -70,11 +70,11 @@ def test_unrevoked_leases_stay_noted_at_shutdown(directory: Path) -> None:
 def test_leases_that_have_expired_do_not_pile_up(directory: Path) -> None:
     """Notes of expired leases are deleted when there are many. No call reports their end."""
     notes = LeaseNotes(directory, "one")
-    for lease in range(1, 10 * FEW):
+    for lease in range(1, 10 * PRUNE_THRESHOLD):
         notes.add(lease, {5, lease})
-    former = LeaseNotes(directory, "one").former
-    assert 5 in former
-    assert len(former) <= 2 * FEW
+    previous = LeaseNotes(directory, "one").previous
+    assert 5 in previous
+    assert len(previous) <= 2 * PRUNE_THRESHOLD
 
 
 def test_damaged_or_missing_notes_are_ignored(directory: Path) -> None:
@@ -83,7 +83,7 @@ def test_damaged_or_missing_notes_are_ignored(directory: Path) -> None:
     notes.add(5, ())
     with (directory / NAME).open("ab") as file:
         file.write(b"\1\2\3")
-    assert (5,) == LeaseNotes(directory, "one").former
+    assert (5,) == LeaseNotes(directory, "one").previous
     shutil.rmtree(directory)
     notes.add(6, ())
     notes.close(running=())
@@ -95,4 +95,4 @@ def test_notes_pass_to_the_next_incarnation(directory: Path) -> None:
     notes.pass_to("after")
     notes.add(8, ())
 
-    assert (7, 8) == LeaseNotes(directory, "after").former
+    assert (7, 8) == LeaseNotes(directory, "after").previous

@@ -11,7 +11,7 @@ import pytest
 from replikv.errors import CorruptionError, StorageError
 from replikv.storage.base import Identity
 from replikv.storage.filesystem import OsFileSystem
-from replikv.storage.meta import forget_incarnation, read_incarnation, read_meta, write_incarnation, write_meta
+from replikv.storage.meta import read_incarnation, read_meta, remove_incarnation, write_incarnation, write_meta
 
 IDENTITY = Identity("cluster", "ä", "incarnation", "10.0.0.1:7001", "0.0.0.0:7001")
 
@@ -56,12 +56,12 @@ def test_an_incarnation_comes_back(tmp_path: Path) -> None:
     """The incarnation is kept until it is deleted. To delete a missing one does nothing."""
     filesystem = OsFileSystem()
     assert read_incarnation(filesystem, tmp_path) is None
-    forget_incarnation(filesystem, tmp_path)
+    remove_incarnation(filesystem, tmp_path)
     write_incarnation(filesystem, tmp_path, "drawn")
     assert "drawn" == read_incarnation(filesystem, tmp_path)
     assert ["incarnation"] == [path.name for path in tmp_path.iterdir()]
     assert b"drawn\ncrc32 " == (tmp_path / "incarnation").read_bytes()[:12]
-    forget_incarnation(filesystem, tmp_path)
+    remove_incarnation(filesystem, tmp_path)
     assert read_incarnation(filesystem, tmp_path) is None
     assert [] == list(tmp_path.iterdir())
 

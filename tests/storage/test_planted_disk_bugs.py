@@ -28,10 +28,10 @@ from replikv.storage.assembly import assemble
 from replikv.storage.base import StorageFullError
 from replikv.storage.chunkfile import ChunkFileWriter
 from replikv.storage.filesystem import TEMPORARY_SUFFIX, File, FileSystem
-from replikv.storage.frames import Tail, judge_tail
-from replikv.storage.records import encode_head
+from replikv.storage.frames import Tail, classify_tail
+from replikv.storage.records import encode_header_records
 from replikv.storage.replay import LogScan
-from replikv.storage.segments import SegmentSupply
+from replikv.storage.segments import SegmentAllocator
 from replikv.storage.snapshotter import Snapshotter
 from replikv.storage.wal import Wal
 from replikv.testing.simulated_disk import SimulatedDisk
@@ -69,7 +69,7 @@ def sync_again_after_a_failure(patch: pytest.MonkeyPatch) -> None:
 
 @bug
 def go_on_after_a_failed_sync(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Wal, "_expect_sound", lambda self: None)
+    patch.setattr(Wal, "_check_not_failed", lambda self: None)
 
 
 @bug
@@ -94,13 +94,13 @@ def skip_the_directory_sync_of_meta(patch: pytest.MonkeyPatch) -> None:
 
 @bug
 def use_a_segment_that_is_not_synced(patch: pytest.MonkeyPatch) -> None:
-    take = SegmentSupply.take
+    allocate = SegmentAllocator.allocate
 
-    def without_fsync(self: SegmentSupply, *arguments: Any) -> Any:
+    def without_fsync(self: SegmentAllocator, *arguments: Any) -> Any:
         self._filesystem = cast("FileSystem", _WithoutFsync(self._filesystem))
-        return take(self, *arguments)
+        return allocate(self, *arguments)
 
-    patch.setattr(SegmentSupply, "take", without_fsync)
+    patch.setattr(SegmentAllocator, "allocate", without_fsync)
 
 
 @bug
@@ -173,11 +173,11 @@ def believe_the_last_frame_as_it_is_read(patch: pytest.MonkeyPatch) -> None:
         segment = scan.segments[-1]
         file = filesystem.open(segment.path)
         if scan.tail is Tail.TORN:
-            recovery.wipe(file, scan.offset, segment.head.length)
+            recovery.wipe(file, scan.offset, segment.header.length)
         recovery.sync(file)
         return file
 
-    patch.setattr(wal, "settle_log", settle)
+    patch.setattr(wal, "open_log_for_append", settle)
 
 
 @bug
@@ -188,22 +188,24 @@ def leave_a_torn_tail(patch: pytest.MonkeyPatch) -> None:
 @bug
 def refuse_a_torn_tail(patch: pytest.MonkeyPatch) -> None:
     def judge(*arguments: Any) -> Tail:
-        return Tail.CLEAN if judge_tail(*arguments) is Tail.CLEAN else Tail.DAMAGED
+        return Tail.CLEAN if classify_tail(*arguments) is Tail.CLEAN else Tail.DAMAGED
 
-    patch.setattr(recovery, "judge_tail", judge)
+    patch.setattr(recovery, "classify_tail", judge)
 
 
 @bug
 def take_damage_for_a_torn_tail(patch: pytest.MonkeyPatch) -> None:
     def judge(*arguments: Any) -> Tail:
-        return Tail.CLEAN if judge_tail(*arguments) is Tail.CLEAN else Tail.TORN
+        return Tail.CLEAN if classify_tail(*arguments) is Tail.CLEAN else Tail.TORN
 
-    patch.setattr(recovery, "judge_tail", judge)
+    patch.setattr(recovery, "classify_tail", judge)
 
 
 @bug
 def begin_a_segment_without_the_vote(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(wal, "encode_head", lambda identity, marker, _: encode_head(identity, marker, HardState()))
+    patch.setattr(
+        wal, "encode_header_records", lambda identity, marker, _: encode_header_records(identity, marker, HardState())
+    )
 
 
 @bug
@@ -250,7 +252,7 @@ def write_meta_before_the_log(patch: pytest.MonkeyPatch) -> None:
 @bug
 def go_on_with_a_log_that_the_snapshot_contradicts(patch: pytest.MonkeyPatch) -> None:
     def careless(*arguments: Any) -> Any:
-        return assemble(*arguments)._replace(agrees=True)
+        return assemble(*arguments)._replace(log_matches=True)
 
     patch.setattr(disk_module, "assemble", careless)
 

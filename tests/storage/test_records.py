@@ -9,7 +9,7 @@ import pytest
 from replikv.raft.entries import Entry, EntryKind, HardState, SnapshotMetadata
 from replikv.raft.membership import Membership
 from replikv.raft.stable import Write
-from replikv.storage.records import Marker, decode_records, encode_head, encode_writes
+from replikv.storage.records import Marker, decode_records, encode_header_records, encode_writes
 
 SNAPSHOT = SnapshotMetadata(7, 2, Membership.of_voters({"ä": "10.0.0.1:7001"}))
 
@@ -36,7 +36,9 @@ def test_the_head_has_identity_marker_and_hard_state() -> None:
     """The head has the identity, the marker and the hard state. A marker differs from a snapshot that replaces
     the log.
     """
-    identity, marker, hard_state = decode_records(b"".join(encode_head(b"me", SNAPSHOT, HardState(1, "a", 5))))
+    identity, marker, hard_state = decode_records(
+        b"".join(encode_header_records(b"me", SNAPSHOT, HardState(1, "a", 5)))
+    )
     assert (b"me", SNAPSHOT, HardState(1, "a", 5)) == (identity, marker, hard_state)
     assert isinstance(marker, Marker)
 

@@ -16,9 +16,9 @@ from replikv.raft.membership import Membership
 from replikv.raft.stable import MemoryStorage, Write
 from replikv.storage.filesystem import SECTOR_BYTES
 from replikv.storage.frames import encode_frame
-from replikv.storage.records import Marker, Record, encode_head, encode_writes
+from replikv.storage.records import Marker, Record, encode_header_records, encode_writes
 from replikv.storage.replay import LogScan, Replay
-from replikv.storage.segments import SegmentHead
+from replikv.storage.segments import SegmentHeader
 
 MEMBERSHIP = Membership.of_voters({"a": "10.0.0.1:7001"})
 
@@ -135,17 +135,17 @@ def test_all_segments_must_have_one_identity() -> None:
 @pytest.mark.parametrize("headed", [True, False])
 def test_a_segment_begins_with_its_identity(headed: bool) -> None:
     """A segment that does not begin with an identity is invalid, even if its checksums are right."""
-    head = SegmentHead(sequence=1, first_index=1, length=4 * SECTOR_BYTES, frame_sequence=1, previous=0)
+    header = SegmentHeader(sequence=1, first_index=1, length=4 * SECTOR_BYTES, frame_sequence=1, previous=0)
     parts = encode_writes([Write(entries=(Entry(1, 1, b"data"),))])
     if headed:
-        parts = encode_head(b"me", snapshot(0, 0), HardState()) + parts
+        parts = encode_header_records(b"me", snapshot(0, 0), HardState()) + parts
     frame, _ = encode_frame(parts, 1, 0)
-    data = (head.encode().ljust(SECTOR_BYTES, b"\0") + frame).ljust(head.length, b"\0")
+    data = (header.encode().ljust(SECTOR_BYTES, b"\0") + frame).ljust(header.length, b"\0")
     scan = LogScan()
     if headed:
-        scan.read_segment(Path(head.name), data, last=True)
+        scan.read_segment(Path(header.name), data, last=True)
         assert (b"me", 1) == (scan.replay.identity, scan.replay.last_index)
         return
     with pytest.raises(CorruptionError, match="does not begin with the identity of its peer") as caught:
-        scan.read_segment(Path(head.name), data, last=True)
+        scan.read_segment(Path(header.name), data, last=True)
     assert SECTOR_BYTES == caught.value.offset

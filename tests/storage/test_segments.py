@@ -14,15 +14,15 @@ import pytest
 from replikv.errors import CorruptionError, StorageError
 from replikv.storage.base import StorageFullError
 from replikv.storage.filesystem import FileSystem, OsFileSystem
-from replikv.storage.segments import SegmentHead, SegmentSupply, segment_names
+from replikv.storage.segments import SegmentAllocator, SegmentHeader, segment_names
 from replikv.testing.simulated_disk import SimulatedDisk
 
-HEAD = SegmentHead(sequence=3, first_index=17, length=0, frame_sequence=9, previous=0xABCD)
+HEAD = SegmentHeader(sequence=3, first_index=17, length=0, frame_sequence=9, previous=0xABCD)
 THREAD = "replikv-wal-segment"
 
 
-def supply(directory: Path, filesystem: FileSystem | None = None, *, ahead: bool = True) -> SegmentSupply:
-    return SegmentSupply(filesystem or OsFileSystem(), directory, 4000, ahead=ahead)
+def supply(directory: Path, filesystem: FileSystem | None = None, *, ahead: bool = True) -> SegmentAllocator:
+    return SegmentAllocator(filesystem or OsFileSystem(), directory, 4000, ahead=ahead)
 
 
 def wait_for_threads() -> None:
@@ -33,11 +33,11 @@ def wait_for_threads() -> None:
 
 def test_segment_is_whole_when_it_has_its_name(tmp_path: Path) -> None:
     """A new segment has the length of the settings in whole sectors, and only zeros after its head."""
-    segment, file = supply(tmp_path).take(HEAD, 512)
+    segment, file = supply(tmp_path).allocate(HEAD, 512)
     file.close()
     data = segment.path.read_bytes()
     assert segment.path.name == "0000000000000003-0000000000000011.wal"
-    assert SegmentHead.decode(segment.path, data) == HEAD._replace(length=4096) == segment.head
+    assert SegmentHeader.decode(segment.path, data) == HEAD._replace(length=4096) == segment.header
     assert bytes(4096 - 512) == data[512:]
 
 
@@ -50,22 +50,22 @@ def test_names_are_in_order_of_their_numbers() -> None:
 @pytest.mark.parametrize("name", [HEAD._replace(sequence=4).name, HEAD._replace(first_index=18).name])
 def test_a_segment_under_another_name_is_damage(tmp_path: Path, name: str) -> None:
     """The head has both numbers of the name. If they differ, the segment is damaged."""
-    segment, file = supply(tmp_path).take(HEAD, 512)
+    segment, file = supply(tmp_path).allocate(HEAD, 512)
     file.close()
     with pytest.raises(CorruptionError, match="by its head, its name must be"):
-        SegmentHead.decode(tmp_path / name, segment.path.read_bytes())
+        SegmentHeader.decode(tmp_path / name, segment.path.read_bytes())
 
 
 def test_head_of_a_newer_format_asks_for_an_upgrade(tmp_path: Path) -> None:
     """A newer format is not damage: the message says to upgrade."""
-    segment, file = supply(tmp_path).take(HEAD, 512)
+    segment, file = supply(tmp_path).allocate(HEAD, 512)
     file.close()
     data = bytearray(segment.path.read_bytes())
     head_bytes = len(HEAD.encode()) - 4
     data[8:12] = struct.pack(">I", 2)
     data[head_bytes : head_bytes + 4] = struct.pack(">I", zlib.crc32(data[:head_bytes]))
     with pytest.raises(StorageError, match="format 2"):
-        SegmentHead.decode(segment.path, bytes(data))
+        SegmentHeader.decode(segment.path, bytes(data))
 
 
 @pytest.fixture
@@ -78,7 +78,7 @@ def disk(tmp_path: Path) -> SimulatedDisk:
 
 
 def test_prepared_segment_is_filled_in_steps_and_only_once(tmp_path: Path, disk: SimulatedDisk) -> None:
-    """The segment is filled and synced in steps, so that a sync of the log never waits for all of it. ``take`` uses
+    """The segment is filled and synced in steps, so that a sync of the log never waits for all of it. ``allocate`` uses
     this file.
     """
     segments = supply(tmp_path, disk)
@@ -87,7 +87,7 @@ def test_prepared_segment_is_filled_in_steps_and_only_once(tmp_path: Path, disk:
         wait_for_threads()
     made = [("create", "segment-1.tmp"), ("pwrite", "segment-1.tmp"), ("fdatasync", "segment-1.tmp")]
     assert made == disk.calls
-    segment, file = segments.take(HEAD, 512)
+    segment, file = segments.allocate(HEAD, 512)
     file.close()
     assert {segment.path} == disk.files().keys()
     assert ("create", "segment-2.tmp") not in disk.calls
@@ -98,15 +98,15 @@ def test_prepared_segment_waits_where_a_larger_one_is_needed(tmp_path: Path) -> 
     """A frame larger than a segment gets its own. The prepared segment is kept for later."""
     segments = supply(tmp_path)
     segments.prepare()
-    segment, file = segments.take(HEAD, 10_000)
+    segment, file = segments.allocate(HEAD, 10_000)
     file.close()
-    assert segment.head.length >= 10_512
-    assert segment.head.length == segment.path.stat().st_size
-    next_one, file = segments.take(HEAD._replace(sequence=4), 512)
+    assert segment.header.length >= 10_512
+    assert segment.header.length == segment.path.stat().st_size
+    next_one, file = segments.allocate(HEAD._replace(sequence=4), 512)
     file.close()
-    assert next_one.head.length == 4096
+    assert next_one.header.length == 4096
     segments.close()
-    assert sorted(path.name for path in tmp_path.iterdir()) == [segment.head.name, next_one.head.name]
+    assert sorted(path.name for path in tmp_path.iterdir()) == [segment.header.name, next_one.header.name]
 
 
 def test_a_prepared_segment_is_used_once(tmp_path: Path) -> None:
@@ -116,9 +116,9 @@ def test_a_prepared_segment_is_used_once(tmp_path: Path) -> None:
     segments = supply(tmp_path)
     segments.prepare()
     for number in (3, 4, 5):
-        segment, file = segments.take(HEAD._replace(sequence=number), 512)
+        segment, file = segments.allocate(HEAD._replace(sequence=number), 512)
         file.close()
-        assert segment.head == SegmentHead.decode(segment.path, segment.path.read_bytes())
+        assert segment.header == SegmentHeader.decode(segment.path, segment.path.read_bytes())
     segments.close()
     assert 3 == len(list(tmp_path.iterdir()))
 
@@ -130,9 +130,9 @@ def test_failure_to_prepare_shows_when_the_segment_is_needed(tmp_path: Path, dis
     segments.prepare()
     wait_for_threads()
     with pytest.raises(StorageFullError):
-        segments.take(HEAD, 512)
+        segments.allocate(HEAD, 512)
     disk.heal()
-    _, file = segments.take(HEAD, 512)
+    _, file = segments.allocate(HEAD, 512)
     file.close()
     segments.close()
 

@@ -18,12 +18,12 @@ from hypothesis import strategies as st
 
 from replikv.errors import ConfigurationError
 from replikv.transport.authentication import (
-    SEAL_BYTES,
+    MAC_BYTES,
     SECRET_BYTES_MIN,
     SECRETS_MAX,
     Label,
-    SealedFrameDecoder,
-    Sealer,
+    MacFrameDecoder,
+    MacFrameEncoder,
     SharedSecret,
     tag,
     transcript_of,
@@ -363,7 +363,7 @@ def test_proofs_and_seals_match_the_documented_format() -> None:
         frame + hmac.digest(key, number.to_bytes(8, "big") + frame, "sha256")[:16]
         for number, frame in enumerate([b"", b"frame"])
     ]
-    assert encode_frames(sealed) == Sealer(key).encode([b"", b"frame"])
+    assert encode_frames(sealed) == MacFrameEncoder(key).encode([b"", b"frame"])
 
 
 @dataclasses.dataclass
@@ -388,15 +388,15 @@ def test_tags_are_compared_in_constant_time(monkeypatch: pytest.MonkeyPatch) -> 
     assert 3 == len(compare.made)
     proof = tag(OLD.encode(), Label.DIALER, transcript)
     assert OLD.encode() == ours.known(Label.DIALER, transcript, proof)
-    sealed = Sealer(KEY).encode([b"frame"])
-    assert [b"frame"] == SealedFrameDecoder(40, KEY).feed(sealed)
+    sealed = MacFrameEncoder(KEY).encode([b"frame"])
+    assert [b"frame"] == MacFrameDecoder(40, KEY).feed(sealed)
     assert 5 == len(compare.made)
 
     compare.equal = False
     assert ours.shared(transcript, several) is None
     assert ours.known(Label.DIALER, transcript, proof) is None
     with pytest.raises(ProtocolError, match="seal is invalid"):
-        SealedFrameDecoder(40, KEY).feed(sealed)
+        MacFrameDecoder(40, KEY).feed(sealed)
 
 
 CHANGES: list[dict[str, Any]] = [
@@ -501,9 +501,9 @@ KEY = bytes(range(32))
 )
 def test_sealed_frames_arrive_however_they_are_cut(frames: list[bytes], cuts: list[int]) -> None:
     """Sealed frames are decoded correctly, however the stream is split. Each is 16 bytes longer."""
-    sealer, decoder, decoded, turn = Sealer(KEY), SealedFrameDecoder(40, KEY), list[bytes](), 0
+    sealer, decoder, decoded, turn = MacFrameEncoder(KEY), MacFrameDecoder(40, KEY), list[bytes](), 0
     stream = b"".join(sealer.encode([frame]) for frame in frames[:4]) + sealer.encode(frames[4:])
-    assert len(encode_frames(frames)) + SEAL_BYTES * len(frames) == len(stream)
+    assert len(encode_frames(frames)) + MAC_BYTES * len(frames) == len(stream)
     while stream:
         size = cuts[turn % len(cuts)]
         decoded += decoder.feed(stream[:size])
@@ -518,10 +518,10 @@ def test_sealed_frames_arrive_however_they_are_cut(frames: list[bytes], cuts: li
 )
 def test_a_changed_byte_breaks_a_seal(frames: list[bytes], position: int, flip: int) -> None:
     """After a changed byte, in a header, a frame or a seal, no further frame is accepted."""
-    stream = bytearray(Sealer(KEY).encode(frames))
+    stream = bytearray(MacFrameEncoder(KEY).encode(frames))
     position %= len(stream)
     stream[position] ^= flip
-    decoder, decoded = SealedFrameDecoder(40, KEY), list[bytes]()
+    decoder, decoded = MacFrameDecoder(40, KEY), list[bytes]()
     with contextlib.suppress(ProtocolError):
         for byte in stream:
             decoded += decoder.feed(bytes([byte]))
@@ -534,7 +534,7 @@ def test_a_changed_byte_breaks_a_seal(frames: list[bytes], position: int, flip: 
 )
 def test_frames_that_are_repeated_left_out_or_moved_are_detected(order: list[int]) -> None:
     """A frame is valid only at its position in its connection."""
-    sealer, decoder = Sealer(KEY), SealedFrameDecoder(40, KEY)
+    sealer, decoder = MacFrameEncoder(KEY), MacFrameDecoder(40, KEY)
     sealed = [sealer.encode([b"same"]) for _ in range(3)]
     with pytest.raises(ProtocolError, match="seal is invalid"):
         decoder.feed(b"".join(sealed[number] for number in order))
@@ -546,15 +546,15 @@ def test_frames_of_the_other_direction_are_refused() -> None:
     carry(one, other)
     assert one.keys is not None
     (ours, theirs) = one.keys
-    assert [b"frame"] == SealedFrameDecoder(40, ours).feed(Sealer(ours).encode([b"frame"]))
+    assert [b"frame"] == MacFrameDecoder(40, ours).feed(MacFrameEncoder(ours).encode([b"frame"]))
     with pytest.raises(ProtocolError, match="seal is invalid"):
-        SealedFrameDecoder(40, theirs).feed(Sealer(ours).encode([b"frame"]))
+        MacFrameDecoder(40, theirs).feed(MacFrameEncoder(ours).encode([b"frame"]))
 
 
 @pytest.mark.parametrize(("length", "allowed"), [(0, True), (40, True), (41, False)])
 def test_the_frame_limit_excludes_the_seal(length: int, allowed: bool) -> None:
     """The limit applies to the frame without its seal."""
-    stream, decoder = Sealer(KEY).encode([bytes(length)]), SealedFrameDecoder(40, KEY)
+    stream, decoder = MacFrameEncoder(KEY).encode([bytes(length)]), MacFrameDecoder(40, KEY)
     if allowed:
         assert [bytes(length)] == decoder.feed(stream)
         return
@@ -566,4 +566,4 @@ def test_a_frame_too_short_for_a_seal_is_refused() -> None:
     """A frame without a seal is invalid, also an empty one."""
     for frame in (b"", b"x" * 15):
         with pytest.raises(ProtocolError, match="seal is invalid"):
-            SealedFrameDecoder(40, KEY).feed(encode_frames([frame]))
+            MacFrameDecoder(40, KEY).feed(encode_frames([frame]))

@@ -11,7 +11,7 @@ from certificates import contexts
 
 from replikv import Cluster, Settings, TcpTransport
 from replikv.demo.ports import HOST, free_ports
-from replikv.transport.certificates import Validity, expiring
+from replikv.transport.certificates import Validity, expiry_warning
 from replikv.transport.tls import TlsContexts
 
 DAY_S = 86_400.0
@@ -34,7 +34,7 @@ LONG_AGO, SOON = NOW - datetime.timedelta(days=300), NOW + datetime.timedelta(da
 def test_the_expiry_warning_begins_in_time(life_days: float, left_days: float, words: str | None) -> None:
     """The warning begins 30 days before the end, or in the last sixth of a shorter validity."""
     end_s = 335 * DAY_S
-    told = expiring("a", Validity(end_s - life_days * DAY_S, end_s), end_s - left_days * DAY_S)
+    told = expiry_warning("a", Validity(end_s - life_days * DAY_S, end_s), end_s - left_days * DAY_S)
     assert words is None if told is None else words is not None and words in told
 
 

@@ -17,7 +17,7 @@ from replikv.transport.tcp import TcpTransport
 @pytest.fixture(autouse=True)
 def _taken_ports_are_reported_soon(monkeypatch: pytest.MonkeyPatch) -> None:
     """The suite runs on the real clock. ``test_listening.py`` tests the usual time on a mock clock."""
-    monkeypatch.setattr(tcp, "TAKEN_S", 0.05)
+    monkeypatch.setattr(tcp, "BIND_RETRY_S", 0.05)
 
 
 class TestTcpTransport(TransportSuite):

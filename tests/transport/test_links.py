@@ -59,12 +59,12 @@ def test_backoff_doubles_up_to_its_cap() -> None:
     ``reconnect_delay_max_s``.
     """
     backoff = Backoff(SETTINGS, random.Random(1))
-    drawn = [backoff.pause_s() for _ in range(8)]
+    drawn = [backoff.next_delay_s() for _ in range(8)]
     for pause_s, longest_s in zip(drawn, [0.1, 0.2, 0.4, 0.8, 1.0, 1.0, 1.0, 1.0], strict=True):
         assert longest_s / 2 <= pause_s <= longest_s
     assert len(set(drawn)) == len(drawn)
     backoff.reset()
-    assert backoff.pause_s() <= 0.1
+    assert backoff.next_delay_s() <= 0.1
 
 
 async def test_an_unreachable_peer_is_dialed_with_backoff(autojump_clock: trio.testing.MockClock) -> None:

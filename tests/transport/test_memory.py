@@ -13,7 +13,7 @@ from replikv.errors import ConfigurationError, WrongThreadError
 from replikv.settings import Settings
 from replikv.testing.transport_suite.fixture import RecordingReceiver, RunningTransport
 from replikv.transport.base import Channel, Hello
-from replikv.transport.links import STRANGERS_MAX
+from replikv.transport.links import NON_MEMBER_CALLS_MAX
 from replikv.transport.memory import MemoryNetwork, MemoryTransport
 
 SETTINGS = Settings()
@@ -360,12 +360,12 @@ async def test_callers_at_once_are_bounded(autojump_clock: trio.testing.MockCloc
                 refusals.append(str(exc))
 
         async with trio.open_nursery() as nursery:
-            for _ in range(2 * STRANGERS_MAX):
+            for _ in range(2 * NON_MEMBER_CALLS_MAX):
                 nursery.start_soon(call)
-        assert (STRANGERS_MAX, STRANGERS_MAX) == (len(channels), len(refusals))
-        assert all(f"{STRANGERS_MAX} strangers are being served already" in refusal for refusal in refusals)
+        assert (NON_MEMBER_CALLS_MAX, NON_MEMBER_CALLS_MAX) == (len(channels), len(refusals))
+        assert all(f"{NON_MEMBER_CALLS_MAX} strangers are being served already" in refusal for refusal in refusals)
         await trio.testing.wait_all_tasks_blocked()
-        assert STRANGERS_MAX == len(peers["a"].receiver.strangers)
+        assert NON_MEMBER_CALLS_MAX == len(peers["a"].receiver.strangers)
 
 
 async def test_a_bug_in_serving_a_stranger_ends_run(autojump_clock: trio.testing.MockClock) -> None:

@@ -88,7 +88,7 @@ async def test_cleared_between_wake_up_and_take() -> None:
 async def test_the_rest_of_a_frame_goes_first() -> None:
     """The rest of a frame is returned before all others, because its first bytes were sent already."""
     outbox = Outbox(10_000)
-    outbox.put_rest(b"rest")
+    outbox.put_remainder(b"rest")
     assert not outbox.empty
     outbox.put(FRAME)
     assert b"rest" == await outbox.take(encode_frames)
@@ -110,14 +110,14 @@ async def test_the_rest_of_a_frame_wakes_the_reader() -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(take)
         await trio.testing.wait_all_tasks_blocked()
-        outbox.put_rest(b"rest")
+        outbox.put_remainder(b"rest")
     assert [b"rest"] == taken
 
 
 async def test_the_rest_of_a_frame_is_forgotten_with_its_connection() -> None:
     """The rest of a frame is dropped with its connection, and counts as a lost frame."""
     outbox = Outbox(10_000)
-    outbox.put_rest(b"rest")
+    outbox.put_remainder(b"rest")
     outbox.put(FRAME)
     assert (2, 0) == (outbox.clear(), outbox.queued_bytes)
     outbox.put(b"new")

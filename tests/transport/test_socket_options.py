@@ -7,14 +7,14 @@ import socket
 import pytest
 import trio
 
-from replikv.transport.binding import socket_for_both
-from replikv.transport.connection import tune
+from replikv.transport.binding import dual_stack_socket
+from replikv.transport.connection import set_tcp_options
 
 
 async def test_the_socket_for_all_addresses_takes_ipv4() -> None:
     """It is not bound here, which would open a port to other machines."""
     try:
-        both = socket_for_both()
+        both = dual_stack_socket()
     except OSError:
         pytest.skip("this machine has no IPv6")
     with both:
@@ -25,5 +25,5 @@ async def test_the_socket_for_all_addresses_takes_ipv4() -> None:
 async def test_a_huge_connect_timeout_fits_the_options(timeout_s: float) -> None:
     """The kernel would reject it, and with it every connection."""
     async with trio.SocketStream(trio.socket.socket()) as stream:
-        tune(stream, timeout_s)
+        set_tcp_options(stream, timeout_s)
         assert stream.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)

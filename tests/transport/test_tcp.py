@@ -22,9 +22,9 @@ from replikv.settings import Settings
 from replikv.testing.transport_suite.fixture import RecordingReceiver
 from replikv.transport.addresses import parse_address
 from replikv.transport.base import Channel, Hello
-from replikv.transport.connection import Connection, ConnectionLostError, tune
+from replikv.transport.connection import Connection, ConnectionLostError, set_tcp_options
 from replikv.transport.handshake import CALL, CHANNEL, FRAMES, Initiator, Responder
-from replikv.transport.links import STRANGERS_MAX
+from replikv.transport.links import NON_MEMBER_CALLS_MAX
 from replikv.transport.tcp import CHANNELS_PER_PEER_MAX, HANDSHAKES_MAX, TcpTransport
 from replikv.transport.wire import RefusedError, encode_frames
 
@@ -62,7 +62,7 @@ async def dial_admitted(address: str, purpose: str = FRAMES, hello: Hello = STRA
     """A raw connection that the transport has admitted."""
     stream = await dial(address)
     try:
-        await Connection(stream).shake_hands(Initiator(hello, purpose, lambda hello: None))
+        await Connection(stream).do_handshake(Initiator(hello, purpose, lambda hello: None))
     except BaseException:
         await stream.aclose()
         raise
@@ -81,7 +81,7 @@ async def accept_admitted(listener: trio.SocketListener, node_id: str) -> trio.S
     """Accept the next connection, and admit it under this node id."""
     stream = await listener.accept()
     hello = RecordingReceiver(node_id).hello()
-    await Connection(stream).shake_hands(Responder(hello, lambda hello, purpose: None))
+    await Connection(stream).do_handshake(Responder(hello, lambda hello, purpose: None))
     return stream
 
 
@@ -144,7 +144,7 @@ async def test_a_peer_without_a_common_version_is_refused() -> None:
     async with serving() as (_, receiver, address), await dial(address) as stream:
         future = dataclasses.replace(STRANGER, protocol_min=8, protocol_max=9)
         with pytest.raises(RefusedError, match=r"1 to 1.*8 to 9"):
-            await Connection(stream).shake_hands(Initiator(future, FRAMES, lambda hello: None))
+            await Connection(stream).do_handshake(Initiator(future, FRAMES, lambda hello: None))
         assert [] == receiver.hellos
 
 
@@ -179,7 +179,7 @@ async def test_admitted_connections_do_not_count_as_handshakes() -> None:
             async with await dial_admitted(address):
                 pass
         await expect_open(slow)
-        await Connection(slow).shake_hands(Initiator(STRANGER, FRAMES, lambda hello: None))
+        await Connection(slow).do_handshake(Initiator(STRANGER, FRAMES, lambda hello: None))
 
 
 async def expect_open(*streams: trio.SocketStream) -> None:
@@ -331,7 +331,7 @@ async def test_a_name_is_listened_on_at_all_its_addresses() -> None:
         for resolved in {str(info[4][0]) for info in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)}:
             with contextlib.suppress(OSError):  # ::1 fails where IPv6 is disabled
                 async with await trio.open_tcp_stream(resolved, port) as stream:
-                    await Connection(stream).shake_hands(Initiator(STRANGER, FRAMES, lambda hello: None))
+                    await Connection(stream).do_handshake(Initiator(STRANGER, FRAMES, lambda hello: None))
                     reached += 1
         assert reached == len(receiver.hellos)
         assert reached >= 1
@@ -341,7 +341,7 @@ async def test_a_name_is_listened_on_at_all_its_addresses() -> None:
 async def test_sockets_are_tuned() -> None:
     """The sockets have TCP_NODELAY and keep-alive, and end after the given time without an answer."""
     async with raw_peer() as (address, _), await dial(address) as stream:
-        tune(stream, 5.0)
+        set_tcp_options(stream, 5.0)
         options = {
             name: stream.getsockopt(level, option)
             for name, level, option in (
@@ -353,7 +353,7 @@ async def test_sockets_are_tuned() -> None:
         }
         assert {"nodelay": 1, "keepalive": 1, "idle_s": 2, "silence_ms": 5000} == options
     with pytest.raises(ConnectionLostError):
-        tune(stream, 5.0)
+        set_tcp_options(stream, 5.0)
 
 
 # -- channels ----------------------------------------------------------------------------------------------------------
@@ -403,7 +403,7 @@ async def test_opening_a_channel_fails_if_the_transport_stops() -> None:
                 running.cancel_scope.cancel()
             async with of_the_link, of_the_channel:
                 hello = RecordingReceiver("b").hello()
-                await Connection(of_the_channel).shake_hands(Responder(hello, lambda hello, purpose: None))
+                await Connection(of_the_channel).do_handshake(Responder(hello, lambda hello, purpose: None))
                 assert b"" == await wait_closed(of_the_channel)
 
 
@@ -477,16 +477,16 @@ async def test_callers_at_once_are_bounded() -> None:
                 refusals.append(str(exc))
 
         async with trio.open_nursery() as nursery:
-            for _ in range(2 * STRANGERS_MAX):
+            for _ in range(2 * NON_MEMBER_CALLS_MAX):
                 nursery.start_soon(call)
-        assert (STRANGERS_MAX, STRANGERS_MAX) == (len(channels), len(refusals))
-        assert all(f"{STRANGERS_MAX} strangers are being served already" in refusal for refusal in refusals)
+        assert (NON_MEMBER_CALLS_MAX, NON_MEMBER_CALLS_MAX) == (len(channels), len(refusals))
+        assert all(f"{NON_MEMBER_CALLS_MAX} strangers are being served already" in refusal for refusal in refusals)
         for purpose in (FRAMES, CHANNEL):  # as a member
             async with await dial_admitted(address, purpose):
                 pass
         for channel in channels:
             await channel.aclose()
-        assert [STRANGER] * STRANGERS_MAX == receiver.strangers
+        assert [STRANGER] * NON_MEMBER_CALLS_MAX == receiver.strangers
 
 
 async def test_callers_take_no_room_from_members(monkeypatch: pytest.MonkeyPatch) -> None:

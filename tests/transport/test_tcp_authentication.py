@@ -23,7 +23,7 @@ from replikv.errors import AuthenticationError, ConfigurationError
 from replikv.settings import Settings
 from replikv.testing.transport_suite.fixture import RecordingReceiver
 from replikv.transport.addresses import parse_address
-from replikv.transport.authentication import Sealer, SharedSecret
+from replikv.transport.authentication import MacFrameEncoder, SharedSecret
 from replikv.transport.connection import Connection, ConnectionLostError
 from replikv.transport.handshake import CALL, CHANNEL, FRAMES, Initiator
 from replikv.transport.tcp import HANDSHAKES_MAX, TcpTransport
@@ -230,7 +230,7 @@ async def test_a_certificate_name_must_match_exactly(certificate: str, node_id: 
             await connection.start_tls(TlsContexts(contexts(certificate), names=False).dial("127.0.0.1"))
             hello = dataclasses.replace(STRANGER, node_id=node_id)
             with pytest.raises(RefusedError, match=f"not for '{node_id}'"):
-                await connection.shake_hands(Initiator(hello, FRAMES, lambda theirs: None))
+                await connection.do_handshake(Initiator(hello, FRAMES, lambda theirs: None))
         assert [] == receiver.hellos
 
 
@@ -240,7 +240,7 @@ async def test_a_certificate_without_a_name_is_refused() -> None:
         async with Connection(await trio.open_tcp_stream(*parse_address(address))) as connection:
             await connection.start_tls(TlsContexts(single_context(), names=False).dial("127.0.0.1"))
             with pytest.raises(RefusedError, match="'stranger' has sent a certificate for no name"):
-                await connection.shake_hands(Initiator(STRANGER, FRAMES, lambda theirs: None))
+                await connection.do_handshake(Initiator(STRANGER, FRAMES, lambda theirs: None))
         assert [] == receiver.hellos
 
 
@@ -293,7 +293,7 @@ async def test_a_refusal_counts_only_with_a_matching_certificate(certificate: st
             await connection.start_tls(TlsContexts(contexts(certificate), names=False).dial("127.0.0.1"))
             hello = RecordingReceiver("b").hello()
             with pytest.raises(DeclinedError):
-                await connection.shake_hands(Initiator(hello, FRAMES, lambda theirs: "removed: ha"))
+                await connection.do_handshake(Initiator(hello, FRAMES, lambda theirs: "removed: ha"))
             with contextlib.suppress(ConnectionLostError):
                 assert b"" == await connection.receive()
         assert ([("turned away", "b", "removed: ha")] if heard else []) == receiver.events
@@ -482,7 +482,9 @@ async def test_tampered_frames_end_the_connection(change: Any, credentials: dict
 
 
 @contextlib.asynccontextmanager
-async def dialed_by_hand(address: str, purpose: str, tls: bool) -> AsyncIterator[tuple[Connection, Sealer, Any]]:
+async def dialed_by_hand(
+    address: str, purpose: str, tls: bool
+) -> AsyncIterator[tuple[Connection, MacFrameEncoder, Any]]:
     """A raw connection after its handshake, with functions that seal frames by the format and encrypt them for TLS."""
     stream = await trio.open_tcp_stream(*parse_address(address))
     async with Connection(stream) as connection:
@@ -490,9 +492,13 @@ async def dialed_by_hand(address: str, purpose: str, tls: bool) -> AsyncIterator
         if session is not None:
             await connection.start_tls(session)
         handshake = Initiator(STRANGER, purpose, lambda theirs: None, SharedSecret(SECRET))
-        await connection.shake_hands(handshake)
+        await connection.do_handshake(handshake)
         assert handshake.keys is not None
-        yield connection, Sealer(handshake.keys[0]), (lambda data: data) if session is None else session.encrypt
+        yield (
+            connection,
+            MacFrameEncoder(handshake.keys[0]),
+            (lambda data: data) if session is None else session.encrypt,
+        )
 
 
 @pytest.mark.parametrize("tls", [False, True], ids=["secret", "both"])
@@ -602,7 +608,7 @@ async def test_54_dead_connection_kept() -> None:
         for purpose in (FRAMES, CHANNEL, CALL):
             streams.append(await trio.open_tcp_stream(*parse_address(address)))
             handshake = Initiator(STRANGER, purpose, lambda theirs: None, SharedSecret(SECRET))
-            await Connection(streams[-1]).shake_hands(handshake)
+            await Connection(streams[-1]).do_handshake(handshake)
         await trio.sleep(0.3)  # all data is acknowledged, so only a probe can find out
         assert 3 == len(a._accepted)
         for stream in streams:
@@ -620,7 +626,7 @@ async def test_54_a_dead_connection_is_not_used_again() -> None:
             stream = await stack.enter_async_context(await trio.open_tcp_stream(*parse_address(address)))
             streams.append(stream)
             connection = Connection(stream)
-            await connection.shake_hands(Initiator(STRANGER, FRAMES, lambda theirs: None, SharedSecret(SECRET)))
+            await connection.do_handshake(Initiator(STRANGER, FRAMES, lambda theirs: None, SharedSecret(SECRET)))
             os.write(stream.socket.fileno(), connection.encode([b"%d" % number]))
             await receiver.wait_frames(number + 1)
         for stream in streams[:2]:

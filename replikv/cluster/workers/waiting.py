@@ -62,7 +62,7 @@ class WaitingPeer:
         member = getattr(self._peer, name)
         if self._waits and inspect.iscoroutinefunction(member):
             unlimited = name in ("wait_leader", "wait_ready")
-            return partial(self._after_join, math.inf if unlimited else self._peer.settings.patience_s, member)
+            return partial(self._after_join, math.inf if unlimited else self._peer.settings.request_budget_s, member)
         return member
 
     def check_open(self) -> None:
@@ -75,7 +75,7 @@ class WaitingPeer:
         if not self._waits:
             return self._peer.propose(kind, payload, deadline)
         self._peer.check_thread()
-        deadline = min(deadline or math.inf, trio.current_time() + self._peer.settings.patience_s)
+        deadline = min(deadline or math.inf, trio.current_time() + self._peer.settings.request_budget_s)
         return self._after_join(deadline - trio.current_time(), self._peer.propose, kind, payload, deadline)
 
     def start_soon(self, task: Callable[[], Awaitable[None]], name: str) -> None:

@@ -89,7 +89,7 @@ class Discovery:
             async with trio.open_nursery() as nursery:
                 for resolved in await self._transport.resolve(address):
                     nursery.start_soon(self._call, resolved)
-            await trio.sleep(backoff.pause_s())
+            await trio.sleep(backoff.next_delay_s())
 
     @trio.lowlevel.enable_ki_protection
     async def _call(self, address: str) -> Hello | None:

@@ -15,7 +15,7 @@ from replikv.peer.config import Joining, PeerConfig
 from replikv.peer.membership.admission import LEARNER, REPLACES
 from replikv.peer.membership.initial_members import initial_cluster_id
 from replikv.peer.runtime import Runtime
-from replikv.peer.snapshots.taking import blocking
+from replikv.peer.snapshots.taking import call_storage
 from replikv.raft.entries import SnapshotMetadata
 from replikv.storage.base import Identity, Storage
 from replikv.transport.base import Hello, Transport
@@ -92,7 +92,7 @@ class Enrollment:
     async def _discover(self, storage: Storage, joining: Joining, answered: dict[str, float]) -> ExpectBootstrap | None:
         """Look for the other processes. Returns None if this peer became an initial member, instead of finding one."""
         node_id, address, config = joining.node_id, joining.address, self._config
-        incarnation = await blocking(storage, storage.draw_incarnation)
+        incarnation = await call_storage(storage, storage.draw_incarnation)
         hello = Hello(
             cluster_id="", node_id=node_id, incarnation=incarnation, address=address, attributes=self._attributes
         )
@@ -102,5 +102,5 @@ class Enrollment:
         if (first := await expect_bootstrap.discover(joining.listen, joining.members, self._random)) is None:
             return expect_bootstrap
         identity = Identity(initial_cluster_id(first), node_id, incarnation, address, joining.listen)
-        await blocking(storage, storage.initialize, identity, SnapshotMetadata(0, 0, first))
+        await call_storage(storage, storage.initialize, identity, SnapshotMetadata(0, 0, first))
         return None

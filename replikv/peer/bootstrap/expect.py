@@ -99,7 +99,7 @@ class ExpectBootstrap:
                     self._log.warning("waiting to found a cluster", reason=self._obstacle)
                 if view != self._view:
                     backoff.reset()
-                await trio.sleep(backoff.pause_s())
+                await trio.sleep(backoff.next_delay_s())
             nursery.cancel_scope.cancel()
         return first
 

@@ -42,8 +42,8 @@ from replikv.peer.membership.messages import (
 )
 from replikv.peer.network.protocol import MalformedFrameError
 from replikv.peer.snapshots.channel import TransferError
-from replikv.peer.snapshots.receiving import receive_first
-from replikv.peer.snapshots.taking import blocking
+from replikv.peer.snapshots.receiving import receive_initial_snapshot
+from replikv.peer.snapshots.taking import call_storage
 from replikv.process.logs import Logger, get_logger
 from replikv.settings import Settings
 from replikv.storage.base import Identity, Storage, StorageFullError
@@ -144,7 +144,7 @@ class Joiner:
             UpgradeRequiredError: the cluster uses commands that this program does not know.
             StorageError: the disk of this peer has failed.
         """
-        incarnation = await blocking(storage, storage.draw_incarnation)
+        incarnation = await call_storage(storage, storage.draw_incarnation)
         hello = Hello(
             cluster_id=self._cluster_id,
             node_id=self._node_id,
@@ -314,10 +314,10 @@ class Joiner:
             self._log.info("joining", asked=address, cluster=answer.cluster_id)
             if storage.identity is not None:
                 # The old data is not needed: the cluster has committed this peer as a new member.
-                await blocking(storage, storage.clear)
-            snapshot = await receive_first(channel, storage)
+                await call_storage(storage, storage.clear)
+            snapshot = await receive_initial_snapshot(channel, storage)
             identity = Identity(answer.cluster_id, self._node_id, incarnation, self._address, self._listen)
-            await blocking(storage, storage.initialize, identity, snapshot)
+            await call_storage(storage, storage.initialize, identity, snapshot)
         except (
             trio.BrokenResourceError,
             trio.EndOfChannel,

@@ -39,7 +39,7 @@ from replikv.peer.membership.admission import (
 )
 from replikv.peer.runtime import Runtime
 from replikv.peer.snapshots.continuous import ContinuousBackup
-from replikv.peer.snapshots.taking import blocking, chunks_in_slices, write_all
+from replikv.peer.snapshots.taking import call_storage, chunks_in_slices, write_all
 from replikv.process.logs import get_logger
 from replikv.raft.entries import NO_NODE, EntryKind, HardState, SnapshotMetadata
 from replikv.raft.membership import MemberRecord, Membership
@@ -288,9 +288,9 @@ async def _write(
     """Replace the log in the runtime's storage by a snapshot of the state. Raises StorageError."""
     storage, identity = runtime.storage, runtime.identity
     if storage.outdated and storage.identity is not None:
-        await blocking(storage, storage.clear)  # that incarnation must never vote again
+        await call_storage(storage, storage.clear)  # that incarnation must never vote again
     if storage.identity is None:  # also after an attempt to rejoin that was cut short
-        identity = dataclasses.replace(identity, incarnation=await blocking(storage, storage.draw_incarnation))
+        identity = dataclasses.replace(identity, incarnation=await call_storage(storage, storage.draw_incarnation))
     own = records[identity.node_id]
     if own.incarnation != identity.incarnation:
         own = dataclasses.replace(own, incarnation=identity.incarnation, bound_index=index)
@@ -299,19 +299,19 @@ async def _write(
     await _write_snapshot(storage, metadata, state)
     runtime.replica.discard(state.keyspace)
     if storage.identity is None:
-        await blocking(storage, storage.initialize, identity, metadata)
+        await call_storage(storage, storage.initialize, identity, metadata)
         return
     write = Write(hard_state=HardState(term, NO_NODE, index), snapshot=metadata)
-    await blocking(storage, storage.write, [write])
-    await blocking(storage, storage.release, index)
+    await call_storage(storage, storage.write, [write])
+    await call_storage(storage, storage.release, index)
     storage.image.apply(write)  # last: until it is replaced, the stopped runtime reads its log from the image
 
 
 async def _write_snapshot(storage: Storage, metadata: SnapshotMetadata, state: Replica) -> None:
-    writer, chunks = await blocking(storage, storage.create_snapshot, metadata), state.snapshot(empty_chunks=True)
+    writer, chunks = await call_storage(storage, storage.create_snapshot, metadata), state.snapshot(empty_chunks=True)
     try:
         while batch := await chunks_in_slices(chunks):
-            await blocking(storage, write_all, writer, batch)
-        await blocking(storage, writer.commit)
+            await call_storage(storage, write_all, writer, batch)
+        await call_storage(storage, writer.commit)
     finally:
         writer.abort()

@@ -28,7 +28,7 @@ class NoteKeeper:
     @property
     def former(self) -> tuple[int, ...]:
         """The leases that the previous process did not revoke. Until :meth:`claim`, they may be another cluster's."""
-        return () if self._notes is None else self._notes.former
+        return () if self._notes is None else self._notes.previous
 
     async def add(self, lease: int, granted: Collection[int]) -> None:
         """As :meth:`LeaseNotes.add`."""

@@ -18,7 +18,7 @@ class Callers:
     """The commands, linearizable reads and questions about leases of one peer."""
 
     def __init__(self, node_id: str, settings: Settings, randomness: random.Random) -> None:
-        self.proposals = Proposals(node_id, settings.proposals_max, randomness, settings.patience_s)
+        self.proposals = Proposals(node_id, settings.proposals_max, randomness, settings.request_budget_s)
         self.barriers = Barriers(randomness.getrandbits(62))
         self.lease_client = LeaseClient(randomness.getrandbits(62))
         self._limit_s = settings.request_timeout_s

@@ -22,21 +22,21 @@ import trio
 from replikv.transport.base import Channel
 
 __all__ = [
-    "ANSWER_MAX_S",
-    "BROKEN",
+    "ACCEPTED",
+    "CHANNEL_ERRORS",
     "CHUNK",
     "END",
-    "GO",
-    "PIECE",
+    "FRAGMENT",
+    "IDLE_TIMEOUT_S",
+    "KEEPALIVE",
+    "KEEPALIVE_INTERVAL_S",
     "REFUSED",
-    "SILENCE_MAX_S",
-    "STILL",
-    "STILL_S",
+    "RESPONSE_TIMEOUT_S",
     "ChunkDigest",
-    "RefusedError",
-    "SilenceError",
+    "SnapshotRefusedError",
     "Transfer",
     "TransferError",
+    "TransferTimeoutError",
     "check_accepted",
     "decode_resume",
     "encode_resume",
@@ -46,22 +46,22 @@ __all__ = [
 
 # The first byte of a frame behind the header. The numbers are on the wire: never change one.
 REFUSED: Final = b"\x00"
-GO: Final = b"\x01"
+ACCEPTED: Final = b"\x01"
 CHUNK: Final = b"\x02"
 END: Final = b"\x03"
-STILL: Final = b"\x04"
+KEEPALIVE: Final = b"\x04"
 """The sender is alive, and has nothing to send yet."""
 
-PIECE: Final = b"\x05"
+FRAGMENT: Final = b"\x05"
 """A part of a chunk that is larger than a frame of the receiver: the next frame continues it."""
 
-SILENCE_MAX_S: Final = 10.0
+IDLE_TIMEOUT_S: Final = 10.0
 """How long a sender may send nothing, and a receiver accept nothing. Chunks are small, and a disk is fast enough."""
 
-STILL_S: Final = SILENCE_MAX_S / 4
+KEEPALIVE_INTERVAL_S: Final = IDLE_TIMEOUT_S / 4
 """After this time, a sender that has to wait sends STILL."""
 
-ANSWER_MAX_S: Final = 60.0
+RESPONSE_TIMEOUT_S: Final = 60.0
 """How long an answer may take. The receiver sends nothing while it finishes a snapshot of its own, or syncs and
 installs this one, which takes seconds. The limit frees the sender for others if the receiver's process was stopped."""
 
@@ -74,15 +74,15 @@ class TransferError(Exception):
     """A snapshot was not transferred; the message says why."""
 
 
-class RefusedError(TransferError):
+class SnapshotRefusedError(TransferError):
     """The receiver refused the snapshot, or sent an invalid answer."""
 
 
-class SilenceError(TransferError):
+class TransferTimeoutError(TransferError):
     """The other side sent or accepted nothing for too long. Treated like a broken channel."""
 
 
-BROKEN: Final = (trio.BrokenResourceError, trio.ClosedResourceError, trio.EndOfChannel, SilenceError)
+CHANNEL_ERRORS: Final = (trio.BrokenResourceError, trio.ClosedResourceError, trio.EndOfChannel, TransferTimeoutError)
 """The channel has ended. The chunks that arrived before are valid."""
 
 
@@ -128,43 +128,43 @@ class ChunkDigest:
 
 async def send_frame(channel: Channel, frame: bytes) -> None:
     """Send one frame. Raises SilenceError if the other side does not accept it in time, and trio's resource errors."""
-    with trio.move_on_after(SILENCE_MAX_S) as patience:
+    with trio.move_on_after(IDLE_TIMEOUT_S) as scope:
         await channel.send(frame)
-    if patience.cancelled_caught:
-        raise SilenceError(f"the other side has accepted nothing for {SILENCE_MAX_S} s")
+    if scope.cancelled_caught:
+        raise TransferTimeoutError(f"the other side has accepted nothing for {IDLE_TIMEOUT_S} s")
 
 
 async def receive_frame(channel: Channel, limit_s: float) -> bytes:
     """The next frame that is not STILL. Raises SilenceError after ``limit_s``, and trio's resource errors."""
-    frame = STILL
-    while frame == STILL:
-        with trio.move_on_after(limit_s) as patience:
+    frame = KEEPALIVE
+    while frame == KEEPALIVE:
+        with trio.move_on_after(limit_s) as scope:
             frame = await channel.receive()
-        if patience.cancelled_caught:
-            raise SilenceError(f"the other side has sent nothing for {limit_s} s")
+        if scope.cancelled_caught:
+            raise TransferTimeoutError(f"the other side has sent nothing for {limit_s} s")
     return frame
 
 
 def encode_resume(chunks: int) -> bytes:
     """The receiver's answer to a header: continue after so many chunks."""
-    return GO + _RESUME.pack(chunks)
+    return ACCEPTED + _RESUME.pack(chunks)
 
 
 def decode_resume(frame: bytes) -> int:
     """The number of chunks that the receiver has already. Raises RefusedError."""
-    if frame[:1] != GO or len(frame) != len(GO) + _RESUME.size:
+    if frame[:1] != ACCEPTED or len(frame) != len(ACCEPTED) + _RESUME.size:
         raise _refusal(frame)
-    chunks: int = _RESUME.unpack_from(frame, len(GO))[0]
+    chunks: int = _RESUME.unpack_from(frame, len(ACCEPTED))[0]
     return chunks
 
 
 def check_accepted(frame: bytes) -> None:
     """Raise RefusedError unless the receiver has installed it."""
-    if frame != GO:
+    if frame != ACCEPTED:
         raise _refusal(frame)
 
 
-def _refusal(frame: bytes) -> RefusedError:
+def _refusal(frame: bytes) -> SnapshotRefusedError:
     if frame[:1] == REFUSED:
-        return RefusedError(frame[1:].decode(errors="replace"))
-    return RefusedError(f"the receiver sent {len(frame)} bytes that are not a valid answer: {frame[:32]!r}")
+        return SnapshotRefusedError(frame[1:].decode(errors="replace"))
+    return SnapshotRefusedError(f"the receiver sent {len(frame)} bytes that are not a valid answer: {frame[:32]!r}")

@@ -80,7 +80,7 @@ class ContinuousBackup:
         with contextlib.ExitStack() as announced:
             while True:
                 try:
-                    await self._save(wanted, leads=self._runtime().driver.node.raft.role is Role.LEADER)
+                    await self._save(wanted, is_leader=self._runtime().driver.node.raft.role is Role.LEADER)
                 except StorageError as exc:
                     self._log.error("backup failed", reason=str(exc))
                     if not failing:
@@ -104,7 +104,7 @@ class ContinuousBackup:
             return False
         self.finishing.add(self)
         try:
-            await self._save(self._position(), leads=had_leader)
+            await self._save(self._position(), is_leader=had_leader)
         except StorageError as exc:
             self._log.error("backup failed", reason=str(exc), at="shutdown")
             return False
@@ -142,7 +142,7 @@ class ContinuousBackup:
             if now >= due_at:
                 return wanted
 
-    async def _save(self, wanted: int, *, leads: bool) -> None:
+    async def _save(self, wanted: int, *, is_leader: bool) -> None:
         """Write a backup unless the location has this cluster's state at position ``wanted``. Raises StorageError."""
         names = await self._call(self.location.names)
         runtime, generations = self._runtime(), generations_in(names)
@@ -150,7 +150,7 @@ class ContinuousBackup:
             if wanted:
                 raise StorageError("the cluster has no origin yet: upgrade all voters to this version of replikv")
             return
-        epoch = self._epoch(generations, origin, leads=leads)
+        epoch = self._epoch(generations, origin, is_leader=is_leader)
         newest = newest_backup(each for each in generations if each[:2] == (epoch, origin))
         if newest is not None and newest.position != self._saved:
             self._saved_at = trio.current_time() - max(0.0, (datetime.now(UTC) - newest.created).total_seconds())
@@ -166,7 +166,7 @@ class ContinuousBackup:
         for name in obsolete(names, written, self._settings.backups_kept):
             await self._call(self.location.remove, name)
 
-    def _epoch(self, generations: list[Generation], origin: str, *, leads: bool) -> int:
+    def _epoch(self, generations: list[Generation], origin: str, *, is_leader: bool) -> int:
         """The epoch in which this cluster may write. Raises StorageError if the location belongs to another one."""
         if not generations:
             return 1
@@ -176,7 +176,7 @@ class ContinuousBackup:
             return owner.epoch
         if newest_backup(generations) is None:
             return owner.epoch + 1
-        if leads and self._owned_since is not None and self._owned_since < first_epoch(generations, owner.origin):
+        if is_leader and self._owned_since is not None and self._owned_since < first_epoch(generations, owner.origin):
             reason = (
                 f"cluster {owner.origin} was started from it while this one was running: give each its own location"
             )
@@ -222,7 +222,7 @@ class ContinuousBackup:
         reader = await self._call(self.location.read, generation.name)
         try:
             chunks = reader.chunks()
-            while batch := await self._call(_take, chunks):
+            while batch := await self._call(_next_batch, chunks):
                 slice_end = trio.current_time() + SLICE_S
                 for chunk in batch:
                     restorer.feed(chunk)
@@ -250,7 +250,7 @@ class ContinuousBackup:
         raise StorageError(f"{self.location.name} did not answer within {limit_s:.0f} s")
 
 
-def _take(chunks: Iterator[bytes]) -> list[bytes]:
+def _next_batch(chunks: Iterator[bytes]) -> list[bytes]:
     return list(itertools.islice(chunks, CHUNKS_PER_READ))
 
 

@@ -18,36 +18,36 @@ from replikv.errors import InternalError
 from replikv.machine.replica import Replica, Restorer
 from replikv.peer.network.protocol import MalformedFrameError, SnapshotHeader, decode
 from replikv.peer.snapshots.channel import (
-    ANSWER_MAX_S,
-    BROKEN,
+    ACCEPTED,
+    CHANNEL_ERRORS,
     CHUNK,
-    GO,
-    PIECE,
+    FRAGMENT,
+    IDLE_TIMEOUT_S,
     REFUSED,
-    SILENCE_MAX_S,
+    RESPONSE_TIMEOUT_S,
     ChunkDigest,
-    SilenceError,
     Transfer,
     TransferError,
+    TransferTimeoutError,
     encode_resume,
     receive_frame,
     send_frame,
 )
-from replikv.peer.snapshots.taking import WRITE_BYTES, blocking
+from replikv.peer.snapshots.taking import WRITE_BYTES, call_storage
 from replikv.process.logs import get_logger
 from replikv.raft.entries import SnapshotMetadata
 from replikv.settings import Settings
 from replikv.storage.base import SnapshotWriter, Storage, StorageFullError
 from replikv.transport.base import Channel
 
-__all__ = ["PartialSnapshot", "ReceivedSnapshot", "SnapshotReceiver", "receive_first"]
+__all__ = ["PartialSnapshot", "ReceivedSnapshot", "SnapshotReceiver", "receive_initial_snapshot"]
 
 DRAIN_S: Final = 1.0
 """For how long chunks are dropped after the disk has become full."""
 
-_AS_NEW: Final = REFUSED + b"there is a snapshot at least as new here"
+_NOT_NEWER: Final = REFUSED + b"there is a snapshot at least as new here"
 _NEWER_LEADER: Final = REFUSED + b"a newer leader sends another snapshot"
-_PLACE_TAKEN: Final = REFUSED + b"another sender has taken the place"
+_SUPERSEDED: Final = REFUSED + b"another sender has taken the place"
 _DISK_FULL: Final = REFUSED + b"the disk is full"
 
 
@@ -73,7 +73,7 @@ class _Offer:
     header: SnapshotHeader
     scope: trio.CancelScope = dataclasses.field(default_factory=trio.CancelScope)
     """Cancelled when another sender replaces this one while its chunks arrive."""
-    over: trio.Event = dataclasses.field(default_factory=trio.Event)
+    finished: trio.Event = dataclasses.field(default_factory=trio.Event)
     """Set when nothing more is read from its channel."""
     answer: bytes = b""
     """The last answer to the sender; empty if the channel is lost."""
@@ -131,14 +131,14 @@ class SnapshotReceiver:
             await _send_answer(channel, _NEWER_LEADER)
             return
         if self._waiting is not None:
-            self._waiting.answer = _PLACE_TAKEN
-            self._waiting.over.set()
+            self._waiting.answer = _SUPERSEDED
+            self._waiting.finished.set()
         elif self._current is not None:
             self._current.scope.cancel()
         offer = self._waiting = _Offer(node_id, channel, header)
         self._offered.set()
         try:
-            await offer.over.wait()
+            await offer.finished.wait()
         finally:
             if self._waiting is offer:
                 self._waiting = None
@@ -186,7 +186,7 @@ class SnapshotReceiver:
             assert offer is not None
             transfer = self.receiving[offer.node_id] = Transfer(trio.current_time(), waiting=False)
             try:
-                await self._take(offer, transfer)
+                await self._receive_offer(offer, transfer)
             except StorageFullError as exc:
                 if not self.failure_at(self._storage.image.last_index()):
                     self._log.bind(index=offer.header.snapshot.index).warning("disk full", reason=str(exc))
@@ -196,7 +196,7 @@ class SnapshotReceiver:
             finally:
                 self._current = None
                 del self.receiving[offer.node_id]
-                offer.over.set()
+                offer.finished.set()
             if self._partial_snapshot is None:
                 return
         if self._partial_snapshot is not None:
@@ -206,7 +206,7 @@ class SnapshotReceiver:
                 chunks=self._partial_snapshot.chunks,
             )
 
-    async def _take(self, offer: _Offer, transfer: Transfer) -> None:
+    async def _receive_offer(self, offer: _Offer, transfer: Transfer) -> None:
         """Receive from one sender. Keeps the partial snapshot only if another sender can continue it."""
         metadata = offer.header.snapshot
         if self._partial_snapshot is not None and self._partial_snapshot.metadata != metadata:
@@ -215,7 +215,7 @@ class SnapshotReceiver:
             self._drop()
             # The leader does not know yet that this peer has it, and would send it again. The Raft core answers it.
             self._install(ReceivedSnapshot(offer.node_id, offer.header.term, metadata, None, trio.Event()))
-            offer.answer = _AS_NEW
+            offer.answer = _NOT_NEWER
             return
         if self._partial_snapshot is None:
             self._partial_snapshot = PartialSnapshot(self._storage, metadata, self._replica.restorer())
@@ -225,8 +225,8 @@ class SnapshotReceiver:
         try:
             self._current = offer
             with offer.scope:
-                await partial_snapshot.take_from(offer.channel, transfer)
-        except BROKEN as exc:
+                await partial_snapshot.receive_from(offer.channel, transfer)
+        except CHANNEL_ERRORS as exc:
             log.bind(chunks=partial_snapshot.chunks).info(
                 "snapshot interrupted", sender=offer.node_id, reason=str(exc) or type(exc).__name__
             )
@@ -254,7 +254,7 @@ class SnapshotReceiver:
         await received.done.wait()
         restorer.abandon()  # in case that it was not needed
         self._drop()
-        offer.answer = GO
+        offer.answer = ACCEPTED
 
     def _drop(self) -> None:
         if self._partial_snapshot is not None:
@@ -264,18 +264,18 @@ class SnapshotReceiver:
 
 async def _send_answer(channel: Channel, answer: bytes) -> None:
     """Send the last answer. A sender that does not read it in time does not need it."""
-    with contextlib.suppress(SilenceError):
+    with contextlib.suppress(TransferTimeoutError):
         await send_frame(channel, answer)
 
 
 async def _drain(channel: Channel) -> None:
     """Drop chunks for a moment: a sender reads the answer after its last one, and a closed channel tells no reason."""
-    with trio.move_on_after(DRAIN_S), contextlib.suppress(*BROKEN):
-        while (await receive_frame(channel, SILENCE_MAX_S))[:1] in (CHUNK, PIECE):
+    with trio.move_on_after(DRAIN_S), contextlib.suppress(*CHANNEL_ERRORS):
+        while (await receive_frame(channel, IDLE_TIMEOUT_S))[:1] in (CHUNK, FRAGMENT):
             pass
 
 
-async def receive_first(channel: Channel, storage: Storage) -> SnapshotMetadata:
+async def receive_initial_snapshot(channel: Channel, storage: Storage) -> SnapshotMetadata:
     """Receive the first snapshot of an empty storage from a member that calls ``SnapshotSender.send_over``.
 
     On return the snapshot is committed, and ``storage.initialize`` can be called with its metadata, which is returned.
@@ -286,12 +286,12 @@ async def receive_first(channel: Channel, storage: Storage) -> SnapshotMetadata:
     if storage.identity is not None:
         raise InternalError(f"this storage belongs to {storage.identity.node_id}: it already has a first snapshot")
     try:
-        header = decode(await receive_frame(channel, ANSWER_MAX_S), "the sender", "")
+        header = decode(await receive_frame(channel, RESPONSE_TIMEOUT_S), "the sender", "")
         if not isinstance(header, SnapshotHeader):
             raise TransferError(f"the other side sent {type(header).__name__} instead of a snapshot")
         partial_snapshot = PartialSnapshot(storage, header.snapshot, None)
         try:
-            await partial_snapshot.take_from(channel, Transfer(trio.current_time(), waiting=False))
+            await partial_snapshot.receive_from(channel, Transfer(trio.current_time(), waiting=False))
             await partial_snapshot.commit()
         finally:
             partial_snapshot.abort()
@@ -299,8 +299,8 @@ async def receive_first(channel: Channel, storage: Storage) -> SnapshotMetadata:
         raise TransferError(str(exc)) from exc
     except (trio.BrokenResourceError, trio.ClosedResourceError, trio.EndOfChannel) as exc:
         raise TransferError(f"the channel broke: {exc}" if str(exc) else "the channel broke") from exc
-    with contextlib.suppress(*BROKEN):  # the snapshot is complete, whether or not this answer arrives
-        await send_frame(channel, GO)
+    with contextlib.suppress(*CHANNEL_ERRORS):  # the snapshot is complete, whether or not this answer arrives
+        await send_frame(channel, ACCEPTED)
     return header.snapshot
 
 
@@ -326,23 +326,23 @@ class PartialSnapshot:
         self._pending_bytes = 0
         self._digest = ChunkDigest()
 
-    async def take_from(self, channel: Channel, transfer: Transfer) -> None:
+    async def receive_from(self, channel: Channel, transfer: Transfer) -> None:
         """Receive and check the missing chunks. Raises TransferError, trio's resource errors, StorageError."""
         if self._writer is None:
-            self._writer = await blocking(self._storage, self._storage.create_snapshot, self.metadata)
+            self._writer = await call_storage(self._storage, self._storage.create_snapshot, self.metadata)
         await send_frame(channel, encode_resume(self.chunks))
-        pieces: list[bytes] = []
-        while (frame := await receive_frame(channel, SILENCE_MAX_S))[:1] in (CHUNK, PIECE):
+        fragments: list[bytes] = []
+        while (frame := await receive_frame(channel, IDLE_TIMEOUT_S))[:1] in (CHUNK, FRAGMENT):
             transfer.moved(len(frame) - 1)
-            pieces.append(frame[1:])
-            if frame[:1] == PIECE:
+            fragments.append(frame[1:])
+            if frame[:1] == FRAGMENT:
                 continue
-            self._add(b"".join(pieces))
-            pieces.clear()
+            self._add(b"".join(fragments))
+            fragments.clear()
             if self._pending_bytes >= WRITE_BYTES:
-                await blocking(self._storage, self._write)
+                await call_storage(self._storage, self._write)
             await trio.lowlevel.checkpoint()
-        await blocking(self._storage, self._write)
+        await call_storage(self._storage, self._write)
         if frame != self._digest.end():
             raise TransferError("the number or the digest of the chunks is wrong")
         if self.restorer is not None and not self.restorer.complete:
@@ -351,7 +351,7 @@ class PartialSnapshot:
     async def commit(self) -> None:
         """Make the complete snapshot durable. Raises StorageError."""
         assert self._writer is not None
-        await blocking(self._storage, self._writer.commit)
+        await call_storage(self._storage, self._writer.commit)
 
     def abort(self) -> None:
         """Discard it. After ``commit`` the file stays."""

@@ -17,12 +17,12 @@ import trio
 from replikv.errors import ReplikvError
 from replikv.peer.network.protocol import SnapshotHeader, encode_snapshot_header
 from replikv.peer.snapshots.channel import (
-    ANSWER_MAX_S,
-    BROKEN,
+    CHANNEL_ERRORS,
     CHUNK,
-    PIECE,
-    STILL,
-    STILL_S,
+    FRAGMENT,
+    KEEPALIVE,
+    KEEPALIVE_INTERVAL_S,
+    RESPONSE_TIMEOUT_S,
     ChunkDigest,
     Transfer,
     TransferError,
@@ -31,34 +31,34 @@ from replikv.peer.snapshots.channel import (
     receive_frame,
     send_frame,
 )
-from replikv.peer.snapshots.taking import blocking
+from replikv.peer.snapshots.taking import call_storage
 from replikv.process.logs import get_logger
 from replikv.raft.entries import SnapshotMetadata
 from replikv.settings import Settings
 from replikv.storage.base import Storage, StorageFullError
 from replikv.transport.base import Channel, Transport
 
-__all__ = ["Pacer", "SnapshotSender", "Turns"]
+__all__ = ["RateLimiter", "SendSlots", "SnapshotSender"]
 
 READ_CHUNKS: Final = 16
 """Chunks of the default size that one call in the thread reads and hashes: 1 MiB."""
 
-PAUSE_MIN_S: Final = 0.25
-PAUSE_MAX_S: Final = 16.0
+RETRY_DELAY_MIN_S: Final = 0.25
+RETRY_DELAY_MAX_S: Final = 16.0
 """The pause after a transfer that has failed doubles between these. The receiver keeps a part for longer."""
 
 
-class Failure(NamedTuple):
+class SendFailure(NamedTuple):
     """The last of the failed transfers to a follower."""
 
     reason: str
     at: float
-    pause_s: float
+    delay_s: float
 
     @property
     def repeated(self) -> bool:
         """Whether it is not the first."""
-        return self.pause_s > PAUSE_MIN_S
+        return self.delay_s > RETRY_DELAY_MIN_S
 
 
 class SnapshotSender:
@@ -76,15 +76,15 @@ class SnapshotSender:
         self._transport = transport
         self._read_bytes = READ_CHUNKS * settings.snapshot_chunk_bytes
         self._frame_bytes_max = settings.frame_bytes_max
-        self._turns = Turns(settings.snapshot_sends_max)
-        self._pacer = Pacer(settings.snapshot_send_bytes_per_s)
+        self._slots = SendSlots(settings.snapshot_sends_max)
+        self._rate_limiter = RateLimiter(settings.snapshot_send_bytes_per_s)
         # Called with (node id, whether it failed) when a transfer has ended.
         self._report = report
         # Called with a node id: the largest frame that it accepts, if it accepts larger chunks in pieces.
         self._frame_bytes_of = frame_bytes_of
         self.sending: dict[str, Transfer] = {}
         """Transfers to followers, under way or waiting for their turn."""
-        self.failures: dict[str, Failure] = {}
+        self.failures: dict[str, SendFailure] = {}
         """Followers whose last transfer has failed. The health tracker drops those that need none any more."""
         self.joining: dict[str, Transfer] = {}
         """Transfers to joining peers, which are not followers yet (:meth:`send_over`)."""
@@ -103,8 +103,8 @@ class SnapshotSender:
         failed = True
         try:
             if (failure := self.failures.get(node_id)) is not None and failure.repeated:
-                await trio.sleep_until(failure.at + failure.pause_s)
-            async with self._turns.turn():
+                await trio.sleep_until(failure.at + failure.delay_s)
+            async with self._slots.acquire():
                 transfer.waiting = False
                 channel = await self._transport.open_channel(node_id)
                 try:
@@ -116,62 +116,62 @@ class SnapshotSender:
         except (OSError, trio.BrokenResourceError, trio.ClosedResourceError, trio.EndOfChannel, TransferError) as exc:
             if isinstance(exc, ReplikvError) and not isinstance(exc, StorageFullError):  # no free file descriptor
                 raise
-            self._note_failure(node_id, exc)
+            self._record_failure(node_id, exc)
         finally:
             del self.sending[node_id]
             self._report(node_id, failed)
 
-    def _note_failure(self, node_id: str, error: Exception) -> None:
+    def _record_failure(self, node_id: str, error: Exception) -> None:
         reason, before = str(error) or type(error).__name__, self.failures.get(node_id)
         if before is None:
             self._log.info("snapshot sending failed", to=node_id, reason=reason)
         elif not before.repeated:
             self._log.warning("snapshot sending fails again", to=node_id, reason=reason)
-        if isinstance(error, BROKEN):
+        if isinstance(error, CHANNEL_ERRORS):
             reason += f" (check whether the disk of {node_id} is full, and whether the network passes large frames)"
-        pause_s = PAUSE_MIN_S if before is None else min(2 * before.pause_s, PAUSE_MAX_S)
-        self.failures[node_id] = Failure(reason, trio.current_time(), pause_s)
+        delay_s = RETRY_DELAY_MIN_S if before is None else min(2 * before.delay_s, RETRY_DELAY_MAX_S)
+        self.failures[node_id] = SendFailure(reason, trio.current_time(), delay_s)
 
-    async def send_over(self, channel: Channel, term: int, index: int, known: str) -> SnapshotMetadata:
-        """Send the newest snapshot, of at least ``index``, to the node ``known``, which has opened the channel.
+    async def send_over(self, channel: Channel, term: int, index: int, node_id: str) -> SnapshotMetadata:
+        """Send the newest snapshot, of at least ``index``, to the node ``node_id``, which has opened the channel.
 
         The same limits apply as to all snapshots, and nothing is reported. Returns the metadata once the snapshot is
         durable on the other side. If the call is cancelled or fails, the caller must close the channel.
 
         Raises TransferError, trio's resource errors, InternalError if there is no such snapshot, and CorruptionError.
         """
-        transfer = self.joining[known] = Transfer(trio.current_time(), waiting=True)
+        transfer = self.joining[node_id] = Transfer(trio.current_time(), waiting=True)
         try:
-            async with self._turns.turn(lambda: send_frame(channel, STILL), STILL_S):
+            async with self._slots.acquire(lambda: send_frame(channel, KEEPALIVE), KEEPALIVE_INTERVAL_S):
                 transfer.waiting = False
-                return await self._send(channel, known, term, index, transfer)
+                return await self._send(channel, node_id, term, index, transfer)
         finally:
-            if self.joining.get(known) is transfer:  # else the node has asked again, and has another transfer
-                del self.joining[known]
+            if self.joining.get(node_id) is transfer:  # else the node has asked again, and has another transfer
+                del self.joining[node_id]
 
     async def _send(
         self, channel: Channel, node_id: str, term: int, index: int, transfer: Transfer
     ) -> SnapshotMetadata:
         with self._storage.open_snapshot(index) as (metadata, chunks):
             await send_frame(channel, encode_snapshot_header(SnapshotHeader(term, metadata)))
-            had = decode_resume(await receive_frame(channel, ANSWER_MAX_S))
+            resume_from = decode_resume(await receive_frame(channel, RESPONSE_TIMEOUT_S))
             digest = ChunkDigest()
             passed = 0
-            spoken = trio.current_time()
-            while batch := await blocking(self._storage, self._read, chunks, digest):
+            last_sent_at = trio.current_time()
+            while batch := await call_storage(self._storage, self._read, chunks, digest):
                 # Chunks that the receiver has already are read, too: the digest covers the whole snapshot.
-                skipped = min(len(batch), had - passed)
+                skipped = min(len(batch), resume_from - passed)
                 passed += skipped
                 for chunk in batch[skipped:]:
                     await self._send_chunk(channel, node_id, chunk)
                     transfer.moved(len(chunk))
-                    spoken = transfer.moved_at
+                    last_sent_at = transfer.moved_at
                 await trio.lowlevel.checkpoint()
-                if trio.current_time() >= spoken + STILL_S:
-                    await send_frame(channel, STILL)
-                    spoken = trio.current_time()
+                if trio.current_time() >= last_sent_at + KEEPALIVE_INTERVAL_S:
+                    await send_frame(channel, KEEPALIVE)
+                    last_sent_at = trio.current_time()
             await send_frame(channel, digest.end())
-            check_accepted(await receive_frame(channel, ANSWER_MAX_S))
+            check_accepted(await receive_frame(channel, RESPONSE_TIMEOUT_S))
         self._log.info(
             "snapshot sent", to=node_id, index=metadata.index, size=transfer.moved_bytes, resumed=bool(passed)
         )
@@ -179,20 +179,20 @@ class SnapshotSender:
 
     async def _send_chunk(self, channel: Channel, node_id: str, chunk: bytes) -> None:
         theirs = self._frame_bytes_of(node_id)
-        most = (self._frame_bytes_max if theirs is None else min(theirs, self._frame_bytes_max)) - len(CHUNK)
-        if len(chunk) > most and theirs is None:
+        fragment_bytes = (self._frame_bytes_max if theirs is None else min(theirs, self._frame_bytes_max)) - len(CHUNK)
+        if len(chunk) > fragment_bytes and theirs is None:
             raise TransferError(
                 f"a chunk of {len(chunk):,} bytes is larger than a frame, and {node_id} runs an older replikv, which"
                 f" does not accept chunks in pieces: update {node_id}, or raise Settings.frame_bytes_max here"
             )
-        due = self._pacer.reserve(len(chunk))
-        while due > trio.current_time() + STILL_S:
-            await trio.sleep(STILL_S)
-            await send_frame(channel, STILL)
+        due = self._rate_limiter.reserve(len(chunk))
+        while due > trio.current_time() + KEEPALIVE_INTERVAL_S:
+            await trio.sleep(KEEPALIVE_INTERVAL_S)
+            await send_frame(channel, KEEPALIVE)
         await trio.sleep_until(due)
-        last = max(0, len(chunk) - 1) // most * most
-        for start in range(0, last, most):
-            await send_frame(channel, PIECE + chunk[start : start + most])
+        last = max(0, len(chunk) - 1) // fragment_bytes * fragment_bytes
+        for start in range(0, last, fragment_bytes):
+            await send_frame(channel, FRAGMENT + chunk[start : start + fragment_bytes])
         await send_frame(channel, CHUNK + chunk[last:])
 
     def _read(self, chunks: Iterator[bytes], digest: ChunkDigest) -> list[bytes]:
@@ -209,7 +209,7 @@ BURST_S: Final = 0.1
 """Seconds of the rate that may be sent at once after a pause: else sleeps that end late would lower the rate."""
 
 
-class Pacer:
+class RateLimiter:
     """Limits the bytes per second: a token bucket that holds ``BURST_S`` of the rate, and may become negative.
 
     So a chunk may be larger than the bucket. The next chunk then waits longer.
@@ -218,49 +218,49 @@ class Pacer:
     def __init__(self, bytes_per_s: float) -> None:
         self._bytes_per_s = bytes_per_s
         # When all reserved bytes have been sent at the rate.
-        self._even_at = -math.inf
+        self._next_send_at = -math.inf
 
     def reserve(self, size: int) -> float:
         """The time on trio's clock at which the bytes may be sent; a past time means at once. Cannot be taken back."""
-        due = max(self._even_at, trio.current_time() - BURST_S)
-        self._even_at = due + size / self._bytes_per_s
+        due = max(self._next_send_at, trio.current_time() - BURST_S)
+        self._next_send_at = due + size / self._bytes_per_s
         return due
 
 
-class Turns:
+class SendSlots:
     """Lets ``count`` tasks run at a time. The others wait, and get their turns in the order in which they came."""
 
     def __init__(self, count: int) -> None:
         # Free turns. While there is one, no task waits.
         self._free = count
         # The events of waiting tasks, the first one first. An event is removed and set when its turn has come.
-        self._line: collections.deque[trio.Event] = collections.deque()
+        self._waiters: collections.deque[trio.Event] = collections.deque()
 
     @contextlib.asynccontextmanager
-    async def turn(
-        self, reassure: Callable[[], Awaitable[None]] | None = None, every_s: float = math.inf
+    async def acquire(
+        self, keepalive: Callable[[], Awaitable[None]] | None = None, every_s: float = math.inf
     ) -> AsyncIterator[None]:
-        """Wait for a turn, and keep it within the block. While waiting, call ``reassure`` every ``every_s`` seconds.
+        """Wait for a turn, and keep it within the block. While waiting, call ``keepalive`` every ``every_s`` seconds.
 
-        A task that is cancelled while it waits leaves the line, and so does one whose ``reassure`` raises.
+        A task that is cancelled while it waits leaves the line, and so does one whose ``keepalive`` raises.
         """
-        come = trio.Event()
+        granted = trio.Event()
         if self._free:
             self._free -= 1
-            come.set()
+            granted.set()
         else:
-            self._line.append(come)
+            self._waiters.append(granted)
         try:
-            while not come.is_set():
+            while not granted.is_set():
                 with trio.move_on_after(every_s):
-                    await come.wait()
-                if reassure is not None and not come.is_set():
-                    await reassure()
+                    await granted.wait()
+                if keepalive is not None and not granted.is_set():
+                    await keepalive()
             yield
         finally:
-            if not come.is_set():
-                self._line.remove(come)
-            elif self._line:
-                self._line.popleft().set()
+            if not granted.is_set():
+                self._waiters.remove(granted)
+            elif self._waiters:
+                self._waiters.popleft().set()
             else:
                 self._free += 1

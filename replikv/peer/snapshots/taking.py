@@ -18,7 +18,7 @@ from replikv.storage.base import SnapshotWriter, Storage, StorageFullError
 
 T = TypeVar("T")
 
-__all__ = ["SnapshotTaker", "blocking", "chunks_in_slices", "compactable_index", "keepable_index", "write_all"]
+__all__ = ["SnapshotTaker", "call_storage", "chunks_in_slices", "compactable_index", "keepable_index", "write_all"]
 
 SLICE_S = 0.001
 """How long chunks are encoded before other tasks run for as long. A put takes some ten rounds of the event loop, and
@@ -118,10 +118,10 @@ class SnapshotTaker:
             self._ended()
 
     async def _take(self, metadata: SnapshotMetadata, chunks: Iterator[bytes]) -> None:
-        writer = await blocking(self._storage, self._storage.create_snapshot, metadata)
+        writer = await call_storage(self._storage, self._storage.create_snapshot, metadata)
         try:
             self.last_bytes = await self._write(writer, chunks)
-            await blocking(self._storage, writer.commit)
+            await call_storage(self._storage, writer.commit)
         finally:
             writer.abort()
         self._taken(metadata)
@@ -129,12 +129,12 @@ class SnapshotTaker:
     async def _write(self, writer: SnapshotWriter, chunks: Iterator[bytes]) -> int:
         written = 0
         while batch := await chunks_in_slices(chunks):
-            await blocking(self._storage, write_all, writer, batch)
+            await call_storage(self._storage, write_all, writer, batch)
             written += sum(len(chunk) for chunk in batch)
         return written
 
 
-async def blocking(storage: Storage, call: Callable[..., T], *args: object) -> T:
+async def call_storage(storage: Storage, call: Callable[..., T], *args: object) -> T:
     """Call a function of the storage, in a thread if it may block. A cancelled caller waits until the call ends."""
     return await run_in_thread(call, *args) if storage.blocking else call(*args)
 

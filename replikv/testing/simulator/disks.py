@@ -244,7 +244,7 @@ class Notes(LeaseNotes):
         self._run = mount.run
         self._all, self._directory, self.incarnation = mount.volume.leases, directory, incarnation
         self._noted = self._all.setdefault((directory, incarnation), {})
-        self.former = tuple(self._noted)
+        self.previous = tuple(self._noted)
 
     def pass_to(self, incarnation: str) -> None:
         """As :meth:`LeaseNotes.pass_to`."""

@@ -155,7 +155,7 @@ class Simulation(World):
             if self.options.slow_transfers:
                 patch.set(receiving, "WRITE_BYTES", 256)
             # Diagnoses compare real clocks, which must not show in a run.
-            patch.set(stalls.Pulse, "watched", lambda *_: contextlib.nullcontext())
+            patch.set(stalls.StallDetector, "watched", lambda *_: contextlib.nullcontext())
             patch.set(health, "wall_offset_s", lambda: 0.0)
             self._replace_wall_clock(patch)
             check_rules(self, patch)

@@ -17,7 +17,7 @@ from replikv.settings import Settings
 from replikv.testing.simulator.network import End, Network
 from replikv.testing.simulator.runs import Run
 from replikv.transport.base import Channel, Hello, Receiver
-from replikv.transport.links import Link, LinkedTransport, admit_expected, admit_stranger
+from replikv.transport.links import Link, LinkedTransport, admit_expected, admit_non_member
 from replikv.transport.outbox import FRAME_OVERHEAD_BYTES
 from replikv.transport.wire import DeclinedError, PeerConnectionError, RefusedError
 
@@ -151,7 +151,7 @@ class SimulatedTransport(LinkedTransport):
                 pass
             elif declined:
                 self.receiver.turned_away(hello, declined.decode())
-            elif reason := admit_stranger(self._strangers) if kind == _CALL else self.receiver.admit(hello):
+            elif reason := admit_non_member(self._strangers) if kind == _CALL else self.receiver.admit(hello):
                 await end.send(reason.encode())
             else:
                 await (

@@ -79,7 +79,7 @@ async def test_a_joiner_is_recognized_after_a_crash(
                 crash.cancel()
                 await trio.sleep_forever()
 
-            patch.setattr("replikv.peer.bootstrap.joining.receive_first", crashes)
+            patch.setattr("replikv.peer.bootstrap.joining.receive_initial_snapshot", crashes)
             await peers.join("d")
         assert crash.cancelled_caught
         assert not (tmp_path / "d" / "meta").exists()

@@ -15,11 +15,11 @@ import trio
 from support.clusters import UnsyncedFile, UnsyncedFileSystem, peer_of, running
 
 from replikv import Cluster, ClusterClosedError, MemoryTransport, StorageError
-from replikv.storage.filesystem import refusal
+from replikv.storage.filesystem import storage_error
 
 
 def failure(number: int, path: Path) -> StorageError:
-    return refusal("write to", path, OSError(number, os.strerror(number)))
+    return storage_error("write to", path, OSError(number, os.strerror(number)))
 
 
 async def test_snapshots_to_a_member_with_a_full_disk_back_off(

@@ -10,7 +10,7 @@ from replikv.machine.commands import encode_put
 from replikv.machine.envelope import CommandKind, Envelope
 from replikv.machine.replica import Replica
 from replikv.peer.network.protocol import SnapshotHeader, decode, encode_snapshot_header
-from replikv.peer.snapshots.channel import CHUNK, STILL, ChunkDigest
+from replikv.peer.snapshots.channel import CHUNK, KEEPALIVE, ChunkDigest
 from replikv.peer.snapshots.receiving import ReceivedSnapshot, SnapshotReceiver
 from replikv.peer.snapshots.sending import SnapshotSender
 from replikv.raft.entries import SnapshotMetadata
@@ -60,7 +60,7 @@ class MemoryChannel(Channel):
 
     @property
     def signs_of_life(self) -> int:
-        return self.sent.count(STILL)
+        return self.sent.count(KEEPALIVE)
 
 
 def channel_pair() -> tuple[MemoryChannel, MemoryChannel]:

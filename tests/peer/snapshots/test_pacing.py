@@ -6,12 +6,12 @@ import pytest
 import trio
 import trio.testing
 
-from replikv.peer.snapshots.sending import BURST_S, Pacer, Turns
+from replikv.peer.snapshots.sending import BURST_S, RateLimiter, SendSlots
 
 
 async def test_bytes_are_spread_over_time(autojump_clock: trio.abc.Clock) -> None:
     """Senders that sleep as told keep to the rate with any size of chunks. The first bytes may be sent at once."""
-    pacer = Pacer(1000)
+    pacer = RateLimiter(1000)
     started = trio.current_time()
     for size in (50, 100, 4000, 1, 849):
         await trio.sleep_until(pacer.reserve(size))
@@ -21,7 +21,7 @@ async def test_bytes_are_spread_over_time(autojump_clock: trio.abc.Clock) -> Non
 
 async def test_a_long_pause_allows_no_burst(autojump_clock: trio.abc.Clock) -> None:
     """Late wake-ups do not lower the rate, but a long pause does not allow a burst."""
-    pacer = Pacer(1000)
+    pacer = RateLimiter(1000)
     await trio.sleep_until(pacer.reserve(1000))
     await trio.sleep(60.0)
     now = trio.current_time()
@@ -32,13 +32,13 @@ async def test_a_long_pause_allows_no_burst(autojump_clock: trio.abc.Clock) -> N
 
 async def test_turns_come_in_the_order_of_asking(nursery: trio.Nursery) -> None:
     """A limited number has a turn. A task that is cancelled while it waits is skipped, and takes no turn."""
-    turns = Turns(2)
+    turns = SendSlots(2)
     having: list[str] = []
     scopes = {name: trio.CancelScope() for name in "abcdef"}
 
     async def have(name: str) -> None:
         with scopes[name]:
-            async with turns.turn():
+            async with turns.acquire():
                 having.append(name)
                 await trio.sleep_forever()
 
@@ -58,32 +58,32 @@ async def test_turns_come_in_the_order_of_asking(nursery: trio.Nursery) -> None:
     scopes["d"].cancel()
     await trio.testing.wait_all_tasks_blocked()
     assert ["a", "b", "d"] == having
-    async with turns.turn(), turns.turn():
+    async with turns.acquire(), turns.acquire():
         pass
 
 
 async def test_a_turn_and_a_cancellation_at_once_lose_no_turn() -> None:
     """If a task gets its turn at the moment of its cancellation, the next one gets the turn."""
-    turns = Turns(1)
+    turns = SendSlots(1)
     with trio.CancelScope() as scope:
         async with trio.open_nursery() as nursery:
 
             async def wait() -> None:
-                async with turns.turn():
+                async with turns.acquire():
                     await trio.sleep_forever()
 
-            async with turns.turn():
+            async with turns.acquire():
                 nursery.start_soon(wait)
                 await trio.testing.wait_all_tasks_blocked()
             scope.cancel()
     with trio.fail_after(1.0):
-        async with turns.turn():
+        async with turns.acquire():
             pass
 
 
 async def test_a_waiting_task_calls_reassure_regularly(autojump_clock: trio.abc.Clock, nursery: trio.Nursery) -> None:
     """A waiting task calls its ``reassure`` regularly, and keeps its place. If that raises, it loses its place."""
-    turns = Turns(1)
+    turns = SendSlots(1)
     said: list[float] = []
     gone = False
     order: list[str] = []
@@ -94,15 +94,15 @@ async def test_a_waiting_task_calls_reassure_regularly(autojump_clock: trio.abc.
         said.append(trio.current_time() - started)
 
     async def patient() -> None:
-        async with turns.turn(reassure, 2.0):
+        async with turns.acquire(reassure, 2.0):
             order.append("patient")
 
     async def other() -> None:
-        async with turns.turn():
+        async with turns.acquire():
             order.append("other")
 
     started = trio.current_time()
-    async with turns.turn():
+    async with turns.acquire():
         nursery.start_soon(patient)
         await trio.testing.wait_all_tasks_blocked()
         nursery.start_soon(other)
@@ -111,8 +111,8 @@ async def test_a_waiting_task_calls_reassure_regularly(autojump_clock: trio.abc.
     await trio.testing.wait_all_tasks_blocked()
     assert ["patient", "other"] == order
     gone = True
-    async with turns.turn():
+    async with turns.acquire():
         with pytest.raises(OSError, match="nobody listens"):
             await patient()
-    async with turns.turn():
+    async with turns.acquire():
         pass

@@ -14,7 +14,7 @@ from replikv.errors import UpgradeRequiredError
 from replikv.machine.base import StateMachine
 from replikv.machine.envelope import CommandKind, Envelope
 from replikv.machine.replica import Replica
-from replikv.peer.snapshots.channel import CHUNK, END, GO, REFUSED, SILENCE_MAX_S, STILL, encode_resume
+from replikv.peer.snapshots.channel import ACCEPTED, CHUNK, END, IDLE_TIMEOUT_S, KEEPALIVE, REFUSED, encode_resume
 from replikv.peer.snapshots.taking import SnapshotTaker
 from replikv.raft.entries import SnapshotMetadata
 from replikv.settings import Settings
@@ -38,7 +38,7 @@ async def follower(nursery: trio.Nursery) -> Follower:
         [CHUNK],
         [b"\x09"],
         [b""],
-        [GO],
+        [ACCEPTED],
         [CHUNK + next(state(3).snapshot()), end_of([next(state(3).snapshot())])],
         [*(CHUNK + chunk for chunk in state(3).snapshot()), CHUNK + b"more"],
         [*(CHUNK + chunk for chunk in list(state(3).snapshot())[:-1]), end_of(list(state(3).snapshot())[:-1])],
@@ -63,7 +63,7 @@ async def test_an_invalid_snapshot_is_discarded(follower: Follower, frames: list
     assert not follower.lock.locked()
     channel = await begin(follower)
     assert NOTHING_YET == await channel.receive()
-    assert GO == await finish(channel, state(5))
+    assert ACCEPTED == await finish(channel, state(5))
     assert state(5).digest() == follower.replica.digest()
 
 
@@ -78,7 +78,7 @@ async def test_a_sender_that_hangs_up_before_anything_came_leaves_nothing_behind
         assert not follower.lock.locked()
     channel = await begin(follower)
     assert NOTHING_YET == await channel.receive()
-    assert GO == await finish(channel, state(5))
+    assert ACCEPTED == await finish(channel, state(5))
 
 
 async def test_a_sender_that_hangs_up_while_it_waits_is_forgotten(follower: Follower) -> None:
@@ -90,7 +90,7 @@ async def test_a_sender_that_hangs_up_while_it_waits_is_forgotten(follower: Foll
     follower.lock.release()
     channel = await begin(follower, peer="c")
     assert NOTHING_YET == await channel.receive()
-    assert GO == await finish(channel, state(5))
+    assert ACCEPTED == await finish(channel, state(5))
 
 
 @pytest.mark.parametrize(("term", "taken"), [(1, False), (2, True), (3, True)])
@@ -104,13 +104,13 @@ async def test_a_stalled_sender_gives_way_to_a_newer_leader(follower: Follower, 
     answer = await channel.receive()
     if taken:
         assert NOTHING_YET == answer
-        assert GO == await finish(channel, state(5))
+        assert ACCEPTED == await finish(channel, state(5))
         assert ["c"] == [received.sender for received in follower.installed]
         with pytest.raises(trio.EndOfChannel):
             await stalled.receive()
     else:
         assert REFUSED == answer[:1]
-        assert GO == await finish(stalled, state(3), had=1)
+        assert ACCEPTED == await finish(stalled, state(3), had=1)
 
 
 async def test_a_silent_sender_does_not_hold_the_receiver_for_ever(
@@ -121,13 +121,13 @@ async def test_a_silent_sender_does_not_hold_the_receiver_for_ever(
     slow = await begin(follower)
     assert NOTHING_YET == await slow.receive()
     for _ in range(10):
-        await trio.sleep(SILENCE_MAX_S / 2)
-        await slow.send(STILL)
+        await trio.sleep(IDLE_TIMEOUT_S / 2)
+        await slow.send(KEEPALIVE)
     assert follower.lock.locked()
     last = trio.current_time()
     with pytest.raises(trio.EndOfChannel):
         await slow.receive()
-    assert trio.current_time() - last == pytest.approx(SILENCE_MAX_S)
+    assert trio.current_time() - last == pytest.approx(IDLE_TIMEOUT_S)
     assert not follower.lock.locked()
 
 
@@ -186,7 +186,7 @@ async def test_a_snapshot_that_finds_no_room_is_refused(nursery: trio.Nursery, a
     storage.chunks_until_full = None
     channel = await begin(follower)
     assert NOTHING_YET == await channel.receive()
-    assert GO == await finish(channel, state(5))
+    assert ACCEPTED == await finish(channel, state(5))
 
 
 class SlowStorage(VolatileStorage):
@@ -237,9 +237,9 @@ async def test_a_snapshot_in_its_last_sync_is_installed(nursery: trio.Nursery) -
         newer = await begin(follower, term=2, index=12, peer="d")
         assert REFUSED == (await same.receive())[:1]
         storage.gate.set()
-        assert GO == await first.receive()
+        assert ACCEPTED == await first.receive()
         assert NOTHING_YET == await newer.receive()
-        assert GO == await finish(newer, state(5))
+        assert ACCEPTED == await finish(newer, state(5))
     assert ["a", "d"] == [received.sender for received in follower.installed]
 
 

@@ -29,15 +29,15 @@ from replikv.machine.envelope import CommandKind, Envelope
 from replikv.machine.replica import Replica
 from replikv.peer.network.protocol import SnapshotHeader, decode
 from replikv.peer.snapshots.channel import (
-    ANSWER_MAX_S,
+    ACCEPTED,
     CHUNK,
-    GO,
+    IDLE_TIMEOUT_S,
+    KEEPALIVE,
+    KEEPALIVE_INTERVAL_S,
     REFUSED,
-    SILENCE_MAX_S,
-    STILL,
-    STILL_S,
-    RefusedError,
-    SilenceError,
+    RESPONSE_TIMEOUT_S,
+    SnapshotRefusedError,
+    TransferTimeoutError,
     encode_resume,
 )
 from replikv.settings import Settings
@@ -106,7 +106,7 @@ async def test_an_up_to_date_follower_refuses_a_snapshot(follower: Follower) -> 
     """It does not replace its snapshot by an older one. Its core learns of the offer, and answers with its index."""
     channel = await begin(follower, index=9)
     assert encode_resume(0) == await channel.receive()
-    assert GO == await finish(channel, state(10))
+    assert ACCEPTED == await finish(channel, state(10))
     sending, reports = sender(stored(state(1), 9), OneWay(follower))
     await sending.send("b", 1, 9)
     assert [("b", True)] == reports
@@ -174,7 +174,7 @@ async def test_transfers_share_one_rate_limit(autojump_clock: trio.abc.Clock, nu
         assert took_s == pytest.approx(60 * count, rel=0.1)
         assert [False] * count == [failed for _, failed in reports]
         gaps = [late - early for c in transport.opened for early, late in zip(c.sent_at, c.sent_at[1:], strict=False)]
-        assert max(gaps) < SILENCE_MAX_S / 2
+        assert max(gaps) < IDLE_TIMEOUT_S / 2
         assert all(channel.signs_of_life for channel in transport.opened)
 
 
@@ -197,7 +197,7 @@ async def test_both_sides_report_the_progress_of_a_transfer(autojump_clock: trio
 
 @pytest.mark.parametrize(
     ("answers", "limit_s"),
-    [((), ANSWER_MAX_S), ((encode_resume(0),), SILENCE_MAX_S), ((encode_resume(10**6),), ANSWER_MAX_S)],
+    [((), RESPONSE_TIMEOUT_S), ((encode_resume(0),), IDLE_TIMEOUT_S), ((encode_resume(10**6),), RESPONSE_TIMEOUT_S)],
     ids=["never-begins", "takes-nothing", "never-ends"],
 )
 async def test_a_stalled_follower_does_not_block_other_transfers(
@@ -266,13 +266,13 @@ async def test_a_large_chunk_of_a_custom_machine_goes_through(nursery: trio.Nurs
 class Answering:
     """A process that has requested a snapshot over its own channel, and sends ``had``."""
 
-    def __init__(self, nursery: trio.Nursery, had: int = 0, last: bytes = GO) -> None:
+    def __init__(self, nursery: trio.Nursery, had: int = 0, last: bytes = ACCEPTED) -> None:
         self.ours, self.theirs = channel_pair()
         self.frames: list[bytes] = []
         nursery.start_soon(self._serve, had, last)
 
     async def _serve(self, had: int, last: bytes) -> None:
-        while (frame := await self.theirs.receive())[:1] == STILL:
+        while (frame := await self.theirs.receive())[:1] == KEEPALIVE:
             self.frames.append(frame)
         self.frames.append(frame)
         await self.theirs.send(encode_resume(had))
@@ -315,8 +315,8 @@ async def test_a_waiting_requester_gets_keep_alive_frames(
     await trio.testing.wait_all_tasks_blocked()
     asker = Answering(nursery)
     nursery.start_soon(sending.send_over, asker.ours, 4, 9, "d")
-    await trio.sleep(4.5 * STILL_S)
-    assert [STILL] * 4 == asker.frames
+    await trio.sleep(4.5 * KEEPALIVE_INTERVAL_S)
+    assert [KEEPALIVE] * 4 == asker.frames
     assert sending.joining["d"].waiting
     await transport.theirs["b"].aclose()
     await trio.testing.wait_all_tasks_blocked()
@@ -328,10 +328,10 @@ async def test_a_failed_requested_transfer_ends_with_the_reason(
 ) -> None:
     """If the other side rejects, is silent or leaves, the transfer ends with the reason, and frees its turn."""
     sending, _ = sender(stored(state(1), 9), OneWay(follower), Settings(snapshot_sends_max=1))
-    with pytest.raises(RefusedError, match="no room"):
+    with pytest.raises(SnapshotRefusedError, match="no room"):
         await sending.send_over(Answering(nursery, last=REFUSED + b"no room").ours, 4, 9, "d")
     ours, theirs = channel_pair()
-    with pytest.raises(SilenceError):
+    with pytest.raises(TransferTimeoutError):
         await sending.send_over(ours, 4, 9, "d")
     ours, theirs = channel_pair()
     await theirs.aclose()

@@ -25,8 +25,8 @@ from snapshot_channels import (
 from replikv.errors import InternalError
 from replikv.machine.replica import Replica
 from replikv.peer.network.protocol import SnapshotHeader, encode_forwarded, encode_snapshot_header
-from replikv.peer.snapshots.channel import ANSWER_MAX_S, CHUNK, SILENCE_MAX_S, STILL, TransferError
-from replikv.peer.snapshots.receiving import receive_first
+from replikv.peer.snapshots.channel import CHUNK, IDLE_TIMEOUT_S, KEEPALIVE, RESPONSE_TIMEOUT_S, TransferError
+from replikv.peer.snapshots.receiving import receive_initial_snapshot
 from replikv.raft.entries import SnapshotMetadata
 from replikv.storage.base import Identity, Storage, StorageFullError
 from replikv.storage.disk import DiskStorage
@@ -66,7 +66,7 @@ async def test_an_empty_storage_gets_its_first_snapshot(nursery: trio.Nursery, s
     """The storage can be initialized with the received snapshot, and begins with its state."""
     ours, theirs = channel_pair()
     nursery.start_soon(send_first, nursery, ours)
-    metadata = await receive_first(theirs, storage)
+    metadata = await receive_initial_snapshot(theirs, storage)
     assert metadata_at(9) == metadata
     storage.initialize(IDENTITY, metadata)
     replica = Replica()
@@ -85,11 +85,11 @@ async def test_a_channel_that_breaks_leaves_an_empty_storage(
     ours.frames_left = frames
     nursery.start_soon(send_first, nursery, ours)
     with pytest.raises(TransferError, match="the channel broke"):
-        await receive_first(theirs, storage)
+        await receive_initial_snapshot(theirs, storage)
     expect_empty(storage, tmp_path)
     ours, theirs = channel_pair()
     nursery.start_soon(send_first, nursery, ours)
-    assert metadata_at(9) == await receive_first(theirs, storage)
+    assert metadata_at(9) == await receive_initial_snapshot(theirs, storage)
     assert len(CHUNKS) == ours.chunks_sent
 
 
@@ -114,11 +114,13 @@ async def test_an_invalid_snapshot_leaves_an_empty_storage(
     for frame in frames:
         await ours.send(frame)
     with pytest.raises(TransferError):
-        await receive_first(theirs, storage)
+        await receive_initial_snapshot(theirs, storage)
     expect_empty(storage, tmp_path)
 
 
-@pytest.mark.parametrize(("frames", "limit_s"), [([], ANSWER_MAX_S), ([HEADER, CHUNK + CHUNKS[0]], SILENCE_MAX_S)])
+@pytest.mark.parametrize(
+    ("frames", "limit_s"), [([], RESPONSE_TIMEOUT_S), ([HEADER, CHUNK + CHUNKS[0]], IDLE_TIMEOUT_S)]
+)
 async def test_a_silent_sender_is_given_up(
     autojump_clock: trio.abc.Clock, tmp_path: Path, frames: list[bytes], limit_s: float
 ) -> None:
@@ -128,14 +130,14 @@ async def test_a_silent_sender_is_given_up(
     started = trio.current_time()
 
     async def send() -> None:
-        for frame in [STILL, *frames, STILL]:
+        for frame in [KEEPALIVE, *frames, KEEPALIVE]:
             await trio.sleep(5.0)
             await ours.send(frame)
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(send)
         with pytest.raises(TransferError, match="sent nothing"):
-            await receive_first(theirs, storage)
+            await receive_initial_snapshot(theirs, storage)
     assert trio.current_time() - started == pytest.approx(5.0 * (2 + len(frames)) + limit_s)
     expect_empty(storage, tmp_path)
 
@@ -145,7 +147,7 @@ async def test_a_joiner_that_is_cancelled_leaves_an_empty_storage(storage: Stora
     ours, theirs = channel_pair()
     with trio.CancelScope() as scope:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(receive_first, theirs, storage)
+            nursery.start_soon(receive_initial_snapshot, theirs, storage)
             for frame in [HEADER, *(CHUNK + chunk for chunk in CHUNKS[:5])]:
                 await ours.send(frame)
             await ours.receive()
@@ -162,7 +164,7 @@ async def test_a_joiner_with_a_full_disk_raises_the_disk_error(nursery: trio.Nur
         ours, theirs = channel_pair()
         nursery.start_soon(send_first, nursery, ours)
         with pytest.raises(StorageFullError):
-            await receive_first(theirs, storage)
+            await receive_initial_snapshot(theirs, storage)
         await theirs.aclose()
         expect_empty(storage, tmp_path)
 
@@ -172,7 +174,7 @@ async def test_an_initialized_storage_takes_no_first_snapshot() -> None:
     storage = WatchedStorage()
     storage.initialize(IDENTITY, SnapshotMetadata(0, 0, metadata_at(0).membership))
     with pytest.raises(InternalError, match="belongs to d"):
-        await receive_first(channel_pair()[0], storage)
+        await receive_initial_snapshot(channel_pair()[0], storage)
 
 
 async def test_the_sender_may_be_gone_by_the_end(nursery: trio.Nursery) -> None:
@@ -189,4 +191,4 @@ async def test_the_sender_may_be_gone_by_the_end(nursery: trio.Nursery) -> None:
         await ours.aclose()
 
     nursery.start_soon(send)
-    assert metadata_at(9) == await receive_first(theirs, storage)
+    assert metadata_at(9) == await receive_initial_snapshot(theirs, storage)

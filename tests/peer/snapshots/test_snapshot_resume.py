@@ -22,7 +22,7 @@ from snapshot_channels import (
     stored,
 )
 
-from replikv.peer.snapshots.channel import CHUNK, GO, REFUSED, SILENCE_MAX_S, encode_resume
+from replikv.peer.snapshots.channel import ACCEPTED, CHUNK, IDLE_TIMEOUT_S, REFUSED, encode_resume
 from replikv.raft.entries import SnapshotMetadata
 from replikv.settings import Settings
 from replikv.storage.memory import VolatileStorage
@@ -77,12 +77,12 @@ async def test_a_timed_out_sender_can_resume(autojump_clock: trio.abc.Clock, fol
     channel = await begin(follower)
     assert encode_resume(0) == await channel.receive()
     await channel.send(CHUNK + CHUNKS[0])
-    await trio.sleep(SILENCE_MAX_S * 2)
+    await trio.sleep(IDLE_TIMEOUT_S * 2)
     with pytest.raises(trio.EndOfChannel):
         await channel.receive()
     channel = await begin(follower)
     assert encode_resume(1) == await channel.receive()
-    assert GO == await finish(channel, LARGE, had=1)
+    assert ACCEPTED == await finish(channel, LARGE, had=1)
 
 
 async def test_a_new_leader_resumes_the_transfer_of_the_old_one(
@@ -170,7 +170,7 @@ async def test_kept_chunks_expire(autojump_clock: trio.abc.Clock, follower: Foll
         assert 0 == writers(follower)
     channel = await begin(follower)
     assert encode_resume(0) == await channel.receive()
-    assert GO == await finish(channel, LARGE)
+    assert ACCEPTED == await finish(channel, LARGE)
 
 
 async def test_the_retention_of_chunks_is_a_setting(autojump_clock: trio.abc.Clock, nursery: trio.Nursery) -> None:

@@ -12,7 +12,7 @@ from replikv.peer.membership.changes import MembershipChanges
 from replikv.peer.membership.messages import Answer
 from replikv.peer.runtime import Runtime
 from replikv.storage import disk
-from replikv.storage.meta import forget_incarnation
+from replikv.storage.meta import remove_incarnation
 from replikv.testing.simulator.patching import Patch
 from replikv.testing.simulator.planted.catalogue import SMALL, Right, bug, replaces
 from replikv.transport.base import Hello
@@ -35,7 +35,7 @@ def admit_a_peer_that_has_lost_its_disk(patch: Patch) -> None:
 @replaces(disk.DiskStorage, "draw_incarnation")
 def draw_an_incarnation_at_each_start(right: Right, self: disk.DiskStorage) -> str:
     """A peer that has crashed while it joined is a stranger with the node id of a member."""
-    forget_incarnation(self._filesystem, self._directory)
+    remove_incarnation(self._filesystem, self._directory)
     return right(self)
 
 

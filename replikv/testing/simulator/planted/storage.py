@@ -17,8 +17,8 @@ from replikv.storage.assembly import assemble
 from replikv.storage.base import SnapshotWriter, StorageFullError
 from replikv.storage.chunkfile import ChunkFileWriter
 from replikv.storage.disk import DiskStorage
-from replikv.storage.frames import Tail, judge_tail
-from replikv.storage.records import encode_head
+from replikv.storage.frames import Tail, classify_tail
+from replikv.storage.records import encode_header_records
 from replikv.storage.snapshotter import Snapshotter
 from replikv.storage.wal import Wal
 from replikv.testing.simulated_disk import SimulatedDisk
@@ -80,17 +80,17 @@ def lose_the_hard_state(right: Right, self: DiskStorage, writes: Any) -> None:
 
 
 @bug()
-@replaces(recovery, "judge_tail")
+@replaces(recovery, "classify_tail")
 def refuse_a_torn_tail(right: Right, *arguments: Any) -> Tail:
     """An incomplete last frame after a power cut counts as damage (etcd#5230)."""
-    return Tail.CLEAN if judge_tail(*arguments) is Tail.CLEAN else Tail.DAMAGED
+    return Tail.CLEAN if classify_tail(*arguments) is Tail.CLEAN else Tail.DAMAGED
 
 
 @bug(SMALL, bit_flips=2, segment_bytes=16384, snapshot_log_entries=100000, think_s=0.2, seeds=30)
-@replaces(recovery, "judge_tail")
+@replaces(recovery, "classify_tail")
 def take_damage_for_a_torn_tail(right: Right, *arguments: Any) -> Tail:
     """A damaged frame that was synced is removed, with all later ones, as if it were incomplete (pebble#453)."""
-    return Tail.CLEAN if judge_tail(*arguments) is Tail.CLEAN else Tail.TORN
+    return Tail.CLEAN if classify_tail(*arguments) is Tail.CLEAN else Tail.TORN
 
 
 @bug(SMALL, cuts_in_writes=2, think_s=0.1, seeds=30)
@@ -104,7 +104,11 @@ def write_the_hard_state_apart(right: Right, self: DiskStorage, writes: Any) -> 
 @bug()
 def begin_a_segment_without_the_vote(patch: Patch) -> None:
     """A new segment lacks term and vote, and the old segments are deleted (PySyncObj)."""
-    patch.set(wal_module, "encode_head", lambda identity, marker, _: encode_head(identity, marker, HardState()))
+    patch.set(
+        wal_module,
+        "encode_header_records",
+        lambda identity, marker, _: encode_header_records(identity, marker, HardState()),
+    )
 
 
 @bug()
@@ -159,7 +163,7 @@ def leave_a_torn_tail(patch: Patch) -> None:
 @bug(LAGGING, partitions=0, peers=5, chaos_s=20, heartbeat_s=0.1, snapshot_log_entries=25, cuts_in_writes=2, seeds=60)
 def go_on_with_a_log_that_the_snapshot_contradicts(patch: Patch) -> None:
     """After a power cut, a peer continues with a log that lacks the snapshot it had received (canonical/raft#199)."""
-    patch.set(disk_module, "assemble", lambda *arguments: assemble(*arguments)._replace(agrees=True))
+    patch.set(disk_module, "assemble", lambda *arguments: assemble(*arguments)._replace(log_matches=True))
 
 
 @bug(LAGGING, partitions=0, segment_bytes=2048, cuts_in_writes=2, chaos_s=15, seeds=60)

@@ -11,7 +11,7 @@ from replikv.peer.driver import Driver
 from replikv.peer.snapshots import sending
 from replikv.peer.snapshots.coordinator import SnapshotCoordinator
 from replikv.peer.snapshots.receiving import PartialSnapshot, SnapshotReceiver
-from replikv.peer.snapshots.sending import Turns
+from replikv.peer.snapshots.sending import SendSlots
 from replikv.testing.simulator.patching import Patch
 from replikv.testing.simulator.planted.catalogue import LAGGING, Right, bug, replaces
 
@@ -29,7 +29,7 @@ def keep_the_turn_of_a_failed_transfer(patch: Patch) -> None:
     """Each failed transfer lowers the number of snapshots that may be sent at a time."""
 
     @contextlib.asynccontextmanager
-    async def wrong(self: Turns, *arguments: Any) -> AsyncIterator[None]:
+    async def wrong(self: SendSlots, *arguments: Any) -> AsyncIterator[None]:
         try:
             async with right(self, *arguments):
                 yield
@@ -37,7 +37,7 @@ def keep_the_turn_of_a_failed_transfer(patch: Patch) -> None:
             self._free = max(0, self._free - 1)
             raise
 
-    right = patch.set(Turns, "turn", wrong)
+    right = patch.set(SendSlots, "acquire", wrong)
 
 
 @bug()
@@ -67,7 +67,7 @@ def resume_a_transfer_after_the_next_chunk(right: Right, frame: bytes) -> int:
 
 
 @bug(LAGGING, slow_transfers=1, loss=0.2, seeds=40)
-@replaces(SnapshotReceiver, "_take")
+@replaces(SnapshotReceiver, "_receive_offer")
 def resume_a_transfer_with_another_snapshot(right: Right, self: SnapshotReceiver, offer: Any, transfer: Any) -> Any:
     """A receiver continues a partial snapshot with the chunks of a newer one."""
     if self._partial_snapshot is not None:
