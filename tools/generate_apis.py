@@ -81,7 +81,7 @@ VIEWS: Final = {"keys": "Keys", "items": "Items", "values": "Values"}
 BY_HAND: Final = {
     "Cluster": {"accompany", "lead", "lifespan", "lock", "run", "shutdown", "store"},
     "EtcdGateway": {"run"},
-    "Lease": {"cleanup", "after_fork_in_child"},
+    "Lease": {"cleanup"},
     "Store": {"check_thread"},
     "TypedStore": {"check_thread"},
 }

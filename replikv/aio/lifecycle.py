@@ -17,7 +17,7 @@ from replikv.bridge.runs import SharedRun, shut_down_all
 from replikv.errors import ClusterClosedError
 from replikv.process.logs import get_logger
 from replikv.process.loop_thread import asyncio_task
-from replikv.store.leadership import Term
+from replikv.store.leadership import LeadershipRound
 
 if TYPE_CHECKING:
     from replikv.aio.cluster import Cluster, Leadership
@@ -73,7 +73,7 @@ class Peer(Face[replikv.Cluster]):
     ) -> T:
         """Run a function whenever this process holds the leadership with this name, also again after each loss."""
         while True:
-            with Term(name, function) as term:
+            with LeadershipRound(name, function) as term:
                 async with cast("Cluster", self).leading(name, ttl_s=ttl_s) as leadership:
                     with term.running(leadership) as call:
                         return await call()

@@ -21,7 +21,7 @@ from replikv.blocking.waiting import ClusterLost
 from replikv.bridge.runs import SharedRun, shut_down_all
 from replikv.errors import ClusterClosedError, ConfigurationError, ReplikvError
 from replikv.process.logs import get_logger
-from replikv.store.leadership import Term
+from replikv.store.leadership import LeadershipRound
 
 if TYPE_CHECKING:
     from replikv.blocking.cluster import Cluster, Leadership
@@ -159,7 +159,7 @@ class Peer(SharedBlock[replikv.Cluster, Any]):
             raise ConfigurationError(f"on threads, lead needs a plain function, not {function!r:.100}")
         while True:
             with (
-                Term(name, function) as term,
+                LeadershipRound(name, function) as term,
                 cast("Cluster", self).leading(name, ttl_s=ttl_s) as leadership,
                 term.running(leadership) as call,
             ):

@@ -196,7 +196,7 @@ class PeerLoop:
         for left in self.awaited_bodies:
             left.set()
 
-    def after_fork_in_child(self) -> None:
+    def _after_fork_in_child(self) -> None:
         """This process is a forked child, which does not have the thread."""
         self._exiting()
         self.forked = not self._ended

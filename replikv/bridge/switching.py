@@ -119,7 +119,7 @@ class Switching(trio.abc.Instrument):
         """The loop ends."""
         self._take(0)
 
-    after_fork_in_child = put_back
+    _after_fork_in_child = put_back
 
 
 def _time_of_other_threads_s() -> float:

@@ -37,7 +37,7 @@ from replikv.raft.membership import ChangeKind, MemberChange
 from replikv.settings import Settings
 from replikv.storage.backups import Backup
 from replikv.storage.locations import BackupLocation
-from replikv.store.leadership import Leadership, Term, lead
+from replikv.store.leadership import Leadership, LeadershipRound, lead
 from replikv.store.store import Store
 from replikv.transport.base import Transport
 
@@ -464,7 +464,7 @@ class Cluster(Runner):
         ends only when the function returns or raises by itself, and then does the same.
         """
         while True:
-            with Term(name, function) as term:
+            with LeadershipRound(name, function) as term:
                 async with self.leading(name, ttl_s=ttl_s) as leadership:
                     with term.running(leadership) as call:
                         return await call()

@@ -42,7 +42,7 @@ from replikv.process.loop_thread import LoopThread, check_trio
 from replikv.process.stalls import current_stall_detector
 from replikv.process.threads import run_in_thread
 from replikv.store.bound.bindings import Bindings
-from replikv.store.orphaned_leases import revoke_former_leases
+from replikv.store.orphaned_leases import revoke_orphaned_leases
 from replikv.store.seqlock import check_interpreter_lock
 from replikv.store.store import Store
 from replikv.store.watches.hub import WatchHub
@@ -240,8 +240,8 @@ class Runner(ProcessLocal):
                 self._peer = peer
                 self._hub = WatchHub(peer)
                 self._store = Store(peer, self._hub, propose=self._bindings.attach(peer))
-                if peer.former_leases:
-                    revoke = partial(revoke_former_leases, self._store, peer, peer.confirm_former_leases)
+                if peer.orphaned_leases:
+                    revoke = partial(revoke_orphaned_leases, self._store, peer, peer.confirm_orphaned_leases)
                     peer.start_soon(revoke, "former leases")
                 if self._machine_peer is None and socket is not None:
                     await nursery.start(self._serve_control, socket)

@@ -120,7 +120,7 @@ class _Sockets:
         self.open = {listening}
         register_at_fork(self)
 
-    def after_fork_in_child(self) -> None:
+    def _after_fork_in_child(self) -> None:
         """This process is a forked child."""
         for each in self.open:
             close_inherited(each)

@@ -11,7 +11,7 @@ from replikv.raft.entries import Entry, EntryKind
 
 __all__ = ["Applier"]
 
-COMMANDS_PER_LOOK = 64
+COMMANDS_PER_CLOCK_CHECK = 64
 """The most commands between two readings of the clock: about half a millisecond. Fewer if they change much data."""
 
 
@@ -22,7 +22,7 @@ class Applier:
     A snapshot may be taken only ``at_boundary``, because its state must be exactly that of its index.
     """
 
-    commands_per_look = COMMANDS_PER_LOOK
+    commands_per_clock_check = COMMANDS_PER_CLOCK_CHECK
 
     def __init__(
         self,
@@ -83,7 +83,7 @@ class Applier:
         while self._offset < len(self._commands):
             if self._offset and clock() >= until:
                 return False
-            commands = self._commands[self._offset : self._offset + self.commands_per_look]
+            commands = self._commands[self._offset : self._offset + self.commands_per_clock_check]
             results = self._replica.apply_some(commands)
             self._offset += len(results)
             self.commands += len(results)

@@ -72,7 +72,7 @@ class ClusterSettingsKeeper:
         self._replica = replica
         self._admission = admission
         # (term, tick) of the last look: one look per tick is enough, but a new leader looks at once.
-        self._looked = (0, 0)
+        self._last_check = (0, 0)
         # The term in which the limits were proposed; the term and the versions of the last UPGRADE.
         self._limits_proposed = 0
         self._upgrade_proposed: tuple[int, Versions] = (0, _FIRST)
@@ -81,10 +81,10 @@ class ClusterSettingsKeeper:
     def propose_due(self, ticks: int) -> None:
         """Propose the commands that are due. Called in each turn of a leader, before other proposals."""
         term = self._node.raft.term
-        look = (term, ticks)
-        if self._looked == look or not self._caught_up():
+        this_check = (term, ticks)
+        if self._last_check == this_check or not self._caught_up():
             return
-        self._looked = look
+        self._last_check = this_check
         now = self._replica.cluster_settings.versions
         wanted = now if now.covers(self._replica.supported_versions) else now.raised(self._known_by_all())
         upgrade = wanted != now and self._upgrade_proposed != (term, wanted)

@@ -58,24 +58,24 @@ class DivergenceCheck:
         notes = self._replica.digests
         if notes.newest != self._sent and self._node_id in self._admission.membership.voters:
             self._sent = notes.newest
-            self._send_own(self._sent)
+            self._broadcast(self._sent)
         reached = [position for position in self._ahead if position <= self._replica.position]
         for position in sorted(reached):
-            self._remember(position, self._ahead.pop(position))
+            self._record(position, self._ahead.pop(position))
         for node_id in self.divergences.keys() - self._admission.membership.ids:
             del self.divergences[node_id]
 
-    def take(self, sender: str, received: Digest) -> None:
+    def handle(self, sender: str, received: Digest) -> None:
         """Compare a digest that ``sender`` has sent. Raises InternalError, by rule 3."""
         if received.format != FORMAT or sender not in self._admission.membership.ids:
             return
         position = received.position
         if position <= self._replica.position:
-            self._remember(position, {sender: received.digest})
+            self._record(position, {sender: received.digest})
         elif position in self._ahead or len(self._ahead) < POSITIONS_MAX:  # else dropped: later digests follow
             self._ahead.setdefault(position, {})[sender] = received.digest
 
-    def _send_own(self, position: int) -> None:
+    def _broadcast(self, position: int) -> None:
         digest = self._replica.digests.get(position)
         if digest is None:
             return
@@ -85,7 +85,7 @@ class DivergenceCheck:
             if versions is not None and versions.commands >= 1:  # older versions do not know this frame
                 self._transport.send(node_id, frame)
 
-    def _remember(self, position: int, digests: dict[str, StateDigest]) -> None:
+    def _record(self, position: int, digests: dict[str, StateDigest]) -> None:
         own = self._replica.digests.get(position)
         if own is None:
             return  # too long ago, or the digest there was of a state that a snapshot has replaced
@@ -106,7 +106,7 @@ class DivergenceCheck:
             self._disputed[position] = None
             while len(self._disputed) > POSITIONS_MAX:
                 del self._disputed[next(iter(self._disputed))]
-            self._send_own(position)
+            self._broadcast(position)
         for digest in set(others.values()):
             agreed = [node_id for node_id, other in digests.items() if other == digest]
             if self._is_majority(agreed):

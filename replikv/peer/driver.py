@@ -28,28 +28,28 @@ from replikv.peer.leases.messages import LeaseMessages
 from replikv.peer.leases.server import LeaseServer
 from replikv.peer.membership.admission import Admission
 from replikv.peer.membership.voters import VoterManager
-from replikv.peer.network.fragments import PartReceiver, PartSender
+from replikv.peer.network.fragments import FragmentReceiver, FragmentSender
 from replikv.peer.network.protocol import (
     Digest,
     Forwarded,
-    LeaseAnswers,
-    LeaseQuestions,
-    Load,
+    Fragment,
+    LeaseRequests,
+    LeaseResponses,
+    LoadReport,
     MalformedFrameError,
     Moved,
-    Part,
     Refusal,
     SnapshotHeader,
     decode,
     encode_message,
 )
-from replikv.peer.network.sizes import Sizes
+from replikv.peer.network.sizes import SizeLimits
 from replikv.peer.observer import Observer
 from replikv.peer.persister import Persister
-from replikv.peer.placement import Placement, processor_time_s
+from replikv.peer.placement import LeaderPlacement, processor_time_s
 from replikv.peer.quiescence import Quiescence
 from replikv.peer.requests.lease_clock import LeaseClock
-from replikv.peer.requests.pending import Callers
+from replikv.peer.requests.pending import PendingRequests
 from replikv.peer.requests.proposer import Proposer
 from replikv.peer.snapshots.coordinator import SnapshotCoordinator
 from replikv.peer.snapshots.taking import SnapshotTaker
@@ -112,7 +112,7 @@ class Driver:
         admission: Admission,
         settings: Settings,
         *,
-        callers: Callers,
+        pending_requests: PendingRequests,
         listeners: list[Callable[[], None]],
         hooks: DriverHooks,
         factories: DriverFactories,
@@ -123,19 +123,19 @@ class Driver:
         self.node = node
         self.replica = replica
         self.admission = admission
-        self._callers = callers
-        self.proposals = proposals = callers.proposals
-        self.barriers = callers.barriers
+        self._pending_requests = pending_requests
+        self.proposals = proposals = pending_requests.proposals
+        self.barriers = pending_requests.barriers
         self.voter_manager = VoterManager(node, admission, settings, self._state_bytes)
         self.settings_keeper = ClusterSettingsKeeper(settings, node, replica, admission)
         self.divergence_check = DivergenceCheck(node_id, replica, admission, transport)
         lease_server = LeaseServer(replica, settings.election_timeout_s, 1 << 63 | randomness.getrandbits(62))
-        self.lease_messages = LeaseMessages(node, transport, callers.lease_client, lease_server)
-        self.placement = Placement(node, admission, transport, settings, factories.cpu_s)
+        self.lease_messages = LeaseMessages(node, transport, pending_requests.lease_client, lease_server)
+        self.placement = LeaderPlacement(node, admission, transport, settings, factories.cpu_s)
         self.quiescence = Quiescence(node.raft, settings, self._has_work)
-        self.sizes = Sizes(settings, admission, node_id)
-        self._parts = PartReceiver(self.sizes.message_bytes_of)
-        self._sender = PartSender(transport, settings, self.sizes)
+        self.sizes = SizeLimits(settings, admission, node_id)
+        self._fragments = FragmentReceiver(self.sizes.message_bytes_of)
+        self._sender = FragmentSender(transport, settings, self.sizes)
         self._proposer = Proposer(
             settings, self.sizes, node, self._sender, replica, proposals, lease_server, randomness.getrandbits(62)
         )
@@ -366,7 +366,7 @@ class Driver:
         node = self.node
         raft = node.raft
         commit_unsent = raft.commit_unsent
-        self.placement.turns += 1
+        self.placement.iterations += 1
         if not self._take_input() and on_arrival and not self._commit_awaited():
             return
         self._shared_deadline = 0.0
@@ -382,7 +382,7 @@ class Driver:
         self._check_leader()
         if raft.role is Role.LEADER and not self.quiescence.skips_sweep:
             self.settings_keeper.propose_due(self.ticks)
-        self._proposer.hand_over()
+        self._proposer.flush()
         if (commit_unsent and not on_arrival) or self._commit_awaited():
             node.send_commit()
             self._told_index = raft.log.committed
@@ -421,8 +421,8 @@ class Driver:
             heard[sender] = self.ticks
             try:
                 content = decode(frame, sender, self.node_id)
-                if type(content) is Part:
-                    whole = self._parts.take(sender, content, self.ticks)
+                if type(content) is Fragment:
+                    whole = self._fragments.add(sender, content, self.ticks)
                     if whole is None:
                         continue
                     content = decode(whole, sender, self.node_id)
@@ -434,17 +434,17 @@ class Driver:
                 continue
             others = True
             if isinstance(content, Forwarded):
-                self._proposer.take_forwarded(sender, content)
+                self._proposer.handle_forwarded(sender, content)
             elif isinstance(content, Refusal):
-                self._proposer.take_refusal(content)
-            elif isinstance(content, LeaseQuestions | LeaseAnswers):
-                self.lease_messages.take(sender, content)
+                self._proposer.handle_refusal(content)
+            elif isinstance(content, LeaseRequests | LeaseResponses):
+                self.lease_messages.handle(sender, content)
             elif isinstance(content, Moved):
                 self._hooks.moved(content)
-            elif isinstance(content, Load):
-                self.placement.take(sender, content, can_lead=not (self.persister.full or self.persister.lost))
+            elif isinstance(content, LoadReport):
+                self.placement.handle(sender, content, can_lead=not (self.persister.full or self.persister.lost))
             elif isinstance(content, Digest):
-                self.divergence_check.take(sender, content)
+                self.divergence_check.handle(sender, content)
             elif isinstance(content, SnapshotHeader):
                 self._log.warning("malformed frame", sender=sender, reason="a snapshot must be sent over a channel")
         return others
@@ -487,24 +487,24 @@ class Driver:
         now, election_ticks = trio.current_time(), self.settings.election_ticks
         leads = self.node.raft.role is Role.LEADER
         if leads:
-            self.lease_messages.lease_server.tick(now, may_end=self.applier.term == self.node.raft.term)
+            self.lease_messages.lease_server.tick(now, may_revoke=self.applier.term == self.node.raft.term)
             if self.ticks % (election_ticks // 2) == 0 and not self.snapshots.taker.busy:
-                self.placement.look(self.successor)
+                self.placement.check(self.successor)
         self.quiescence.on_tick(self.ticks, self.applier.index, self.voter_manager.last_contact)
         if not self.quiescence.skips_sweep:
             self._sweep(now)
 
     def _sweep(self, now: float) -> None:
         """Look at everything that has a time limit."""
-        self._callers.expire(now, self._hooks.why_unavailable)
+        self._pending_requests.expire(now, self._hooks.why_unavailable)
         if self.persister.lost:
-            self._callers.fail_proposals(self.persister.lost)
+            self._pending_requests.fail_proposals(self.persister.lost)
         election_ticks = self.settings.election_ticks
         self.proposals.retry_overdue(self.ticks - 2 * election_ticks)
-        self.barriers.give_up_rounds(self.ticks - max(2, election_ticks // 2))
+        self.barriers.abandon_rounds(self.ticks - max(2, election_ticks // 2))
         self.lease_messages.lease_client.tick(self.ticks, election_ticks)
         self.sizes.find_smallest()
-        self._parts.forget(self.ticks - 2 * election_ticks)
+        self._fragments.expire(self.ticks - 2 * election_ticks)
         self._proposer.tick(self.ticks)
         if self.node.raft.role is Role.LEADER:
             self.voter_manager.tick(self.ticks)
@@ -555,8 +555,8 @@ class Driver:
 
     def _retry_all(self) -> None:
         self.proposals.retry_all()
-        self.barriers.give_up_rounds()
-        self.lease_messages.lease_client.ask_again()
+        self.barriers.abandon_rounds()
+        self.lease_messages.lease_client.retry_all()
         self._proposer.forget_forwarded()
 
     # -- reads ---------------------------------------------------------------------------------------------------------
@@ -569,7 +569,7 @@ class Driver:
             if self._observer is not None:
                 self._observer.read_begun(context)
             self.node.read_index(context)
-        self.lease_messages.ask(self.ticks)
+        self.lease_messages.send_requests(self.ticks)
 
     # -- the work that the core hands out ------------------------------------------------------------------------------
 
@@ -633,9 +633,9 @@ class Driver:
             self.placement.operations += self.replica.position - position
             self.node.applied(done)
             self.admission.applied_index = self.applier.index
-            if self.proposals.crowded:
-                self.proposals.crowded = False
-                self._proposer.hold()
+            if self.proposals.window_full:
+                self.proposals.window_full = False
+                self._proposer.pause()
             self.snapshots.count_applied(done)
             for listener in self.listeners:
                 listener()
@@ -644,7 +644,7 @@ class Driver:
         if self.node.raft.commit_unsent:
             self._woken.set()
         self.barriers.release(self.applier.index)
-        self.lease_messages.answer(self.applier.index)
+        self.lease_messages.send_responses(self.applier.index)
 
     def _apply_membership(self, entry: Entry) -> None:
         self._set_membership(self.node.apply_membership(entry))
@@ -675,7 +675,7 @@ class Driver:
 
     def restored(self) -> None:
         """The replica was rebuilt from the newest snapshot: complete this peer's commands that it contains."""
-        self.proposals.find_in(self.replica.sessions)
+        self.proposals.resolve_from_sessions(self.replica.sessions)
         for listener in self.listeners:
             listener()
 

@@ -17,7 +17,7 @@ from replikv.errors import (
 from replikv.machine.cluster_settings import Versions
 from replikv.peer.monitoring.monitor import Monitor
 from replikv.peer.monitoring.unavailability import why_unavailable
-from replikv.peer.network.sizes import ALWAYS_TAKEN_BYTES
+from replikv.peer.network.sizes import ALWAYS_ACCEPTED_BYTES
 from replikv.peer.requests.outcomes import Outcome, outcome_of
 from replikv.peer.requests.proposals import Proposal
 from replikv.peer.supervisor import Supervisor
@@ -40,7 +40,7 @@ class Peer:
         self.node_id = supervisor.node_id
         self.settings = supervisor.config.settings
         self.replica = supervisor.replica
-        self.lease_blocks = supervisor.lease_blocks
+        self.lease_holders = supervisor.lease_holders
         self.leaving = supervisor.leaving
         self.announcements = supervisor.announcements
         self.needs_check: Callable[[bytes], bool] = lambda _: False
@@ -67,7 +67,7 @@ class Peer:
         self.access.check()
         runtime = self.supervisor.runtime
         driver = runtime.driver
-        if len(payload) > ALWAYS_TAKEN_BYTES:
+        if len(payload) > ALWAYS_ACCEPTED_BYTES:
             driver.sizes.check(len(payload))
         if runtime.removed.is_set():
             driver.wake()
@@ -83,7 +83,7 @@ class Peer:
         if not self.access.is_open or runtime is None or runtime.removed.is_set() or self.needs_check(payload):
             return None
         driver = runtime.driver
-        if len(payload) > ALWAYS_TAKEN_BYTES:
+        if len(payload) > ALWAYS_ACCEPTED_BYTES:
             driver.sizes.check(len(payload))
         proposal = make(driver.proposals, kind, payload, caller, driver.expect())
         driver.proposals.add(proposal)
@@ -141,12 +141,12 @@ class Peer:
         driver.wake()
         return outcome_of(token, await driver.proposals.settle(token, driver.deadline()))
 
-    async def ask_of_lease(self, lease: int, *, renew: bool) -> tuple[float, int, int]:
-        """As :meth:`Replicator.ask_of_lease`."""
+    async def query_lease(self, lease: int, *, renew: bool) -> tuple[float, int, int]:
+        """As :meth:`Replicator.query_lease`."""
         self.access.check()
         driver = self.supervisor.driver
         driver.wake()
-        return await driver.lease_messages.lease_client.ask(lease, renew=renew, deadline=driver.deadline())
+        return await driver.lease_messages.lease_client.request(lease, renew=renew, deadline=driver.deadline())
 
     async def hold_lease(self, lease: int) -> None:
         """As :meth:`Replicator.hold_lease`."""
@@ -157,14 +157,14 @@ class Peer:
         self.supervisor.notes.discard(lease)
 
     @property
-    def former_leases(self) -> tuple[int, ...]:
+    def orphaned_leases(self) -> tuple[int, ...]:
         """The leases that the previous process on this data directory has not revoked."""
-        return self.supervisor.notes.former
+        return self.supervisor.notes.orphaned
 
-    async def confirm_former_leases(self) -> tuple[int, ...]:
-        """As :attr:`former_leases`, without those of an earlier cluster. Call it once this peer has caught up."""
+    async def confirm_orphaned_leases(self) -> tuple[int, ...]:
+        """As :attr:`orphaned_leases`, without those of an earlier cluster. Call it once this peer has caught up."""
         await self.supervisor.notes.claim()
-        return self.former_leases
+        return self.orphaned_leases
 
     def add_listener(self, listener: Callable[[], None]) -> None:
         """As :meth:`Replicator.add_listener`."""
@@ -213,7 +213,7 @@ class Peer:
                     self.check_open()
             if node.raft.leader != successor:
                 raise UnavailableError(f"{successor} did not take leadership over in time: {why_unavailable(driver)}")
-        driver.placement.keep(successor)
+        driver.placement.pin(successor)
         await trio.lowlevel.checkpoint()
 
     async def snapshot(self) -> None:

@@ -47,13 +47,13 @@ class Persister:
 
     def __init__(self, storage: Storage, wake: Callable[[], None], shutdown_timeout_s: float) -> None:
         self._storage = storage
-        self.end_within_s = shutdown_timeout_s
+        self.stop_timeout_s = shutdown_timeout_s
         """How long to wait for the disk when the peer ends."""
         self._wake = wake
         # Writes, and indexes to release. Those in the kernel's hands, those in the thread's queue or hands, and those
         # that wait for the end of either. Invariant: the first two are never both in use, and without a ring, all go to
         # the thread at once.
-        self._begun: list[Write] = []
+        self._in_ring: list[Write] = []
         self._in_thread = 0
         self._waiting: collections.deque[Write | int] = collections.deque()
         self._queue: queue.SimpleQueue[Write | int | None] = queue.SimpleQueue()
@@ -100,7 +100,7 @@ class Persister:
 
     def _proceed(self) -> None:
         """Begin what waits, unless something is under way."""
-        if self._begun or self.lost:
+        if self._in_ring or self.lost:
             return
         by_thread = self._storage.ring is None or self._stopping
         if by_thread or (self._waiting and not self._in_thread and not self._begin()):
@@ -111,7 +111,7 @@ class Persister:
         writes = [item for item in self._waiting if isinstance(item, Write)]
         if len(writes) < len(self._waiting) or not self._storage.begin([write for write in writes if write.must_sync]):
             return False
-        self._begun, self._began_at = writes, time.perf_counter()
+        self._in_ring, self._began_at = writes, time.perf_counter()
         self._waiting.clear()
         return True
 
@@ -122,7 +122,7 @@ class Persister:
 
     def _finish(self) -> None:
         """The kernel's write has ended."""
-        writes, self._begun = self._begun, []
+        writes, self._in_ring = self._in_ring, []
         try:
             durable = self._storage.finish()
         except BaseException:
@@ -139,7 +139,7 @@ class Persister:
 
     @trio.lowlevel.enable_ki_protection
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Write until cancelled. Writes in the queue are still completed, within ``end_within_s``.
+        """Write until cancelled. Writes in the queue are still completed, within ``stop_timeout_s``.
 
         Raises StorageError.
         """
@@ -163,17 +163,17 @@ class Persister:
             finally:
                 self._stopping = True
                 with trio.CancelScope(shield=True):
-                    await self._end(limiter)
+                    await self._drain(limiter)
 
-    async def _end(self, limiter: trio.CapacityLimiter) -> None:
-        """Complete what is under way or waits, within ``end_within_s``.
+    async def _drain(self, limiter: trio.CapacityLimiter) -> None:
+        """Complete what is under way or waits, within ``stop_timeout_s``.
 
         A thread waits for it, in real time: a mock clock would not wait for the disk.
         """
-        deadline = time.monotonic() + self.end_within_s
+        deadline = time.monotonic() + self.stop_timeout_s
         try:
-            if self._begun and self._storage.ring is not None:
-                if await run_in_thread(self._storage.ring.wait, self.end_within_s, limiter=limiter):
+            if self._in_ring and self._storage.ring is not None:
+                if await run_in_thread(self._storage.ring.wait, self.stop_timeout_s, limiter=limiter):
                     self._finish()
                 else:
                     self.abandoned = True
@@ -207,7 +207,7 @@ class Persister:
             more = True
             checked_at = time.monotonic()
             while more:
-                batch, released, more = self._gather()
+                batch, released, more = self._next_batch()
                 if batch and not self._write(batch, token):
                     return  # no later write either: the log must not have a gap
                 if more and time.monotonic() >= checked_at + CHECK_S:
@@ -227,7 +227,7 @@ class Persister:
         finally:
             self._thread_ended.set()
 
-    def _gather(self) -> tuple[list[Write], list[int], bool]:
+    def _next_batch(self) -> tuple[list[Write], list[int], bool]:
         """Wait for the queue, then empty it: the writes, the indexes to release, and whether to continue.
 
         After ``CHECK_S`` without input the result is empty.

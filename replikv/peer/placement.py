@@ -21,36 +21,36 @@ import trio
 
 from replikv.peer.cluster_settings import versions_in
 from replikv.peer.membership.admission import Admission
-from replikv.peer.network.protocol import Load, encode_load
+from replikv.peer.network.protocol import LoadReport, encode_load
 from replikv.process.logs import get_logger
 from replikv.raft.node import RawNode
 from replikv.settings import Settings
 from replikv.transport.base import Transport
 
-__all__ = ["Placement", "processor_time_s"]
+__all__ = ["LeaderPlacement", "processor_time_s"]
 
 BUSY: Final = 1
 IDLE: Final = 2
 STAY: Final = 3
 
-BUSY_SHARE: Final = 0.2
+BUSY_CPU_SHARE: Final = 0.2
 """A part of a core. On a crowded machine, a process that computes all the time gets little more."""
-IDLE_PART: Final = 1 / 3
+IDLE_LOAD_RATIO: Final = 1 / 3
 """A voter has time if its load is less than this part of the leader's."""
 
-TURN_S: Final = 0.0003
+ITERATION_S: Final = 0.0003
 OPERATION_S: Final = 0.0001
 """The estimate of the peer's own work: some three times what a turn of the driver, and a put or read, cost."""
 
-PAUSE_TIMEOUTS: Final = 30
-PAUSE_TIMEOUTS_MAX: Final = 3600
+BACKOFF_TIMEOUTS: Final = 30
+BACKOFF_TIMEOUTS_MAX: Final = 3600
 """Election timeouts of rule 3: the first time, and at most."""
 
-FIRST_COMMANDS: Final = 3
+COMMANDS_VERSION_MIN: Final = 3
 """Members that know this version of the commands know these frames."""
 
 
-class Placement:
+class LeaderPlacement:
     """The part of one peer in these rules."""
 
     def __init__(
@@ -61,74 +61,74 @@ class Placement:
         self._transport = transport
         self._settings = settings
         self.cpu_s = cpu_s
-        self.turns = 0
+        self.iterations = 0
         self.operations = 0
         """Counted by the driver."""
         # The time, and the processor time of the application, at the last look.
-        self._looked: tuple[float, float] | None = None
-        self._idle_looks = 0
+        self._last_sample: tuple[float, float] | None = None
+        self._idle_samples = 0
         self._idle_voters: set[str] = set()
         # The commit index at the last look, and the term of the last transfer.
-        self._committed = self._moved_in_term = 0
-        self._stays_in_term = 0
-        self._silent_until = -float("inf")
-        self._pause_timeouts = PAUSE_TIMEOUTS
+        self._committed = self._transfer_term = 0
+        self._pinned_term = 0
+        self._backoff_until = -float("inf")
+        self._backoff_timeouts = BACKOFF_TIMEOUTS
         self._log = get_logger("placement", node=node.raft.id)
 
-    def look(self, successor: Callable[[Collection[str]], str]) -> None:
+    def check(self, successor: Callable[[Collection[str]], str]) -> None:
         """Called twice in an election timeout while this peer leads."""
         raft = self._node.raft
         progress = raft.tracker.progress
         idle = [voter for voter in self._idle_voters if voter in progress and progress[voter].match >= self._committed]
         self._idle_voters, self._committed = set(), raft.log.committed
-        if not self._settings.move_busy_leader or self._stays_in_term == raft.term or raft.transferee:
+        if not self._settings.move_busy_leader or self._pinned_term == raft.term or raft.transferee:
             return
-        if self._moved_in_term == raft.term and trio.current_time() < self._silent_until:
+        if self._transfer_term == raft.term and trio.current_time() < self._backoff_until:
             return
-        if (share := self._share()) is None or share < BUSY_SHARE:
+        if (share := self._cpu_share()) is None or share < BUSY_CPU_SHARE:
             return
         if idle and (chosen := successor(idle)) and self._node.transfer_leadership(chosen):
             self._log.info("busy leader hands over", successor=chosen)
-            self._moved_in_term = raft.term
-            self._silent_until = trio.current_time() + self._pause_timeouts * self._settings.election_timeout_s
-            self._pause_timeouts = min(2 * self._pause_timeouts, PAUSE_TIMEOUTS_MAX)
+            self._transfer_term = raft.term
+            self._backoff_until = trio.current_time() + self._backoff_timeouts * self._settings.election_timeout_s
+            self._backoff_timeouts = min(2 * self._backoff_timeouts, BACKOFF_TIMEOUTS_MAX)
             return
         for node_id in sorted(raft.membership.voters - {raft.id}):
-            self._say(node_id, Load(BUSY, raft.term, min(100, round(100 * share))))
+            self._send(node_id, LoadReport(BUSY, raft.term, min(100, round(100 * share))))
 
-    def keep(self, leader: str) -> None:
+    def pin(self, leader: str) -> None:
         """The user has made this peer the leader of the present term."""
         if leader == self._node.raft.id:
-            self._stays_in_term = self._node.raft.term
+            self._pinned_term = self._node.raft.term
         else:
-            self._say(leader, Load(STAY, self._node.raft.term))
+            self._send(leader, LoadReport(STAY, self._node.raft.term))
 
-    def take(self, sender: str, load: Load, *, can_lead: bool) -> None:
+    def handle(self, sender: str, load: LoadReport, *, can_lead: bool) -> None:
         """Handle a frame."""
         if load.term != self._node.raft.term:
             return
-        if load.word == STAY:
-            self._stays_in_term = load.term
-        elif load.word == IDLE:
+        if load.kind == STAY:
+            self._pinned_term = load.term
+        elif load.kind == IDLE:
             self._idle_voters.add(sender)
-        elif load.word == BUSY and self._settings.move_busy_leader:
-            share = self._share()
-            has_time = share is not None and 100 * share < IDLE_PART * load.percent
-            self._idle_looks = self._idle_looks + 1 if has_time else 0
-            if can_lead and self._idle_looks >= 2 and trio.current_time() >= self._silent_until:
-                self._say(sender, Load(IDLE, load.term))
+        elif load.kind == BUSY and self._settings.move_busy_leader:
+            share = self._cpu_share()
+            is_idle = share is not None and 100 * share < IDLE_LOAD_RATIO * load.percent
+            self._idle_samples = self._idle_samples + 1 if is_idle else 0
+            if can_lead and self._idle_samples >= 2 and trio.current_time() >= self._backoff_until:
+                self._send(sender, LoadReport(IDLE, load.term))
 
-    def _share(self) -> float | None:
+    def _cpu_share(self) -> float | None:
         """The part of a core that the application has used since the last look; None if that is not recent."""
-        now, used_s = trio.current_time(), self.cpu_s() - self.turns * TURN_S - self.operations * OPERATION_S
-        looked, self._looked = self._looked, (now, used_s)
-        if looked is None or not 0 < now - looked[0] <= 3 * self._settings.election_timeout_s:
+        now, used_s = trio.current_time(), self.cpu_s() - self.iterations * ITERATION_S - self.operations * OPERATION_S
+        previous, self._last_sample = self._last_sample, (now, used_s)
+        if previous is None or not 0 < now - previous[0] <= 3 * self._settings.election_timeout_s:
             return None
-        return (used_s - looked[1]) / (now - looked[0])
+        return (used_s - previous[1]) / (now - previous[0])
 
-    def _say(self, node_id: str, load: Load) -> None:
+    def _send(self, node_id: str, load: LoadReport) -> None:
         versions = versions_in(self._admission.attributes_of(node_id))
-        if versions is not None and versions.commands >= FIRST_COMMANDS:
+        if versions is not None and versions.commands >= COMMANDS_VERSION_MIN:
             self._transport.send(node_id, encode_load(load))
 
 

@@ -27,7 +27,7 @@ from replikv.peer.monitoring.doctor import RECENT_S
 from replikv.peer.monitoring.restore_progress import RestoreProgress
 from replikv.peer.monitoring.unavailability import why_unavailable
 from replikv.peer.network.sizes import entry_bytes_max
-from replikv.peer.requests.pending import Callers
+from replikv.peer.requests.pending import PendingRequests
 from replikv.peer.snapshots.receiving import SnapshotReceiver
 from replikv.peer.snapshots.sending import SnapshotSender
 from replikv.peer.snapshots.taking import call_storage
@@ -60,7 +60,7 @@ class Runtime:
         replica: Replica,
         *,
         attributes: Mapping[str, str],
-        callers: Callers,
+        pending_requests: PendingRequests,
         system: System,
         listeners: list[Callable[[], None]],
         release_leases: Callable[[], Awaitable[None]],
@@ -112,7 +112,7 @@ class Runtime:
             replica,
             self.admission,
             settings,
-            callers=callers,
+            pending_requests=pending_requests,
             listeners=listeners,
             hooks=DriverHooks(
                 send_snapshot=self._send_snapshot,

@@ -29,7 +29,7 @@ from replikv.peer.bootstrap.rejoining import Rejoin
 from replikv.peer.bootstrap.seeding import Seeder
 from replikv.peer.config import Joining, PeerConfig
 from replikv.peer.driver import Driver
-from replikv.peer.leases.blocks import LeaseBlocks
+from replikv.peer.leases.blocks import LeaseHolders
 from replikv.peer.leases.notes import NoteKeeper
 from replikv.peer.membership.admission import (
     BACKUP,
@@ -55,7 +55,7 @@ from replikv.peer.monitoring.doctor import diagnose
 from replikv.peer.monitoring.health import HealthTracker
 from replikv.peer.network.connections import Connections
 from replikv.peer.network.sizes import announced
-from replikv.peer.requests.pending import Callers
+from replikv.peer.requests.pending import PendingRequests
 from replikv.peer.runtime import Runtime
 from replikv.peer.shutdown import Departure, LeavingTime
 from replikv.peer.snapshots.continuous import ContinuousBackup
@@ -119,9 +119,9 @@ class Supervisor:
         )
         self._attributes = self._hello_attributes(has_machine=machine is not None)
         # Pending calls and listeners outlive a runtime, so that they continue when the peer rejoins.
-        self._callers = Callers(node_id, settings, self._random)
+        self._pending_requests = PendingRequests(node_id, settings, self._random)
         self.listeners: list[Callable[[], None]] = []
-        self.lease_blocks = LeaseBlocks(lambda: self.runtime.admission.recovers_after_s())  # noqa: PLW0108  # no runtime yet
+        self.lease_holders = LeaseHolders(lambda: self.runtime.admission.recovers_after_s())  # noqa: PLW0108  # no runtime yet
         self.leaving = LeavingTime(settings.shutdown_timeout_s)
         self.current: Runtime | None = None if storage.identity is None else self._new_runtime()
         """The current runtime, or None until the storage has an identity."""
@@ -200,7 +200,7 @@ class Supervisor:
             self._settings,
             self.replica,
             attributes=self._attributes,
-            callers=self._callers,
+            pending_requests=self._pending_requests,
             system=self._system,
             listeners=self.listeners,
             release_leases=self._release_leases_when_removed,
@@ -254,7 +254,7 @@ class Supervisor:
                 self._transport.check_address(address)
 
     async def _close_storage(self) -> None:
-        await self.notes.close(self.lease_blocks.running)
+        await self.notes.close(self.lease_holders.running)
         if self.current is not None:
             await self.current.close_storage()
             return
@@ -301,24 +301,26 @@ class Supervisor:
                 await self.runtime.ended.wait()
         handover_deadline = deadline - (1 - HANDOVER_PART) * limit_s
         if not self.runtime.running:
-            self.lease_blocks.cut_off()
+            self.lease_holders.abort()
         leader = self.driver.node.raft.leader
         async with trio.open_nursery() as nursery:
             if self.config.ephemeral or isinstance(self.storage, VolatileStorage):
                 # Runs beside the ends of the lease blocks: slow ones must not use up its time.
                 patient_until = deadline - (1 - SUCCESSOR_PART) * limit_s
                 nursery.start_soon(demote_self, self.runtime, patient_until, handover_deadline)
-            await self.lease_blocks.end(deadline - (1 - HOLDERS_PART) * limit_s)
+            await self.lease_holders.cancel_all(deadline - (1 - HOLDERS_PART) * limit_s)
         if self.runtime.running and (self._backup or self.config.ephemeral):
             last_copy = self.config.ephemeral and is_last_copy(self.runtime)
             self.departure = Departure(self.runtime, self._backup, leader=leader, last_copy=last_copy)
         await self.runtime.hand_leadership_over(handover_deadline)
         self.runtime.save_commit()
-        self.driver.persister.end_within_s = max(deadline - trio.current_time(), (1 - HANDOVER_PART) * limit_s)
+        self.driver.persister.stop_timeout_s = max(deadline - trio.current_time(), (1 - HANDOVER_PART) * limit_s)
 
     async def _release_leases_when_removed(self) -> None:
         """Revoke the leases of this process. The leader accepts its messages for two more election timeouts."""
-        await self.lease_blocks.end(self.leaving.end_peer() - (1 - HOLDERS_PART) * self._settings.shutdown_timeout_s)
+        await self.lease_holders.cancel_all(
+            self.leaving.end_peer() - (1 - HOLDERS_PART) * self._settings.shutdown_timeout_s
+        )
 
     @trio.lowlevel.enable_ki_protection
     async def _run_tasks(self, scope: trio.CancelScope, *, task_status: trio.TaskStatus[None]) -> None:
@@ -357,8 +359,8 @@ class Supervisor:
                 finally:
                     self.access.is_open = False
                     self.replica.keyspace.value_cache.clear()  # cached reads do not check whether it is open
-                    self.lease_blocks.cut_off()
-                    self._callers.fail_all(self.access.closed_error)
+                    self.lease_holders.abort()
+                    self._pending_requests.fail_all(self.access.closed_error)
 
     @trio.lowlevel.enable_ki_protection
     async def _run_part(self, part: Callable[..., Awaitable[None]], *, task_status: trio.TaskStatus[None]) -> None:
@@ -481,7 +483,7 @@ class Supervisor:
 
         while True:
             await trio.sleep(self._settings.heartbeat_interval_s)
-            self._callers.expire(trio.current_time(), why)
+            self._pending_requests.expire(trio.current_time(), why)
 
     @trio.lowlevel.enable_ki_protection
     async def _run_transport(self, *, task_status: trio.TaskStatus[str]) -> None:
@@ -494,7 +496,7 @@ class Supervisor:
 
     # -- what both the parts and the callers use -----------------------------------------------------------------------
 
-    def after_fork_in_child(self) -> None:
+    def _after_fork_in_child(self) -> None:
         """This process is a forked child: the peer stays with the parent."""
         self.access.is_open = False
         self.replica.keyspace.value_cache.clear()

@@ -24,7 +24,7 @@ __all__ = ["ForkAware", "ProcessLocal", "register_at_fork"]
 class ForkAware(Protocol):
     """An object that must not be used in a forked child."""
 
-    def after_fork_in_child(self) -> None:
+    def _after_fork_in_child(self) -> None:
         """Called in the child, before its other code. Must not block, and must not change what the parent shares."""
         ...
 
@@ -50,7 +50,7 @@ _thread = threading.local()
 
 
 def register_at_fork(thing: ForkAware) -> None:
-    """Call ``thing.after_fork_in_child()`` in each child forked while ``thing`` exists. Keeps a weak reference."""
+    """Call ``thing._after_fork_in_child()`` in each child forked while ``thing`` exists. Keeps a weak reference."""
     _registered.add(thing)
 
 
@@ -66,7 +66,7 @@ def _restore_signals() -> None:
 def _after_fork_in_child() -> None:
     for thing in list(_registered):
         with contextlib.suppress(OSError):
-            thing.after_fork_in_child()
+            thing._after_fork_in_child()
     _registered.clear()
     _restore_signals()
 

@@ -58,7 +58,7 @@ class _ForkGuard:
         if self._forking.holds:
             self.writing.release()
 
-    def after_fork_in_child(self) -> None:
+    def _after_fork_in_child(self) -> None:
         """The child does not have the other threads."""
         self.writing = threading.RLock()
 
@@ -69,7 +69,7 @@ if hasattr(os, "register_at_fork"):
     os.register_at_fork(
         before=_fork_guard.before_fork,
         after_in_parent=_fork_guard.after_fork_in_parent,
-        after_in_child=_fork_guard.after_fork_in_child,
+        after_in_child=_fork_guard._after_fork_in_child,
     )
 
 

@@ -57,7 +57,7 @@ class LoopThread:
         self.stall_detector = current_stall_detector()
         register_at_fork(self)
 
-    def after_fork_in_child(self) -> None:
+    def _after_fork_in_child(self) -> None:
         """This process is a forked child."""
         self.forked = True
         self._ident = 0  # no thread has this number, so every check fails

@@ -72,6 +72,6 @@ class SignalHandlers:
             # None: the former handler was not installed by Python, and cannot be restored.
             signal.signal(number, signal.SIG_DFL if previous is None else previous)
 
-    def after_fork_in_child(self) -> None:
+    def _after_fork_in_child(self) -> None:
         """This process is a forked child: its signals must not end the parent's block."""
         self.__exit__()

@@ -221,7 +221,7 @@ class OsFile(File):
         if descriptor >= 0:
             os.close(descriptor)
 
-    def after_fork_in_child(self) -> None:
+    def _after_fork_in_child(self) -> None:
         """Called in a forked child. Closes its copy of the descriptor; the parent keeps the lock."""
         self.close()
 

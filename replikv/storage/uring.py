@@ -150,7 +150,7 @@ class IoUring:
         if descriptor >= 0:
             os.close(descriptor)
 
-    def after_fork_in_child(self) -> None:
+    def _after_fork_in_child(self) -> None:
         """Called in a forked child. Closes its copies of the descriptors."""
         _busy.discard(self)
         self.close()

@@ -16,7 +16,7 @@ from replikv.errors import (
 from replikv.machine.envelope import ResultStatus
 from replikv.machine.ranges import KeyRange
 
-__all__ = ["RAISE", "check_count", "check_key", "check_text", "range_of", "refusal", "shown"]
+__all__ = ["RAISE", "check_count", "check_key", "check_text", "range_of", "refusal", "short_repr"]
 
 RAISE: Final = object()
 """The default of ``pop`` that means: raise KeyError."""
@@ -28,18 +28,18 @@ def check_key(key: str) -> str:
     Raises EncodingError for any other type.
     """
     if not isinstance(key, str):
-        raise EncodingError(f"keys are str, not {type(key).__qualname__}: {shown(key)}")
+        raise EncodingError(f"keys are str, not {type(key).__qualname__}: {short_repr(key)}")
     return str.__str__(key)
 
 
 def check_text(name: str, text: str) -> str:
     """A prefix or a bound of a range, as :func:`check_key`. Any str is valid, since it is not stored."""
     if not isinstance(text, str):
-        raise EncodingError(f"{name} must be a str, not {type(text).__qualname__}: {shown(text)}")
+        raise EncodingError(f"{name} must be a str, not {type(text).__qualname__}: {short_repr(text)}")
     return str.__str__(text)
 
 
-def shown(value: object) -> str:
+def short_repr(value: object) -> str:
     """A wrong argument, shortened for a message. Takes constant time, and never raises."""
     try:
         return reprlib.repr(value[:40] if isinstance(value, bytes | bytearray) else value)[:100]

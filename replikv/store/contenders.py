@@ -159,20 +159,20 @@ class Contenders:
         body = trio.CancelScope()
         losses: list[Kind | None] = []
 
-        async def look(change: Change) -> None:
+        async def on_change(change: Change) -> None:
             if change.kind == "put":
                 await self._attach_again(claim)
             else:
                 losses.append(change.kind)
                 body.cancel()
 
-        def look_again(_: Exception) -> None:
+        def on_error(_: Exception) -> None:
             # Changes were missed: this replica has installed a snapshot with a shorter history.
             if not self._exists(claim):
                 losses.append(None)
                 body.cancel()
 
-        subscription = store.subscribe(look, key=key, previous=False, on_error=look_again)
+        subscription = store.subscribe(on_change, key=key, previous=False, on_error=on_error)
         try:
             self.entry_of(claim)  # the subscription gives later changes
             with body:

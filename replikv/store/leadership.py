@@ -22,7 +22,7 @@ from replikv.store.leases import Lease
 from replikv.store.store import Store
 from replikv.store.txn import Compare
 
-__all__ = ["PREFIX", "Leadership", "Term", "candidates", "lead"]
+__all__ = ["PREFIX", "Leadership", "LeadershipRound", "candidates", "lead"]
 
 T = TypeVar("T")
 
@@ -54,13 +54,13 @@ class Leadership:
         return self.lease.remaining_s
 
 
-class Term(Generic[T]):
+class LeadershipRound(Generic[T]):
     """One round of ``Cluster.lead``, on any face: a block around the leadership that ends quietly if that is lost."""
 
     def __init__(self, name: str, function: Callable[..., T]) -> None:
         self._name = name
         self._function = function
-        self._own_error: BaseException | None = None
+        self._function_error: BaseException | None = None
 
     @contextlib.contextmanager
     def running(self, leadership: Any) -> Iterator[Callable[[], T]]:
@@ -74,7 +74,7 @@ class Term(Generic[T]):
             yield call
         except LeaseExpiredError as exc:
             if leadership.remaining_s:  # so it is about another lease
-                self._own_error = exc
+                self._function_error = exc
             raise
         except (UnavailableError, OutcomeUnknownError) as exc:
             if leadership.remaining_s:
@@ -85,7 +85,7 @@ class Term(Generic[T]):
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
-        if not isinstance(error, LeaseExpiredError) or error is self._own_error:
+        if not isinstance(error, LeaseExpiredError) or error is self._function_error:
             return False
         get_logger("leadership").warning("leadership lost", leadership=self._name, reason=str(error))
         return True

@@ -91,7 +91,7 @@ class Lease(ProcessLocal):
         "__weakref__",
         "_ended",
         "_held",
-        "_keeper",
+        "_keep_alive_scope",
         "_loss",
         "_now",
         "_overdue",
@@ -120,9 +120,9 @@ class Lease(ProcessLocal):
         # When the last answered request was sent. The body is cancelled when the time counted from then is up.
         self._sent = sent
         # The part of the TTL that the holder counts on.
-        self._span_s = min(ttl_s, replicator.lease_blocks.reliance_max_s())
+        self._span_s = min(ttl_s, replicator.lease_holders.reliance_max_s())
         self._scope = trio.CancelScope(deadline=self._expires)
-        self._keeper = trio.CancelScope()
+        self._keep_alive_scope = trio.CancelScope()
         # Whether the holder has ended it.
         self._ended = False
         # Whether the block was entered.
@@ -133,7 +133,7 @@ class Lease(ProcessLocal):
         self._loss: ReplikvError | None = None
         register_at_fork(self)
 
-    def after_fork_in_child(self) -> None:
+    def _after_fork_in_child(self) -> None:
         """Called in a forked child, in which the lease is not kept alive."""
         self._now = _no_time
 
@@ -166,12 +166,12 @@ class Lease(ProcessLocal):
         """
         self._replicator.check_thread()
         self._ended = True
-        self._keeper.cancel()
+        self._keep_alive_scope.cancel()
         self._scope.deadline = math.inf
         try:
             return await self._revoke(self.id)
         finally:
-            self._replicator.lease_blocks.remove(self.id)
+            self._replicator.lease_holders.remove(self.id)
 
     def cleanup(self) -> trio.CancelScope:
         """A shield for the last calls of a body, which work also when the body was cancelled.
@@ -220,21 +220,21 @@ class Lease(ProcessLocal):
         return 0.0
 
     async def _renew(self) -> None:
-        sent, ttl_ms, _ = await self._replicator.ask_of_lease(self.id, renew=True)
+        sent, ttl_ms, _ = await self._replicator.query_lease(self.id, renew=True)
         if not ttl_ms:
             raise LeaseExpiredError(no_lease(self.id))
         # Before the block is entered, the lease may be overdue and then be renewed.
         if self._held and self._scope.cancel_called:
             self._overdue = True
         self._sent = max(self._sent, sent)
-        self._span_s = min(self.ttl_s, self._replicator.lease_blocks.reliance_max_s())
+        self._span_s = min(self.ttl_s, self._replicator.lease_holders.reliance_max_s())
         if not self._ended:
             self._scope.deadline = self._expires
 
     @trio.lowlevel.enable_ki_protection
-    async def _keep(self) -> None:
+    async def _keep_alive(self) -> None:
         """Keep the lease alive. This task of the peer ends with the block, or with the cluster."""
-        with self._keeper:
+        with self._keep_alive_scope:
             try:
                 while True:
                     await trio.sleep_until(self._sent + self._span_s / RENEWALS)
@@ -243,7 +243,7 @@ class Lease(ProcessLocal):
             except ReplikvError as exc:
                 self._lose(exc)
             finally:
-                if not self._keeper.cancel_called:
+                if not self._keep_alive_scope.cancel_called:
                     self._stop()
 
     def _stop(self) -> None:
@@ -259,7 +259,7 @@ class Lease(ProcessLocal):
 
     async def _release(self) -> None:
         """Revoke the lease after the body has ended. If there is no time for that, it expires by itself."""
-        self._keeper.cancel()
+        self._keep_alive_scope.cancel()
         if self._ended or isinstance(self._loss, LeaseExpiredError) or trio.current_time() >= self._expires:
             return
         self._ended = True

@@ -14,26 +14,26 @@ from replikv.process.logs import get_logger
 from replikv.store.replicator import Replicator
 from replikv.store.store import Store
 
-__all__ = ["revoke_former_leases"]
+__all__ = ["revoke_orphaned_leases"]
 
-AT_ONCE: Final = 64
+CONCURRENT_REVOKES_MAX: Final = 64
 """Leases that are revoked at the same time."""
 
 
 @trio.lowlevel.enable_ki_protection
-async def revoke_former_leases(
-    store: Store, replicator: Replicator, noted: Callable[[], Awaitable[Sequence[int]]]
+async def revoke_orphaned_leases(
+    store: Store, replicator: Replicator, recorded: Callable[[], Awaitable[Sequence[int]]]
 ) -> None:
     """Revoke them as soon as the cluster answers, so that locks that they hold are free before the leases expire."""
     try:
         await _until_answered(replicator.barrier)  # after this, the table of leases is up to date
     except ClusterClosedError:
         return
-    leases = await noted()
+    leases = await recorded()
     granted = replicator.replica.map.leases
     # Blocks have no chosen ids: a lease with a chosen id is another lease.
     left = [lease for lease in leases if lease in granted.table and lease not in granted.numbers]
-    limiter = trio.CapacityLimiter(AT_ONCE)
+    limiter = trio.CapacityLimiter(CONCURRENT_REVOKES_MAX)
 
     @trio.lowlevel.enable_ki_protection
     async def revoke(lease: int) -> None:

@@ -14,7 +14,7 @@ from replikv.store.arguments import RAISE, check_count, check_key, range_of
 from replikv.store.entry import Entry, entry_of
 from replikv.store.hints import Hints
 from replikv.store.replicator import Replicator
-from replikv.store.seqlock import count_at, count_slowly, read_settled, record_during_change, scan, settle
+from replikv.store.seqlock import count_at, count_slowly, read_consistent, record_during_change, scan, wait_for_writer
 
 __all__ = ["LocalMap", "LocalReads"]
 
@@ -67,7 +67,7 @@ class LocalReads(Hints, ProcessLocal):
 
     def __len__(self) -> int:
         """How many keys there are. O(log n); O(1) without a scope."""
-        return self.count() if self._prefix else read_settled(self._replicator, len, count_slowly)
+        return self.count() if self._prefix else read_consistent(self._replicator, len, count_slowly)
 
     def count(
         self, prefix: str = "", *, start: str | None = None, stop: str | None = None, revision: int | None = None
@@ -81,7 +81,7 @@ class LocalReads(Hints, ProcessLocal):
         """
         keys = range_of(self._prefix, prefix, start, stop)
         if revision is None:
-            return read_settled(
+            return read_consistent(
                 self._replicator, lambda keyspace: keyspace.count(keys), lambda keyspace: count_slowly(keyspace, keys)
             )
         return count_at(self._replicator, keys, check_count("revision", revision, 0))
@@ -184,7 +184,7 @@ class LocalReads(Hints, ProcessLocal):
         """The newest revision that this replica has applied, 0 before the first. Scopes have that of the whole map."""
         keyspace = self._keyspace()
         if keyspace.sequence & 1:
-            settle(self._replicator, keyspace)
+            wait_for_writer(self._replicator, keyspace)
         return keyspace.revision
 
     @property

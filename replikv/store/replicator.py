@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from typing import Protocol
 
 from replikv.machine.replica import Replica
-from replikv.peer.leases.blocks import LeaseBlocks
+from replikv.peer.leases.blocks import LeaseHolders
 from replikv.peer.shutdown import LeavingTime
 from replikv.settings import Settings
 
@@ -27,7 +27,7 @@ class Replicator(Protocol):
     settings: Settings
     replica: Replica
     """The replica of this process. Installing a snapshot replaces ``replica.keyspace`` by another object."""
-    lease_blocks: LeaseBlocks
+    lease_holders: LeaseHolders
     """The blocks of this process that hold leases. Each block adds itself."""
     leaving: LeavingTime
     """How long a block may wait when it is left."""
@@ -77,7 +77,7 @@ class Replicator(Protocol):
         """
         ...
 
-    async def ask_of_lease(self, lease: int, *, renew: bool) -> tuple[float, int, int]:
+    async def query_lease(self, lease: int, *, renew: bool) -> tuple[float, int, int]:
         """Ask the leader for the state of a lease, and with ``renew`` keep the lease alive.
 
         Returns the time when the request was sent (on trio's clock); the milliseconds for which the lease is granted

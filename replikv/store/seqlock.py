@@ -25,10 +25,10 @@ __all__ = [
     "check_interpreter_lock",
     "count_at",
     "count_slowly",
-    "read_settled",
+    "read_consistent",
     "record_during_change",
     "scan",
-    "settle",
+    "wait_for_writer",
 ]
 
 T = TypeVar("T")
@@ -48,7 +48,7 @@ def check_interpreter_lock() -> None:
         )
 
 
-def settle(replicator: Replicator, keyspace: Keyspace) -> bool:
+def wait_for_writer(replicator: Replicator, keyspace: Keyspace) -> bool:
     """Wait until the present change is complete. Returns False if the caller itself interrupts that change.
 
     Signal handlers and finalizers may do so, in the thread of the event loop. Raises ClusterClosedError.
@@ -64,7 +64,7 @@ def settle(replicator: Replicator, keyspace: Keyspace) -> bool:
     return False
 
 
-def read_settled(
+def read_consistent(
     replicator: Replicator,
     read: Callable[[Keyspace], T],
     interrupting: Callable[[Keyspace], T],
@@ -81,19 +81,19 @@ def read_settled(
             replicator.check_open()
             replica = replicator.replica.keyspace
         sequence = replica.sequence
-        if sequence & 1 and settle(replicator, replica):
+        if sequence & 1 and wait_for_writer(replicator, replica):
             continue
         try:
             found = interrupting(replica) if sequence & 1 else read(replica)
         except Exception:
-            if _settled(replicator, replica, sequence, keyspace):
+            if _is_unchanged(replicator, replica, sequence, keyspace):
                 raise
         else:
-            if _settled(replicator, replica, sequence, keyspace):
+            if _is_unchanged(replicator, replica, sequence, keyspace):
                 return found
 
 
-def _settled(replicator: Replicator, read: Keyspace, sequence: int, wanted: Keyspace | None) -> bool:
+def _is_unchanged(replicator: Replicator, read: Keyspace, sequence: int, wanted: Keyspace | None) -> bool:
     return read.sequence == sequence and (wanted is not None or replicator.replica.keyspace is read)
 
 
@@ -103,7 +103,7 @@ def record_during_change(replicator: Replicator, key: str) -> Record | None:
     def read(keyspace: Keyspace) -> Record | None:
         return keyspace.version_at(key, keyspace.revision)
 
-    return read_settled(replicator, read, read)
+    return read_consistent(replicator, read, read)
 
 
 def scan(
@@ -114,7 +114,7 @@ def scan(
     def begin(keyspace: Keyspace) -> tuple[Keyspace, Pin]:
         return keyspace, keyspace.pin(revision, breakable=True)
 
-    keyspace, pin = read_settled(replicator, begin, begin)
+    keyspace, pin = read_consistent(replicator, begin, begin)
     return _scan(replicator, keyspace, pin, keys, reverse, sys.maxsize if limit is None else limit)
 
 
@@ -133,7 +133,7 @@ def count_at(replicator: Replicator, keys: KeyRange, revision: int) -> int:
         pin = keyspace.pin(revision, breakable=True)
         return keyspace, pin, keyspace.revision, keyspace.count(keys), keyspace.count_retained(keys)
 
-    begun = read_settled(replicator, begin, lambda _: None)
+    begun = read_consistent(replicator, begin, lambda _: None)
     if begun is None:
         return sum(1 for _ in scan(replicator, keys, False, None, revision))
     keyspace, pin, newest, count, retained = begun
@@ -171,7 +171,7 @@ def _scan(
         return rest[::-1] if reverse else rest, None
 
     while True:
-        run, after = read_settled(replicator, read, read_rest, keyspace)
+        run, after = read_consistent(replicator, read, read_rest, keyspace)
         for item in run:
             if keyspace.physical_floor > pin.revision:
                 raise keyspace.compacted(pin.revision)

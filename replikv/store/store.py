@@ -30,7 +30,7 @@ from replikv.machine.leases import ID_MAX, NUMBERS, TTL_MS_MAX
 from replikv.machine.record import mod_revision_of, value_of
 from replikv.machine.txn import TransactResult, decode_transact_result, encode_transact
 from replikv.machine.values import decode_value, encode_value
-from replikv.store.arguments import RAISE, check_count, check_key, check_text, refusal, shown
+from replikv.store.arguments import RAISE, check_count, check_key, check_text, refusal, short_repr
 from replikv.store.change import Change, Kind
 from replikv.store.entry import ABSENT, Absent
 from replikv.store.equality import equals_itself, same_values
@@ -38,7 +38,7 @@ from replikv.store.leases import KEEP, HeldLease, Keep, Lease, LeaseStatus, leas
 from replikv.store.reads import LocalReads
 from replikv.store.replicator import Propose, Replicator
 from replikv.store.transact import Transaction, run_transaction
-from replikv.store.txn import Compare, Delete, Lowering, Operation, Put, Txn, TxnResult, nothing_to_keep, raise_result
+from replikv.store.txn import Compare, Delete, Lowering, Operation, Put, Txn, TxnResult, convert_result, nothing_to_keep
 from replikv.store.typed.schema import Schema, Upgrade
 from replikv.store.typed.typed import TypedStore
 from replikv.store.watches.hub import WatchHub
@@ -197,7 +197,7 @@ class Store(LocalReads):
         Raises EncodingError if the stored value is not an int (a bool is not). Then nothing was added, on any replica.
         """
         if type(by) is not int:
-            raise EncodingError(f"increment adds an int, not {type(by).__qualname__}: {shown(by)}")
+            raise EncodingError(f"increment adds an int, not {type(by).__qualname__}: {short_repr(by)}")
         payload = commands.encode_increment(self._key(key), encode_value(by, self._value_bytes_max))
         total: int = decode_value(commands.decode_increment_result(await self._run(payload)).value)
         return total
@@ -345,11 +345,11 @@ class Store(LocalReads):
             except LeaseExpiredError as exc:
                 raise (nothing_to_keep(lowering.missing) if lowering.missing else exc) from None
             if not lowering.kept:
-                return raise_result(txn, result, revision, self._prefix)
+                return convert_result(txn, result, revision, self._prefix)
             if result.succeeded:
                 (inner,) = result.results
                 assert isinstance(inner, TransactResult)
-                return raise_result(txn, inner, revision, self._prefix)
+                return convert_result(txn, inner, revision, self._prefix)
             # The lease of a KEEP was changed meanwhile. This replica has applied that change by now.
 
     async def transact(self, fn: Callable[[Transaction, *Ts], T], *args: *Ts) -> T:
@@ -548,7 +548,7 @@ class Store(LocalReads):
             await self._reach_bookmark(since)
 
         subscription = Subscription(open_watch, reach, since, snapshot, callback, on_error, self._replicator)
-        self._replicator.start_soon(subscription.run, f"subscription to {selection}")
+        self._replicator.start_soon(subscription._run, f"subscription to {selection}")
         return subscription
 
     async def _reach_bookmark(self, since: int | None) -> None:
@@ -621,9 +621,9 @@ class Store(LocalReads):
         await self._replicator.hold_lease(lease.id)
         if trio.current_time() - sent > ttl_s / 2:  # the grant took so long that little time is left for the body
             await lease._renew()
-        self._replicator.start_soon(lease._keep, f"lease {lease.id}")
-        lease_blocks = self._replicator.lease_blocks
-        lease_blocks.add(lease.id, lease._stop)
+        self._replicator.start_soon(lease._keep_alive, f"lease {lease.id}")
+        lease_holders = self._replicator.lease_holders
+        lease_holders.add(lease.id, lease._stop)
         try:
             with lease._hold(), lease._scope:
                 yield lease
@@ -632,7 +632,7 @@ class Store(LocalReads):
             try:
                 await lease._release()
             finally:
-                lease_blocks.remove(lease.id)
+                lease_holders.remove(lease.id)
         if error is not None:
             raise error
 
@@ -668,7 +668,7 @@ class Store(LocalReads):
         The lease may have been kept alive then, as after a cancellation.
         """
         number = lease_id(lease)
-        _, ttl_ms, _ = await self._replicator.ask_of_lease(number, renew=True)
+        _, ttl_ms, _ = await self._replicator.query_lease(number, renew=True)
         if not ttl_ms:
             raise LeaseExpiredError(no_lease(number))
         return ttl_ms / 1000
@@ -699,7 +699,7 @@ class Store(LocalReads):
         Raises LeaseExpiredError if the lease has ended, and UnavailableError.
         """
         number = lease_id(lease)
-        _, ttl_ms, left_ms = await self._replicator.ask_of_lease(number, renew=False)
+        _, ttl_ms, left_ms = await self._replicator.query_lease(number, renew=False)
         if not ttl_ms:
             raise LeaseExpiredError(no_lease(number))
         await self._replicator.barrier()

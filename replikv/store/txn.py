@@ -32,8 +32,8 @@ __all__ = [
     "Put",
     "Txn",
     "TxnResult",
+    "convert_result",
     "nothing_to_keep",
-    "raise_result",
 ]
 
 Operator: TypeAlias = Literal["==", "!=", "<", ">"]
@@ -261,7 +261,7 @@ class Lowering:
         self._value_bytes = 0
 
     def lower(self, txn: Txn) -> tuple[RawTxn, Txn]:
-        """The converted transaction; and the given one with its parts in tuples, for :func:`raise_result`."""
+        """The converted transaction; and the given one with its parts in tuples, for :func:`convert_result`."""
         choice, kept = self._choice(txn, 1)
         if (key := machine_txn.written_twice(choice)) is not None:
             key = key[len(self._scope) :]
@@ -400,7 +400,7 @@ def nothing_to_keep(keys: Iterable[str]) -> LeaseExpiredError:
     return LeaseExpiredError(f"there is no lease to keep: {names:.300} is not there (any more); nothing was changed")
 
 
-def raise_result(txn: Txn, result: TransactResult, revision: int, scope: str) -> TxnResult:
+def convert_result(txn: Txn, result: TransactResult, revision: int, scope: str) -> TxnResult:
     """The reverse of :meth:`Lowering.lower`: the result of the state machine, as the caller gets it."""
     done = txn.then if result.succeeded else txn.otherwise
     length = len(scope)
@@ -408,7 +408,7 @@ def raise_result(txn: Txn, result: TransactResult, revision: int, scope: str) ->
     for operation, answer in zip(done, result.results, strict=True):
         if isinstance(answer, TransactResult):
             assert isinstance(operation, Txn)
-            results.append(raise_result(operation, answer, revision, scope))
+            results.append(convert_result(operation, answer, revision, scope))
         elif isinstance(answer, list):
             entries = [_entry(found, length) for found in answer]
             results.append(entries if isinstance(operation, GetRange) else entries[0] if entries else None)

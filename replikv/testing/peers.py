@@ -372,8 +372,8 @@ class _Supervisor(Supervisor):
     async def _leave(self) -> None:
         host = self.storage.host
         if host.current_process().killed:
-            self.lease_blocks.cut_off()
-            await self.lease_blocks.end(-math.inf)
+            self.lease_holders.abort()
+            await self.lease_holders.cancel_all(-math.inf)
             return
         await super()._leave()
         host.leases.clear()
@@ -385,7 +385,7 @@ class _Peer(Peer):
     def __init__(self, supervisor: _Supervisor) -> None:
         super().__init__(supervisor)
         self._host = supervisor.storage.host
-        self._former_leases = tuple(self._host.leases)
+        self._orphaned_leases = tuple(self._host.leases)
 
     async def hold_lease(self, lease: int) -> None:
         """As :meth:`Replicator.hold_lease`."""
@@ -396,9 +396,9 @@ class _Peer(Peer):
         self._host.leases.pop(lease, None)
 
     @property
-    def former_leases(self) -> tuple[int, ...]:
+    def orphaned_leases(self) -> tuple[int, ...]:
         """The leases that the killed process has not revoked."""
-        return self._former_leases
+        return self._orphaned_leases
 
 
 class _Persister(Persister):

@@ -206,7 +206,7 @@ class Connection:
         """The validity of the other side's certificate; None without TLS."""
         return None if self._tls is None else self._tls.validity()
 
-    def after_fork_in_child(self) -> None:
+    def _after_fork_in_child(self) -> None:
         """Called in a forked child. Closes the socket without trio, whose epoll both processes share."""
         close_inherited(self._stream.socket)
 

@@ -229,7 +229,7 @@ class TcpTransport(LinkedTransport):
         if reason is not None:
             self._log.bind(reason=reason).warning("certificate expires", owner=node_id)
 
-    def after_fork_in_child(self) -> None:
+    def _after_fork_in_child(self) -> None:
         """Called in a forked child. Closes its copies of the listening sockets; the parent goes on listening."""
         for listener in self._listeners:
             close_inherited(listener.socket)

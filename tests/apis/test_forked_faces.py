@@ -15,7 +15,7 @@ SILENT = {
     *("Cluster.close", "Cluster.shutdown", "Cluster.shutdown_all"),  # nothing to end
     *("Cluster.store", "Store.scoped", "Store.typed", "TypedStore.scoped", "TypedStore.untyped"),
     *("Semaphore.limit", "Barrier.parties", "Counter.key", "Queue.name", "Queue.__iter__", "ServiceRegistry.balancer"),
-    *("Lease.id", "Lease.ttl_s", "Lease.lost", "Cluster.lost", "Lease.cleanup", "Subscription.run"),
+    *("Lease.id", "Lease.ttl_s", "Lease.lost", "Cluster.lost", "Lease.cleanup"),
 }
 """What does not need the peer."""
 

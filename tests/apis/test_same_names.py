@@ -18,8 +18,7 @@ MISSING = {
     *((face, "Cluster", "accompany") for face in FACES),  # for recipes, which run on trio
     *((face, "Store", "check_thread") for face in FACES),  # for recipes with locks of their own
     *((face, "TypedStore", "check_thread") for face in FACES),
-    *((face, "Lease", "after_fork_in_child") for face in FACES),  # not for applications
-    *((face, "Watch", name) for face in FACES for name in ("close", "end", "offer", "position", "selection", "start")),
+    *((face, "Watch", "close") for face in FACES),
     *((face, "Watch", "take_nowait") for face in FACES),  # a step takes a waiting change without a hop
 }
 """Public names of trio's classes that a face does not have."""

@@ -112,7 +112,7 @@ async def test_cancelled_waiters_are_forgotten(autojump_clock: trio.abc.Clock) -
         await trio.sleep(peers.settings.request_timeout_s)
         driver = peer_of(leader).supervisor.driver
         assert 0 == driver.proposals.in_flight == len(driver.proposals._queue)
-        assert len(driver.proposals._again) <= peers.settings.proposals_max
+        assert len(driver.proposals._retries) <= peers.settings.proposals_max
         assert len(driver.proposals._unsettled) <= 2048
         assert 0 == sum(len(w) for _, w in driver.barriers._rounds.values())
         assert 1 == len(driver.barriers._waiting), "the peer itself, which looks whether it is ready"

@@ -73,7 +73,7 @@ async def told_afterwards(made: Scene, step: int, own: bool) -> tuple[bool, bool
     """Cancel an increment at this step, and ask for its outcome at once. Returns whether it was cancelled, and whether
     it was sent."""
     await made.clear()
-    proposals = peer_of(made.cluster).supervisor._callers.proposals
+    proposals = peer_of(made.cluster).supervisor._pending_requests.proposals
     token = (proposals.session, proposals._next_sequence)
     cancelling = CancelAtStep(step, own=own)
     with cancelling.counting():
@@ -171,7 +171,7 @@ def leave_watches_open(patch: pytest.MonkeyPatch) -> None:
 
 def revoke_without_a_shield(patch: pytest.MonkeyPatch) -> None:
     async def release(self: Lease) -> None:
-        self._keeper.cancel()
+        self._keep_alive_scope.cancel()
         self._ended = True
         await self._revoke(self.id)
 
@@ -215,7 +215,7 @@ def increment_again_when_cancelled(patch: pytest.MonkeyPatch) -> None:
 
 def forget_who_is_under_way(patch: pytest.MonkeyPatch) -> None:
     """A planted bug: the sequence number of a cancelled command is used again."""
-    leave = Proposals.leave_unsettled
+    leave = Proposals.mark_unsettled
 
     def forget(self: Proposals, proposal: Proposal, *, token: bool) -> None:
         if proposal.sequence == self._next_sequence - 1:
@@ -223,7 +223,7 @@ def forget_who_is_under_way(patch: pytest.MonkeyPatch) -> None:
         leave(self, proposal, token=token)
         self._unsettled.pop(proposal.sequence, None)
 
-    patch.setattr(Proposals, "leave_unsettled", forget)
+    patch.setattr(Proposals, "mark_unsettled", forget)
 
 
 PLANTED = {

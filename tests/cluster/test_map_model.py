@@ -143,7 +143,7 @@ class OneReplica:
     async def wait_commands(self, version: int) -> None:
         """All commands are in use from the beginning."""
 
-    async def ask_of_lease(self, lease: int, *, renew: bool) -> tuple[float, int, int]:
+    async def query_lease(self, lease: int, *, renew: bool) -> tuple[float, int, int]:
         raise AssertionError("nobody holds a lease here")
 
     async def hold_lease(self, lease: int) -> None:

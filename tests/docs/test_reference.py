@@ -72,8 +72,6 @@ NOT_CONSTRUCTED = {
 """Calls return objects of these classes, or the classes are bases: their constructors are no part of the API."""
 
 INTERNAL = {
-    *("Watch.start", "Watch.offer", "Watch.end", "Watch.position", "Watch.selection", "Subscription.run"),
-    *("Lease.after_fork_in_child", "TcpTransport.after_fork_in_child"),
     *("Backup.encode", "Backup.decode", "MemoryTransport.receiver"),
 }
 """Members that only replikv itself calls."""

@@ -9,7 +9,7 @@ import pytest
 from replikv.machine.commands import encode_increment, encode_put
 from replikv.machine.envelope import CommandKind, Envelope, pack_commands
 from replikv.machine.replica import Replica
-from replikv.peer.applier import COMMANDS_PER_LOOK, Applier
+from replikv.peer.applier import COMMANDS_PER_CLOCK_CHECK, Applier
 from replikv.raft.entries import Entry, EntryKind
 from replikv.raft.membership import MembershipChange
 
@@ -70,13 +70,13 @@ def test_entries_are_applied_in_order(record: Record) -> None:
 
 def test_a_slice_ends_between_commands_and_goes_on_there(record: Record) -> None:
     """A long entry takes several slices, and counts as applied after its last command."""
-    count = 6 * COMMANDS_PER_LOOK + 1
+    count = 6 * COMMANDS_PER_CLOCK_CHECK + 1
     record.applier.add([entry(1, count), entry(2, 1)])
     taken: list[list[int]] = []
     while record.applier.behind:
         before = record.replica.position
         taken.append(record.apply(looks=2))
-        assert 1 <= record.replica.position - before <= 2 * COMMANDS_PER_LOOK
+        assert 1 <= record.replica.position - before <= 2 * COMMANDS_PER_CLOCK_CHECK
         assert record.applier.index == sum(map(len, taken))
         assert record.applier.at_boundary == (record.replica.position in {count, count + 1})
     assert [1, 2] == [index for indexes in taken for index in indexes]
@@ -92,7 +92,7 @@ def test_a_slice_has_at_least_one_step(record: Record) -> None:
 
 def test_a_snapshot_replaces_pending_entries(record: Record) -> None:
     """This includes the rest of an entry that is partly applied."""
-    record.applier.add([entry(1, 2 * COMMANDS_PER_LOOK), entry(2, 1)])
+    record.applier.add([entry(1, 2 * COMMANDS_PER_CLOCK_CHECK), entry(2, 1)])
     assert [] == record.apply(looks=1)
     assert not record.applier.at_boundary
     record.applier.installed(7, 3)

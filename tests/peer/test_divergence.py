@@ -72,7 +72,7 @@ class Member:
     def take(self, sender: str, frame: bytes) -> None:
         content = decode(frame, sender, self.node_id)
         assert isinstance(content, Digest)
-        self.guard(lambda: self.divergence_check.take(sender, content))
+        self.guard(lambda: self.divergence_check.handle(sender, content))
 
 
 class Members:
@@ -243,7 +243,7 @@ def test_digests_of_other_formats_and_non_members_are_ignored(sender: str, made:
     """Digests of another format, or from nodes that are not members, are ignored."""
     member = Members("abc")["a"]
     member.apply(LOG, INTERVAL)
-    member.divergence_check.take(sender, Digest(made, INTERVAL, StateDigest(b"x" * 16, NO_DIGEST)))
+    member.divergence_check.handle(sender, Digest(made, INTERVAL, StateDigest(b"x" * 16, NO_DIGEST)))
     assert {} == member.divergence_check.divergences
     assert [] == member.outbox.sent
 
@@ -253,7 +253,7 @@ def test_digests_of_unknown_positions_are_ignored() -> None:
     member = Members("abc")["a"]
     member.apply(LOG, 2 * INTERVAL)
     for position in (1, INTERVAL - 1, INTERVAL + 1):
-        member.divergence_check.take("b", Digest(FORMAT, position, StateDigest(b"x" * 16, NO_DIGEST)))
+        member.divergence_check.handle("b", Digest(FORMAT, position, StateDigest(b"x" * 16, NO_DIGEST)))
     assert {} == member.divergence_check.divergences
 
 
@@ -265,7 +265,7 @@ def test_kept_digests_are_bounded() -> None:
     member.apply(LOG, len(LOG))
     strange = StateDigest(b"x" * 16, NO_DIGEST)
     for number in range(1, 100_000):
-        member.divergence_check.take("bc"[number % 2], Digest(FORMAT, number * INTERVAL, strange))
+        member.divergence_check.handle("bc"[number % 2], Digest(FORMAT, number * INTERVAL, strange))
         member.outbox.sent.clear()
     divergence_check = member.divergence_check
     assert POSITIONS_MAX == len(divergence_check._ahead) >= len(divergence_check._behind)

@@ -168,7 +168,7 @@ CALLS: dict[str, Callable[[Held], Awaitable[Any]]] = {
     "Store.update": lambda h: h.store.update({"key": 2}),
     "Store.update of nothing": lambda h: h.store.update({}),
     "Store.watch": lambda h: enter(h.store.watch()),
-    "Subscription.run": lambda h: h.subscription.run(),
+    "Subscription._run": lambda h: h.subscription._run(),
     "TypedStore.barrier": lambda h: h.typed.barrier(),
     "TypedStore.compare_and_set": lambda h: h.typed.compare_and_set("key", Plain(1), Plain(2)),
     "TypedStore.delete": lambda h: h.typed.delete("key"),
@@ -205,7 +205,7 @@ async def holding() -> AsyncIterator[Held]:
 def test_the_cases_cover_every_public_call() -> None:
     """The cases cover exactly the public calls."""
     left = {"Barrier.__aexit__", "Lock.__aexit__", "Semaphore.__aexit__"}
-    own = {"Cluster.__aenter__", "Cluster.__aexit__", "Cluster.run", "Cluster.shutdown"}
+    own = {"Cluster.__aenter__", "Cluster.__aexit__", "Cluster.run", "Cluster.shutdown", "Subscription._run"}
     assert set(public_names()) - left - own - OTHERWHERE == {name.split(" ")[0] for name in CALLS} - own
 
 
@@ -240,7 +240,7 @@ async def test_a_call_from_another_event_loop_is_refused_and_leaves_no_trace(run
             assert {} == wrong
             assert all("trio.from_thread.run(" in str(answer) for answer in told.values())
             assert before == held.store.revision
-            assert 0 == peer_of(held.cluster).supervisor._callers.proposals.in_flight
+            assert 0 == peer_of(held.cluster).supervisor._pending_requests.proposals.in_flight
             await held.store.put("key", 3)
             assert held.lease.remaining_s > 0
 

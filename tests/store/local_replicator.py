@@ -16,7 +16,7 @@ from replikv.machine.cluster_settings import KNOWN_VERSION, Versions, encode_set
 from replikv.machine.envelope import CommandKind, Envelope
 from replikv.machine.replica import Replica
 from replikv.peer.cluster_settings import limits_of
-from replikv.peer.leases.blocks import LeaseBlocks
+from replikv.peer.leases.blocks import LeaseHolders
 from replikv.peer.shutdown import LeavingTime
 from replikv.settings import Settings
 
@@ -28,7 +28,7 @@ class LocalReplicator:
 
     def __init__(self, nursery: trio.Nursery | None = None, settings: Settings | None = None) -> None:
         self.settings = settings or Settings()
-        self.lease_blocks = LeaseBlocks()
+        self.lease_holders = LeaseHolders()
         self.leaving = LeavingTime(self.settings.shutdown_timeout_s)
         self.leader = Replica()
         self.replica = Replica()
@@ -88,7 +88,7 @@ class LocalReplicator:
             await self._wake.wait()
             self.check_open()
 
-    async def ask_of_lease(self, lease: int, *, renew: bool) -> tuple[float, int, int]:  # no time passes
+    async def query_lease(self, lease: int, *, renew: bool) -> tuple[float, int, int]:  # no time passes
         self.check_open()
         sent = trio.current_time()
         await trio.sleep(self.answer_after_s)

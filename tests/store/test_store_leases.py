@@ -333,12 +333,12 @@ async def test_an_answer_after_a_revocation_has_no_effect(
     """A late answer may report a renewal, or that the lease does not exist. The body continues."""
     arrived = trio.Event()
 
-    async def ask_of_lease(lease: int, *, renew: bool) -> tuple[float, int, int]:
+    async def query_lease(lease: int, *, renew: bool) -> tuple[float, int, int]:
         sent = trio.current_time()
         await arrived.wait()
         return sent, ttl_ms, ttl_ms
 
-    monkeypatch.setattr(replicator, "ask_of_lease", ask_of_lease)
+    monkeypatch.setattr(replicator, "query_lease", query_lease)
     done = False
     async with store.lease(ttl_s=3) as lease:
         await trio.sleep(2)

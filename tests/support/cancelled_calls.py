@@ -211,7 +211,7 @@ async def watch(s: Scene) -> None:
                 return
 
 
-@case("Subscription.run")
+@case()
 async def subscribe(s: Scene) -> None:
     told = trio.Event()
 

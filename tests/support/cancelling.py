@@ -159,7 +159,7 @@ def tables_of(cluster: Cluster) -> dict[str, int]:
         "queued": len(proposals._queue),
         "handed": proposals.in_flight,
         "early deadlines": len(proposals._early_deadlines),
-        "again": len(proposals._again),
+        "again": len(proposals._retries),
         "unsettled": len(proposals._unsettled),
         "seals": len(proposals._seals),
         "reads waiting": len(barriers._waiting),

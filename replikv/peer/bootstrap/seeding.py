@@ -239,7 +239,7 @@ async def _uncommitted_commands(runtime: Runtime) -> list[bytes]:
 async def _apply(runtime: Runtime, commands: Sequence[bytes]) -> None:
     done = 0
     while done < len(commands):
-        done += len(runtime.replica.apply_some(commands[done : done + runtime.driver.applier.commands_per_look]))
+        done += len(runtime.replica.apply_some(commands[done : done + runtime.driver.applier.commands_per_clock_check]))
         await trio.lowlevel.checkpoint()
 
 
@@ -265,7 +265,7 @@ async def _copy(replica: Replica) -> Replica:
 
 
 async def _revoke_leases(state: Replica) -> None:
-    """Delete all leases and their keys. Their holders have given them up by now (``LeaseBlocks.reliance_max_s``)."""
+    """Delete all leases and their keys. Their holders have given them up by now (``LeaseHolders.reliance_max_s``)."""
     leases, keyspace = state.map.leases, state.keyspace
     for lease in list(leases.table):
         while keys := keyspace.attachments.keys(lease, CHANGES_PER_STEP):

@@ -14,17 +14,17 @@ from typing import Final
 
 import trio
 
-from replikv.peer.network.protocol import LeaseAnswers, LeaseQuestions
+from replikv.peer.network.protocol import LeaseRequests, LeaseResponses
 from replikv.process.results import Raised, Result, Returned, resume
 
 __all__ = ["LeaseClient"]
 
-QUESTIONS_PER_FRAME: Final = 4096
-FORGOTTEN_AFTER: Final = 4
-"""After so many times ``patience_ticks``, an answer is not expected any more."""
+REQUESTS_PER_FRAME: Final = 4096
+DISCARD_AFTER_TIMEOUTS: Final = 4
+"""After so many times ``timeout_ticks``, an answer is not expected any more."""
 
 
-class Question:
+class QueuedRequest:
     """A question about one lease, and the task that waits for the answer."""
 
     __slots__ = ("deadline", "lease", "renew", "task")
@@ -37,27 +37,27 @@ class Question:
         self.deadline = deadline
 
 
-class Sent:
+class SentBatch:
     """The questions of one frame, as long as some of them have no answer."""
 
-    __slots__ = ("asked_again", "at", "questions", "ticks")
+    __slots__ = ("at", "requests", "retried", "ticks")
 
-    def __init__(self, ticks: int, at: float, questions: list[Question]) -> None:
+    def __init__(self, ticks: int, at: float, requests: list[QueuedRequest]) -> None:
         self.ticks = ticks
         self.at = at
-        self.questions = questions
+        self.requests = requests
         # Whether they were sent again under another number.
-        self.asked_again = False
+        self.retried = False
 
 
 class LeaseClient:
     """The questions in flight."""
 
     def __init__(self, first_number: int) -> None:
-        self._waiting: deque[Question] = deque()
+        self._waiting: deque[QueuedRequest] = deque()
         # Number -> its questions. Numbers begin at random in each process: an answer to the previous process of this
         # peer must not be taken for an answer to this one.
-        self._sent: dict[int, Sent] = {}
+        self._sent: dict[int, SentBatch] = {}
         self._number = first_number
 
     @property
@@ -66,21 +66,21 @@ class LeaseClient:
         return not (self._waiting or self._sent)
 
     @trio.lowlevel.enable_ki_protection
-    async def ask(self, lease: int, *, renew: bool, deadline: float) -> tuple[float, int, int]:
+    async def request(self, lease: int, *, renew: bool, deadline: float) -> tuple[float, int, int]:
         """Ask the leader about a lease. The caller must wake the driver. Cancelling changes nothing.
 
         Returns when the question was sent, the milliseconds for which the lease is granted from then on (0 if it does
         not exist), and the milliseconds that it has left by the leader's clock.
         """
-        question = Question(lease, renew, trio.lowlevel.current_task(), deadline)
-        self._waiting.append(question)
+        request = QueuedRequest(lease, renew, trio.lowlevel.current_task(), deadline)
+        self._waiting.append(request)
 
         def abort(_: object) -> trio.lowlevel.Abort:
-            question.task = None
+            request.task = None
             return trio.lowlevel.Abort.SUCCEEDED
 
-        answer: tuple[float, int, int] = await trio.lowlevel.wait_task_rescheduled(abort)
-        return answer
+        response: tuple[float, int, int] = await trio.lowlevel.wait_task_rescheduled(abort)
+        return response
 
     # -- the driver's --------------------------------------------------------------------------------------------------
 
@@ -89,58 +89,58 @@ class LeaseClient:
         """Whether there may be anything to ask."""
         return bool(self._waiting)
 
-    def take(self, now_ticks: int, now: float) -> LeaseQuestions | None:
+    def take(self, now_ticks: int, now: float) -> LeaseRequests | None:
         """The questions to send to the leader now. They count as sent at ``now``, so send them before anything else."""
-        taken: list[Question] = []
-        while self._waiting and len(taken) < QUESTIONS_PER_FRAME:
-            question = self._waiting.popleft()
-            if question.task is not None:
-                taken.append(question)
+        taken: list[QueuedRequest] = []
+        while self._waiting and len(taken) < REQUESTS_PER_FRAME:
+            request = self._waiting.popleft()
+            if request.task is not None:
+                taken.append(request)
         if not taken:
             return None
         self._number += 1
-        self._sent[self._number] = Sent(now_ticks, now, taken)
-        return LeaseQuestions(self._number, tuple((question.lease, question.renew) for question in taken))
+        self._sent[self._number] = SentBatch(now_ticks, now, taken)
+        return LeaseRequests(self._number, tuple((request.lease, request.renew) for request in taken))
 
-    def answered(self, answers: LeaseAnswers) -> None:
+    def handle_responses(self, responses: LeaseResponses) -> None:
         """The leader has answered. Answers with unknown numbers are old. Questions without an answer still wait."""
-        sent = self._sent.get(answers.number)
+        sent = self._sent.get(responses.number)
         if sent is None:
             return
-        found = {lease: (ttl_ms, left_ms) for lease, ttl_ms, left_ms in answers.items}
-        for question in sent.questions:
-            if question.lease in found:
-                self._wake(question, Returned((sent.at, *found[question.lease])))
-        sent.questions[:] = [question for question in sent.questions if question.task is not None]
-        if not sent.questions:
-            del self._sent[answers.number]
+        found = {lease: (ttl_ms, left_ms) for lease, ttl_ms, left_ms in responses.items}
+        for request in sent.requests:
+            if request.lease in found:
+                self._wake(request, Returned((sent.at, *found[request.lease])))
+        sent.requests[:] = [request for request in sent.requests if request.task is not None]
+        if not sent.requests:
+            del self._sent[responses.number]
 
-    def ask_again(self) -> None:
+    def retry_all(self) -> None:
         """The leader or the connection to it has changed: send all questions without an answer again."""
         for sent in self._sent.values():
-            self._ask_again(sent)
+            self._retry(sent)
 
-    def tick(self, now_ticks: int, patience_ticks: int) -> None:
+    def tick(self, now_ticks: int, timeout_ticks: int) -> None:
         """Send questions again that are older than the patience, and forget frames that are much older."""
         for number, sent in list(self._sent.items()):
-            if sent.ticks >= now_ticks - patience_ticks:
+            if sent.ticks >= now_ticks - timeout_ticks:
                 return
-            self._ask_again(sent)
-            if sent.ticks < now_ticks - FORGOTTEN_AFTER * patience_ticks:
+            self._retry(sent)
+            if sent.ticks < now_ticks - DISCARD_AFTER_TIMEOUTS * timeout_ticks:
                 del self._sent[number]
 
-    def _ask_again(self, sent: Sent) -> None:
-        if not sent.asked_again:
-            sent.asked_again = True
-            self._waiting.extend(question for question in sent.questions if question.task is not None)
+    def _retry(self, sent: SentBatch) -> None:
+        if not sent.retried:
+            sent.retried = True
+            self._waiting.extend(request for request in sent.requests if request.task is not None)
 
     def expire(self, now: float, error: Callable[[], Exception]) -> None:
         """Raise this error in the tasks whose deadline has passed."""
-        groups: list[Iterable[Question]] = [self._waiting, *(sent.questions for sent in self._sent.values())]
+        groups: list[Iterable[QueuedRequest]] = [self._waiting, *(sent.requests for sent in self._sent.values())]
         for group in groups:
-            for question in group:
-                if question.deadline <= now and question.task is not None:
-                    self._wake(question, Raised(error()))
+            for request in group:
+                if request.deadline <= now and request.task is not None:
+                    self._wake(request, Raised(error()))
         while self._waiting and self._waiting[0].task is None:
             self._waiting.popleft()
 
@@ -149,7 +149,7 @@ class LeaseClient:
         self.expire(float("inf"), error)
 
     @staticmethod
-    def _wake(question: Question, result: Result[tuple[float, int, int]]) -> None:
-        task, question.task = question.task, None
+    def _wake(request: QueuedRequest, result: Result[tuple[float, int, int]]) -> None:
+        task, request.task = request.task, None
         if task is not None:
             resume(task, result)

@@ -6,7 +6,7 @@ import trio
 
 from replikv.peer.leases.client import LeaseClient
 from replikv.peer.leases.server import LeaseServer
-from replikv.peer.network.protocol import LeaseAnswers, LeaseQuestions, encode_lease_answers, encode_lease_questions
+from replikv.peer.network.protocol import LeaseRequests, LeaseResponses, encode_lease_requests, encode_lease_responses
 from replikv.raft.node import RawNode
 from replikv.raft.roles import Role
 from replikv.transport.base import Transport
@@ -27,34 +27,34 @@ class LeaseMessages:
         self.lease_server = lease_server
         """The answers of this peer while it leads."""
 
-    def take(self, sender: str, content: LeaseQuestions | LeaseAnswers) -> None:
+    def handle(self, sender: str, content: LeaseRequests | LeaseResponses) -> None:
         """A frame about leases has arrived."""
-        if isinstance(content, LeaseAnswers):
-            self.lease_client.answered(content)
+        if isinstance(content, LeaseResponses):
+            self.lease_client.handle_responses(content)
         elif self._node.raft.role is Role.LEADER:
-            self.lease_server.take(sender, content, trio.current_time())
+            self.lease_server.handle(sender, content, trio.current_time())
 
-    def ask(self, ticks: int) -> None:
+    def send_requests(self, ticks: int) -> None:
         """Send the waiting questions to the leader, which must be known. It begins a ReadIndex round for them."""
         raft = self._node.raft
         while (
-            self.lease_client.waiting and (questions := self.lease_client.take(ticks, trio.current_time())) is not None
+            self.lease_client.waiting and (requests := self.lease_client.take(ticks, trio.current_time())) is not None
         ):
             if raft.leader == raft.id:
-                self.take(raft.id, questions)
+                self.handle(raft.id, requests)
             else:
-                self._transport.send(raft.leader, encode_lease_questions(questions))  # sent again if the frame is lost
+                self._transport.send(raft.leader, encode_lease_requests(requests))  # sent again if the frame is lost
         if raft.role is Role.LEADER and self.lease_server.waiting:
             context = self.lease_server.begin_round(trio.current_time())
             if context is not None:
                 self._node.read_index(context)
 
-    def answer(self, applied: int) -> None:
+    def send_responses(self, applied: int) -> None:
         """All entries up to this index are applied: answer the questions that waited for them."""
         if not self.lease_server.answerable(applied):
             return
-        for asker, answers in self.lease_server.release(applied, trio.current_time()):
-            if asker == self._node.raft.id:
-                self.lease_client.answered(answers)
+        for sender, responses in self.lease_server.release(applied, trio.current_time()):
+            if sender == self._node.raft.id:
+                self.lease_client.handle_responses(responses)
             else:
-                self._transport.send(asker, encode_lease_answers(answers))
+                self._transport.send(sender, encode_lease_responses(responses))

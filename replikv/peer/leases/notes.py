@@ -26,7 +26,7 @@ class NoteKeeper:
         self._limiter = trio.CapacityLimiter(1)
 
     @property
-    def former(self) -> tuple[int, ...]:
+    def orphaned(self) -> tuple[int, ...]:
         """The leases that the previous process did not revoke. Until :meth:`claim`, they may be another cluster's."""
         return () if self._notes is None else self._notes.previous
 

@@ -47,20 +47,20 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from replikv.machine.replica import Replica
-from replikv.peer.network.protocol import LeaseAnswers, LeaseQuestions
+from replikv.peer.network.protocol import LeaseRequests, LeaseResponses
 
 __all__ = ["LeaseServer"]
 
 ROUNDS_MAX: Final = 2
 """Rounds under way at once: one that is being confirmed, and one for the questions that came since."""
-QUESTIONS_MAX: Final = 65_536
+REQUESTS_MAX: Final = 65_536
 """Questions that may wait for a round. Further ones are dropped, and the peers that sent them send them again."""
-LOOKED_AT_PER_TICK: Final = 1024
+DEADLINES_PER_TICK: Final = 1024
 """Passed deadlines that are examined in one tick: about a millisecond. Their leases may have been renewed since. The
 others may still be renewed, while a proposed end cannot be taken back."""
 REVOKES_PER_LEASE: Final = 16
 """Commands for one large lease that are under way at once."""
-GONE_KEPT: Final = 64
+STALE_DEADLINES_MAX: Final = 64
 """So many deadlines of leases that do not exist any more are kept before all deadlines are examined."""
 
 
@@ -68,7 +68,7 @@ class Round(NamedTuple):
     """Questions that share one confirmation of the leader."""
 
     began: float
-    questions: list[tuple[str, LeaseQuestions]]
+    requests: list[tuple[str, LeaseRequests]]
 
 
 class LeaseServer:
@@ -90,32 +90,32 @@ class LeaseServer:
         self._heap: list[tuple[float, int]] = []
         # The newest number that has had a deadline.
         self._newest = 0
-        self._ticked = -math.inf
+        self._last_tick_at = -math.inf
         # Number -> deadline, for leases whose REVOKE is proposed and not applied yet.
         self._proposed: dict[int, float] = {}
         # Number of a lease that is ending -> how many keys it had when its commands were proposed.
         self._ending: dict[int, int] = {}
         self._revocations: list[int] = []
-        self._waiting: list[tuple[str, LeaseQuestions]] = []
-        self._questions = 0
+        self._waiting: list[tuple[str, LeaseRequests]] = []
+        self._request_count = 0
         # Context -> round, in the order in which they began.
         self._rounds: dict[int, Round] = {}
         # (index that must be applied, questions): ascending.
-        self._confirmed: deque[tuple[int, list[tuple[str, LeaseQuestions]]]] = deque()
+        self._confirmed: deque[tuple[int, list[tuple[str, LeaseRequests]]]] = deque()
         # When the newest confirmed round began; and whether leases that are due need another round.
         self._confirmed_at = -math.inf
         self._due = False
 
     # -- questions -----------------------------------------------------------------------------------------------------
 
-    def take(self, asker: str, questions: LeaseQuestions, now: float) -> None:
-        """Questions of the peer ``asker`` have arrived, before ``now``."""
-        if self._questions + len(questions.items) > QUESTIONS_MAX:
+    def handle(self, sender: str, requests: LeaseRequests, now: float) -> None:
+        """Questions of the peer ``sender`` have arrived, before ``now``."""
+        if self._request_count + len(requests.items) > REQUESTS_MAX:
             return
-        self._questions += len(questions.items)
-        self._waiting.append((asker, questions))
+        self._request_count += len(requests.items)
+        self._waiting.append((sender, requests))
         leases, deadlines = self._replica.map.leases, self._deadlines
-        for lease, renew in questions.items:
+        for lease, renew in requests.items:
             number = leases.number_of(lease)
             if renew and number in deadlines:
                 deadlines[number] = max(deadlines[number], now + leases.table.get(lease, 0) / 1000)
@@ -140,26 +140,26 @@ class LeaseServer:
         found = self._rounds.pop(context, None)
         if found is not None:
             self._confirmed_at = max(self._confirmed_at, found.began)
-            self._confirmed.append((index, found.questions))
+            self._confirmed.append((index, found.requests))
 
     def answerable(self, applied: int) -> bool:
         """Whether :meth:`release` has answers."""
         return bool(self._confirmed) and self._confirmed[0][0] <= applied
 
-    def release(self, applied: int, now: float) -> list[tuple[str, LeaseAnswers]]:
+    def release(self, applied: int, now: float) -> list[tuple[str, LeaseResponses]]:
         """The answers whose index is applied, each with the peer that asked."""
-        answers: list[tuple[str, LeaseAnswers]] = []
+        responses: list[tuple[str, LeaseResponses]] = []
         while self.answerable(applied):
-            for asker, questions in self._confirmed.popleft()[1]:
-                self._questions -= len(questions.items)
+            for sender, requests in self._confirmed.popleft()[1]:
+                self._request_count -= len(requests.items)
                 number_of = self._replica.map.leases.number_of
                 items = tuple(
-                    self._answer(lease, now)
-                    for lease, _ in questions.items
+                    self._response(lease, now)
+                    for lease, _ in requests.items
                     if not self._may_have_ended(number_of(lease))
                 )
-                answers.append((asker, LeaseAnswers(questions.number, items)))
-        return answers
+                responses.append((sender, LeaseResponses(requests.number, items)))
+        return responses
 
     def _ttl_ms(self, number: int) -> int:
         """The time to live of the lease with this number; 0 if it is ending or does not exist any more."""
@@ -170,7 +170,7 @@ class LeaseServer:
         """Whether a REVOKE of this lease is under way, so that it is not known whether the lease will end."""
         return number in self._proposed and self._ttl_ms(number) > 0
 
-    def _answer(self, lease: int, now: float) -> tuple[int, int, int]:
+    def _response(self, lease: int, now: float) -> tuple[int, int, int]:
         leases = self._replica.map.leases
         ttl_ms = leases.table.get(lease, 0)
         if not ttl_ms:
@@ -181,23 +181,23 @@ class LeaseServer:
 
     # -- time ----------------------------------------------------------------------------------------------------------
 
-    def tick(self, now: float, *, may_end: bool) -> None:
-        """A tick of the leader. ``may_end``: it has applied an entry of its own term."""
-        stalled = now - self._ticked > self._stall_s
-        self._ticked = now
+    def tick(self, now: float, *, may_revoke: bool) -> None:
+        """A tick of the leader. ``may_revoke``: it has applied an entry of its own term."""
+        stalled = now - self._last_tick_at > self._stall_s
+        self._last_tick_at = now
         if self._rounds and now - next(iter(self._rounds.values())).began > self._stall_s:
             for given_up in self._rounds.values():
-                self._questions -= sum(len(questions.items) for _, questions in given_up.questions)
+                self._request_count -= sum(len(requests.items) for _, requests in given_up.requests)
             self._rounds.clear()
             stalled = True
-        if stalled or len(self._deadlines) > 2 * len(self._replica.map.leases) + GONE_KEPT:
+        if stalled or len(self._deadlines) > 2 * len(self._replica.map.leases) + STALE_DEADLINES_MAX:
             self._rebuild(now, grant_again=stalled)
-        self._note_new(now)
-        if may_end:
+        self._track_new_leases(now)
+        if may_revoke:
             # In the order of the log: if a command is not applied yet, later ones are not applied, either.
             for number in list(itertools.takewhile(lambda number: not self._may_have_ended(number), self._proposed)):
                 del self._proposed[number]
-            self._end_due(now)
+            self._revoke_expired(now)
             self._continue_ending()
 
     def _rebuild(self, now: float, *, grant_again: bool) -> None:
@@ -210,12 +210,12 @@ class LeaseServer:
         self._heap = [(deadline, number) for number, deadline in self._deadlines.items()]
         heapq.heapify(self._heap)
 
-    def _note_new(self, now: float) -> None:
+    def _track_new_leases(self, now: float) -> None:
         leases = self._replica.map.leases
         numbers: Iterable[int] = range(self._newest + 1, leases.next_id)
         # Look up the new numbers: to iterate to the end of the table is slow after many deletions. But a new leader,
         # and one after the first chosen id, has far more numbers than leases, and iterates the table.
-        if leases.next_id - self._newest > 2 * len(leases) + GONE_KEPT:
+        if leases.next_id - self._newest > 2 * len(leases) + STALE_DEADLINES_MAX:
             numbers = [number for number in map(leases.number_of, leases.table) if number > self._newest]
         for number in numbers:
             if ttl_ms := self._ttl_ms(number):
@@ -228,20 +228,20 @@ class LeaseServer:
 
     # -- ends ----------------------------------------------------------------------------------------------------------
 
-    def _end_due(self, now: float) -> None:
+    def _revoke_expired(self, now: float) -> None:
         """End leases that were due before the last confirmed round began. The others need another round."""
         leases, deadlines, heap = self._replica.map.leases, self._deadlines, self._heap
         self._due = False
-        for _ in range(LOOKED_AT_PER_TICK):
+        for _ in range(DEADLINES_PER_TICK):
             if not heap or heap[0][0] > now:
                 return
-            noted, number = heap[0]
+            heap_deadline, number = heap[0]
             if not self._ttl_ms(number):
                 heapq.heappop(heap)
                 del deadlines[number]
-            elif deadlines[number] > noted:
+            elif deadlines[number] > heap_deadline:
                 heapq.heapreplace(heap, (deadlines[number], number))
-            elif noted <= self._confirmed_at:
+            elif heap_deadline <= self._confirmed_at:
                 heapq.heappop(heap)
                 self._proposed[number] = deadlines.pop(number)
                 self._propose(number, self._replica.map.keyspace.attachments.count(leases.with_number(number)))
@@ -263,7 +263,7 @@ class LeaseServer:
             if number not in self._ending or keys < self._ending[number]:
                 self._ending[number] = keys
                 self._propose(number, keys)
-                if len(self._revocations) >= 2 * LOOKED_AT_PER_TICK:
+                if len(self._revocations) >= 2 * DEADLINES_PER_TICK:
                     return
 
     def _propose(self, number: int, keys: int) -> None:

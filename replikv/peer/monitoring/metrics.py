@@ -88,7 +88,7 @@ def metrics_of(storage: Storage, driver: Driver, *, watches: int, failing_backup
         term=raft.term,
         commit_latency_s=proposals.latency.histogram(),
         sync_s=driver.persister.syncs.histogram(),
-        proposals=proposals.handed_over,
+        proposals=proposals.sent,
         failed_proposals=proposals.failed,
         applied_commands=driver.applier.commands,
         leader_changes=driver.leader_changes,

@@ -10,23 +10,23 @@ import dataclasses
 from collections.abc import Callable
 from typing import Final
 
-from replikv.peer.network.protocol import PART_HEADER_BYTES, MalformedFrameError, Part, encode_part
-from replikv.peer.network.sizes import SMALLEST_FRAME_BYTES, Sizes
+from replikv.peer.network.protocol import FRAGMENT_HEADER_BYTES, Fragment, MalformedFrameError, encode_fragment
+from replikv.peer.network.sizes import SMALLEST_FRAME_BYTES, SizeLimits
 from replikv.settings import Settings
 from replikv.transport.base import Transport
 
-__all__ = ["PartReceiver", "PartSender"]
+__all__ = ["FragmentReceiver", "FragmentSender"]
 
-PART_BYTES_MAX: Final = 1 << 20
+FRAGMENT_BYTES_MAX: Final = 1 << 20
 """The largest part, also where frames may be larger: so that other messages do not wait long."""
 
 
-class PartSender:
+class FragmentSender:
     """Sends messages of any size, in frames that their receivers take."""
 
-    def __init__(self, transport: Transport, settings: Settings, sizes: Sizes) -> None:
+    def __init__(self, transport: Transport, settings: Settings, sizes: SizeLimits) -> None:
         self._transport = transport
-        self._own_bytes_max = settings.frame_bytes_max
+        self._local_bytes_max = settings.frame_bytes_max
         self._sizes = sizes
         self._number = 0
 
@@ -34,24 +34,24 @@ class PartSender:
         """As :meth:`Transport.send`. False also when a part was dropped: the receiver then drops the whole message."""
         if len(message) <= SMALLEST_FRAME_BYTES:
             return self._transport.send(node_id, message)
-        theirs = self._sizes.frame_bytes_of(node_id)
-        most = self._own_bytes_max if theirs is None else min(theirs, self._own_bytes_max)
-        if len(message) <= most:
+        remote_bytes_max = self._sizes.frame_bytes_of(node_id)
+        bytes_max = self._local_bytes_max if remote_bytes_max is None else min(remote_bytes_max, self._local_bytes_max)
+        if len(message) <= bytes_max:
             return self._transport.send(node_id, message)
-        if theirs is None:
+        if remote_bytes_max is None:
             return False  # this member does not know parts: the doctor names it
         self._number += 1
-        step = min(most, PART_BYTES_MAX) - PART_HEADER_BYTES
+        step = min(bytes_max, FRAGMENT_BYTES_MAX) - FRAGMENT_HEADER_BYTES
         return all(
             self._transport.send(
-                node_id, encode_part(Part(self._number, len(message), offset, message[offset : offset + step]))
+                node_id, encode_fragment(Fragment(self._number, len(message), offset, message[offset : offset + step]))
             )
             for offset in range(0, len(message), step)
         )
 
 
 @dataclasses.dataclass(slots=True)
-class _Unfinished:
+class _PartialMessage:
     """A message of which some parts have arrived."""
 
     number: int
@@ -60,37 +60,37 @@ class _Unfinished:
     data: bytearray = dataclasses.field(default_factory=bytearray)
 
 
-class PartReceiver:
+class FragmentReceiver:
     """Assembles messages from their parts."""
 
     def __init__(self, bytes_max: Callable[[str], int]) -> None:
         self._bytes_max = bytes_max
         # Node id -> the incomplete message of that sender.
-        self._unfinished: dict[str, _Unfinished] = {}
+        self._partial: dict[str, _PartialMessage] = {}
 
-    def take(self, sender: str, part: Part, ticks: int) -> bytes | None:
+    def add(self, sender: str, fragment: Fragment, ticks: int) -> bytes | None:
         """The whole message, if this is its last part. Raises MalformedFrameError."""
-        if part.offset == 0:
-            if part.size > self._bytes_max(sender):
+        if fragment.offset == 0:
+            if fragment.size > self._bytes_max(sender):
                 raise MalformedFrameError(
-                    f"{sender} sends a message of {part.size:,} bytes, and may send {self._bytes_max(sender):,}"
+                    f"{sender} sends a message of {fragment.size:,} bytes, and may send {self._bytes_max(sender):,}"
                 )
-            self._unfinished[sender] = _Unfinished(part.number, part.size, ticks)
-        message = self._unfinished.get(sender)
-        if message is None or (message.number, message.size) != (part.number, part.size):
+            self._partial[sender] = _PartialMessage(fragment.number, fragment.size, ticks)
+        message = self._partial.get(sender)
+        if message is None or (message.number, message.size) != (fragment.number, fragment.size):
             return None
-        if part.offset != len(message.data):
-            if part.offset > len(message.data):
-                del self._unfinished[sender]  # a part is missing
+        if fragment.offset != len(message.data):
+            if fragment.offset > len(message.data):
+                del self._partial[sender]  # a part is missing
             return None
-        message.data += part.data
+        message.data += fragment.data
         message.since_ticks = ticks
         if len(message.data) < message.size:
             return None
-        del self._unfinished[sender]
+        del self._partial[sender]
         return bytes(message.data)
 
-    def forget(self, before_ticks: int) -> None:
+    def expire(self, before_ticks: int) -> None:
         """Drop messages without a new part since that tick: their senders have given up, or have stopped."""
-        for sender in [sender for sender, one in self._unfinished.items() if one.since_ticks < before_ticks]:
-            del self._unfinished[sender]
+        for sender in [sender for sender, one in self._partial.items() if one.since_ticks < before_ticks]:
+            del self._partial[sender]

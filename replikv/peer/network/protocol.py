@@ -33,27 +33,27 @@ from replikv.raft.messages import (
 )
 
 __all__ = [
-    "PART_HEADER_BYTES",
+    "FRAGMENT_HEADER_BYTES",
     "Digest",
     "Forwarded",
+    "Fragment",
     "FrameKind",
-    "LeaseAnswers",
-    "LeaseQuestions",
-    "Load",
+    "LeaseRequests",
+    "LeaseResponses",
+    "LoadReport",
     "MalformedFrameError",
     "Moved",
-    "Part",
     "Refusal",
     "SnapshotHeader",
     "decode",
     "encode_digest",
     "encode_forwarded",
-    "encode_lease_answers",
-    "encode_lease_questions",
+    "encode_fragment",
+    "encode_lease_requests",
+    "encode_lease_responses",
     "encode_load",
     "encode_message",
     "encode_moved",
-    "encode_part",
     "encode_refusal",
     "encode_snapshot_header",
 ]
@@ -80,10 +80,10 @@ class FrameKind(enum.IntEnum):
     REFUSAL = 33
     MOVED = 34
     DIGEST = 35
-    PART = 36
+    FRAGMENT = 36
     LOAD = 37
-    LEASE_QUESTIONS = 40
-    LEASE_ANSWERS = 41
+    LEASE_REQUESTS = 40
+    LEASE_RESPONSES = 41
     SNAPSHOT_HEADER = 64
 
 
@@ -109,10 +109,10 @@ class Moved(NamedTuple):
     address: str
 
 
-class Load(NamedTuple):
+class LoadReport(NamedTuple):
     """A word about where the leader of this term should run: see placement.py. Unknown words are ignored."""
 
-    word: int
+    kind: int
     term: int
     percent: int = 0
     """Of a core, which the application of the sender uses."""
@@ -127,7 +127,7 @@ class Digest(NamedTuple):
     digest: StateDigest
 
 
-class Part(NamedTuple):
+class Fragment(NamedTuple):
     """A part of a message that is too large for a frame of its receiver: see fragments.py."""
 
     number: int
@@ -139,7 +139,7 @@ class Part(NamedTuple):
     data: bytes
 
 
-class LeaseQuestions(NamedTuple):
+class LeaseRequests(NamedTuple):
     """Questions of a peer to the leader: to keep leases alive, or only how long they have left."""
 
     number: int
@@ -148,7 +148,7 @@ class LeaseQuestions(NamedTuple):
     """(lease, whether to keep it alive)"""
 
 
-class LeaseAnswers(NamedTuple):
+class LeaseResponses(NamedTuple):
     """The leader's answers, valid at a moment after the questions arrived. A lease that is left out has none yet."""
 
     number: int
@@ -164,7 +164,16 @@ class SnapshotHeader(NamedTuple):
 
 
 Content: TypeAlias = (
-    Message | Forwarded | Refusal | Moved | Load | Digest | Part | LeaseQuestions | LeaseAnswers | SnapshotHeader
+    Message
+    | Forwarded
+    | Refusal
+    | Moved
+    | LoadReport
+    | Digest
+    | Fragment
+    | LeaseRequests
+    | LeaseResponses
+    | SnapshotHeader
 )
 """The content of a frame."""
 
@@ -189,11 +198,11 @@ _READ_INDEX_RESPONSE: Final = struct.Struct(">BQQ")  # kind, context, index
 _TERM: Final = struct.Struct(">BQ")  # kind, term
 _BATCH: Final = struct.Struct(">BQ")  # kind, batch
 _DIGEST: Final = struct.Struct(f">BBQ{DIGEST_BYTES}s{DIGEST_BYTES}s")  # kind, format, position; state, machine
-_PART: Final = struct.Struct(">BQQQ")  # kind, number and size of the message, offset; then the bytes
-PART_HEADER_BYTES: Final = _PART.size
+_FRAGMENT: Final = struct.Struct(">BQQQ")  # kind, number and size of the message, offset; then the bytes
+FRAGMENT_HEADER_BYTES: Final = _FRAGMENT.size
 """The size of the header of a part."""
-_LEASE_QUESTION: Final = struct.Struct(">QB")  # lease, 1 to keep it alive
-_LEASE_ANSWER: Final = struct.Struct(">QII")  # lease, time to live, time left
+_LEASE_REQUEST: Final = struct.Struct(">QB")  # lease, 1 to keep it alive
+_LEASE_RESPONSE: Final = struct.Struct(">QII")  # lease, time to live, time left
 _SNAPSHOT: Final = struct.Struct(">BQQQ")  # kind, term, index, term of the index; then the membership
 
 
@@ -274,9 +283,9 @@ def encode_moved(moved: Moved) -> bytes:
     return bytes([FrameKind.MOVED]) + json.dumps(moved, separators=(",", ":"), ensure_ascii=False).encode()
 
 
-def encode_load(load: Load) -> bytes:
-    """The frame of :class:`Load`."""
-    return _LOAD.pack(FrameKind.LOAD, load.word, load.term, load.percent)
+def encode_load(load: LoadReport) -> bytes:
+    """The frame of :class:`LoadReport`."""
+    return _LOAD.pack(FrameKind.LOAD, load.kind, load.term, load.percent)
 
 
 def encode_digest(digest: Digest) -> bytes:
@@ -284,21 +293,21 @@ def encode_digest(digest: Digest) -> bytes:
     return _DIGEST.pack(FrameKind.DIGEST, digest.format, digest.position, *digest.digest)
 
 
-def encode_part(part: Part) -> bytes:
-    """The frame of :class:`Part`."""
-    return _PART.pack(FrameKind.PART, part.number, part.size, part.offset) + part.data
+def encode_fragment(fragment: Fragment) -> bytes:
+    """The frame of :class:`Fragment`."""
+    return _FRAGMENT.pack(FrameKind.FRAGMENT, fragment.number, fragment.size, fragment.offset) + fragment.data
 
 
-def encode_lease_questions(questions: LeaseQuestions) -> bytes:
-    """The frame of :class:`LeaseQuestions`."""
-    head = _BATCH.pack(FrameKind.LEASE_QUESTIONS, questions.number)
-    return head + b"".join(_LEASE_QUESTION.pack(*item) for item in questions.items)
+def encode_lease_requests(requests: LeaseRequests) -> bytes:
+    """The frame of :class:`LeaseRequests`."""
+    head = _BATCH.pack(FrameKind.LEASE_REQUESTS, requests.number)
+    return head + b"".join(_LEASE_REQUEST.pack(*item) for item in requests.items)
 
 
-def encode_lease_answers(answers: LeaseAnswers) -> bytes:
-    """The frame of :class:`LeaseAnswers`."""
-    head = _BATCH.pack(FrameKind.LEASE_ANSWERS, answers.number)
-    return head + b"".join(_LEASE_ANSWER.pack(*item) for item in answers.items)
+def encode_lease_responses(responses: LeaseResponses) -> bytes:
+    """The frame of :class:`LeaseResponses`."""
+    head = _BATCH.pack(FrameKind.LEASE_RESPONSES, responses.number)
+    return head + b"".join(_LEASE_RESPONSE.pack(*item) for item in responses.items)
 
 
 def encode_snapshot_header(header: SnapshotHeader) -> bytes:
@@ -360,33 +369,35 @@ def _check_change(data: bytes) -> None:
     try:
         change = MembershipChange.decode(data)
         for member in change.changes:
-            _check_words(member.node_id, *(word for word in (member.address, member.incarnation) if word is not None))
+            _check_strings(
+                member.node_id, *(string for string in (member.address, member.incarnation) if string is not None)
+            )
             if member.attributes is not None:
-                _check_words(*member.attributes.keys(), *member.attributes.values())
+                _check_strings(*member.attributes.keys(), *member.attributes.values())
     except (InternalError, AttributeError, KeyError, TypeError, RecursionError) as exc:
         raise ValueError("an invalid membership change") from exc
 
 
 def _check_membership(membership: Membership) -> None:
     """Raise ValueError, TypeError or AttributeError for an invalid membership."""
-    _check_words(*membership.ids, *membership.members)
+    _check_strings(*membership.ids, *membership.members)
     auto_leave: object = membership.auto_leave
     if type(auto_leave) is not bool or not membership.ids <= membership.members.keys():
         raise ValueError("a membership with a voter or a learner that has no record")
     if membership.voters & membership.learners or not membership.learners_next <= membership.outgoing:
         raise ValueError("a membership with a member in two roles")
     for record in membership.members.values():
-        _check_words(record.address, record.incarnation, *record.attributes.keys(), *record.attributes.values())
+        _check_strings(record.address, record.incarnation, *record.attributes.keys(), *record.attributes.values())
         if type(record.bound_index) is not int or record.bound_index < 0:
             raise ValueError("a member with an invalid bound index")
 
 
-def _check_words(*words: object) -> None:
+def _check_strings(*strings: object) -> None:
     """Raise ValueError for a value that is not a string, or that has half a surrogate pair (by an escape of JSON)."""
-    for word in words:
-        if type(word) is not str:
-            raise ValueError(f"a {type(word).__name__} instead of a string")
-        word.encode()
+    for string in strings:
+        if type(string) is not str:
+            raise ValueError(f"a {type(string).__name__} instead of a string")
+        string.encode()
 
 
 def _decode_append_response(frame: bytes, sender: str, to: str) -> AppendEntriesResponse:
@@ -435,8 +446,8 @@ def _decode_heartbeat_response(frame: bytes, sender: str, to: str) -> HeartbeatR
 
 def _decode_read_index(frame: bytes, sender: str, to: str) -> ReadIndex:
     _, context, hops = _READ_INDEX.unpack_from(frame)
-    asker = frame[_READ_INDEX.size :].decode()
-    return ReadIndex(to=to, sender=asker or sender, context=context, hops=hops)
+    origin = frame[_READ_INDEX.size :].decode()
+    return ReadIndex(to=to, sender=origin or sender, context=context, hops=hops)
 
 
 def _decode_read_index_response(frame: bytes, sender: str, to: str) -> ReadIndexResponse:
@@ -465,15 +476,15 @@ def _decode_forwarded(frame: bytes, _sender: str, _to: str) -> Forwarded:
 def _decode_moved(frame: bytes, _sender: str, _to: str) -> Moved:
     if len(frame) > MOVED_BYTES_MAX:
         raise ValueError("too long for an address")
-    words = json.loads(frame[1:])
-    if type(words) is not list or not all(type(word) is str for word in words):
+    strings = json.loads(frame[1:])
+    if type(strings) is not list or not all(type(string) is str for string in strings):
         raise TypeError("not a list of strings")
-    return Moved(*words)
+    return Moved(*strings)
 
 
-def _decode_load(frame: bytes, _sender: str, _to: str) -> Load:
-    _, word, term, percent = _LOAD.unpack(frame)
-    return Load(word, term, percent)
+def _decode_load(frame: bytes, _sender: str, _to: str) -> LoadReport:
+    _, kind, term, percent = _LOAD.unpack(frame)
+    return LoadReport(kind, term, percent)
 
 
 def _decode_digest(frame: bytes, _sender: str, _to: str) -> Digest:
@@ -481,12 +492,12 @@ def _decode_digest(frame: bytes, _sender: str, _to: str) -> Digest:
     return Digest(made, position, StateDigest(state, machine))
 
 
-def _decode_part(frame: bytes, _sender: str, _to: str) -> Part:
-    _, number, size, offset = _PART.unpack_from(frame)
-    part = Part(number, size, offset, frame[PART_HEADER_BYTES:])
-    if not part.data or offset + len(part.data) > size:
+def _decode_fragment(frame: bytes, _sender: str, _to: str) -> Fragment:
+    _, number, size, offset = _FRAGMENT.unpack_from(frame)
+    fragment = Fragment(number, size, offset, frame[FRAGMENT_HEADER_BYTES:])
+    if not fragment.data or offset + len(fragment.data) > size:
         raise ValueError("a part that is empty, or beyond the end of its message")
-    return part
+    return fragment
 
 
 def _decode_refusal(frame: bytes, _sender: str, _to: str) -> Refusal:
@@ -494,15 +505,15 @@ def _decode_refusal(frame: bytes, _sender: str, _to: str) -> Refusal:
     return Refusal(batch, frame[_BATCH.size :].decode())
 
 
-def _decode_lease_questions(frame: bytes, _sender: str, _to: str) -> LeaseQuestions:
+def _decode_lease_requests(frame: bytes, _sender: str, _to: str) -> LeaseRequests:
     _, number = _BATCH.unpack_from(frame)
-    items = _LEASE_QUESTION.iter_unpack(frame[_BATCH.size :])
-    return LeaseQuestions(number, tuple((lease, bool(renew)) for lease, renew in items))
+    items = _LEASE_REQUEST.iter_unpack(frame[_BATCH.size :])
+    return LeaseRequests(number, tuple((lease, bool(renew)) for lease, renew in items))
 
 
-def _decode_lease_answers(frame: bytes, _sender: str, _to: str) -> LeaseAnswers:
+def _decode_lease_responses(frame: bytes, _sender: str, _to: str) -> LeaseResponses:
     _, number = _BATCH.unpack_from(frame)
-    return LeaseAnswers(number, tuple(_LEASE_ANSWER.iter_unpack(frame[_BATCH.size :])))
+    return LeaseResponses(number, tuple(_LEASE_RESPONSE.iter_unpack(frame[_BATCH.size :])))
 
 
 def _decode_snapshot_header(frame: bytes, _sender: str, _to: str) -> SnapshotHeader:
@@ -532,8 +543,8 @@ _DECODERS: Final[Mapping[int, Callable[[bytes, str, str], Content]]] = {
     FrameKind.MOVED: _decode_moved,
     FrameKind.LOAD: _decode_load,
     FrameKind.DIGEST: _decode_digest,
-    FrameKind.PART: _decode_part,
-    FrameKind.LEASE_QUESTIONS: _decode_lease_questions,
-    FrameKind.LEASE_ANSWERS: _decode_lease_answers,
+    FrameKind.FRAGMENT: _decode_fragment,
+    FrameKind.LEASE_REQUESTS: _decode_lease_requests,
+    FrameKind.LEASE_RESPONSES: _decode_lease_responses,
     FrameKind.SNAPSHOT_HEADER: _decode_snapshot_header,
 }

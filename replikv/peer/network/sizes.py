@@ -24,12 +24,12 @@ from replikv.peer.membership.admission import GRANTED, Admission
 from replikv.settings import Settings
 
 __all__ = [
-    "ALWAYS_TAKEN_BYTES",
+    "ALWAYS_ACCEPTED_BYTES",
     "ENTRY",
     "FRAME",
     "SMALLEST_FRAME_BYTES",
     "VALUE",
-    "Sizes",
+    "SizeLimits",
     "announced",
     "entry_bytes_max",
 ]
@@ -41,9 +41,9 @@ ENTRY: Final = "entry"
 FRAME: Final = "frame"
 """The attribute with the largest frame that a member accepts. A member that has it also accepts messages in parts."""
 
-EARLIER_FRAME_BYTES: Final = 16 << 20
+LEGACY_FRAME_BYTES: Final = 16 << 20
 """The largest frame of members without this attribute: the default of their versions."""
-EARLIER_ENTRY_BYTES: Final = EARLIER_FRAME_BYTES - (1 << 20) - (64 << 10)
+LEGACY_ENTRY_BYTES: Final = LEGACY_FRAME_BYTES - (1 << 20) - (64 << 10)
 """The largest entry of members without this attribute: it fits such a frame together with other entries."""
 
 MESSAGE_BYTES_MAX: Final = 1 << 30
@@ -53,7 +53,7 @@ SMALLEST_FRAME_BYTES: Final = 64 << 10
 """The smallest ``frame_bytes_max`` that Settings allow. A smaller attribute counts as this."""
 SMALLEST_ENTRY_BYTES: Final = SMALLEST_FRAME_BYTES // 2
 """Half of the smallest outbox: Settings allow none that is smaller than a frame."""
-ALWAYS_TAKEN_BYTES: Final = SMALLEST_ENTRY_BYTES // 2
+ALWAYS_ACCEPTED_BYTES: Final = SMALLEST_ENTRY_BYTES // 2
 """Every member accepts commands of this size."""
 
 
@@ -71,13 +71,13 @@ def announced(settings: Settings) -> dict[str, str]:
     }
 
 
-def _number_in(attributes: Mapping[str, str], name: str, least: int = 0) -> int | None:
-    """The number in this attribute, at least ``least``; None if there is no number."""
+def _number_in(attributes: Mapping[str, str], name: str, minimum: int = 0) -> int | None:
+    """The number in this attribute, at least ``minimum``; None if there is no number."""
     text = attributes.get(name, "")
-    return max(int(text), least) if text.isascii() and text.isdigit() and len(text) < 20 else None
+    return max(int(text), minimum) if text.isascii() and text.isdigit() and len(text) < 20 else None
 
 
-class Sizes:
+class SizeLimits:
     """The limits of all members, from the attributes that they sent last, or else from the recorded membership."""
 
     def __init__(self, settings: Settings, admission: Admission, node_id: str) -> None:
@@ -85,7 +85,7 @@ class Sizes:
         self._admission = admission
         self._node_id = node_id
         self._smallest = node_id
-        self._taken = entry_bytes_max(settings)
+        self._accepted = entry_bytes_max(settings)
         self._as_of = -1
         self.find_smallest()
 
@@ -94,39 +94,39 @@ class Sizes:
         if self._as_of == self._admission.changes:
             return
         self._as_of = self._admission.changes
-        self._smallest, self._taken = self._node_id, entry_bytes_max(self._settings)
+        self._smallest, self._accepted = self._node_id, entry_bytes_max(self._settings)
         for node_id in self._admission.membership.members:
             attributes = self._admission.attributes_of(node_id)
             if node_id == self._node_id or not attributes.keys() - GRANTED:
                 continue  # it has never sent attributes, and may run any version
-            taken = _number_in(attributes, ENTRY, SMALLEST_ENTRY_BYTES) or EARLIER_ENTRY_BYTES
-            if taken < self._taken:
-                self._smallest, self._taken = node_id, taken
+            accepted = _number_in(attributes, ENTRY, SMALLEST_ENTRY_BYTES) or LEGACY_ENTRY_BYTES
+            if accepted < self._accepted:
+                self._smallest, self._accepted = node_id, accepted
 
     @property
-    def taken_bytes_max(self) -> int:
+    def accepted_bytes_max(self) -> int:
         """The largest entry that every member accepts; at least that of the own settings, if all have the same."""
-        return self._taken
+        return self._accepted
 
     @property
     def entry_bytes_max(self) -> int:
         """The size up to which commands are packed into one entry."""
-        return min(self._settings.entry_bytes_max, self._taken)
+        return min(self._settings.entry_bytes_max, self._accepted)
 
     @property
     def batch_bytes_max(self) -> int:
         """How many bytes of the own commands to take at once: they fit an entry, also with one more command."""
         settings = self._settings
         room = (settings.entry_bytes_max - settings.command_bytes_max) // 2
-        return room if self._taken >= settings.entry_bytes_max else min(room, self._taken // 8)
+        return room if self._accepted >= settings.entry_bytes_max else min(room, self._accepted // 8)
 
     @property
     def command_bytes_max(self) -> int:
         """The largest command that may be proposed."""
         settings = self._settings
-        if self._taken >= settings.entry_bytes_max:
+        if self._accepted >= settings.entry_bytes_max:
             return settings.command_bytes_max
-        return min(settings.command_bytes_max, self._taken - self._taken // 4)
+        return min(settings.command_bytes_max, self._accepted - self._accepted // 4)
 
     def check(self, size: int) -> None:
         """Raise ValueTooLargeError for a command that a member does not accept, unless the own settings forbid it."""

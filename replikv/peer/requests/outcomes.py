@@ -82,14 +82,14 @@ def outcome_of(token: tuple[int, int], answer: bytes) -> Outcome:
 class Seal:
     """A task that waits for the outcome of one command."""
 
-    __slots__ = ("deadline", "handed_ticks", "task", "token")
+    __slots__ = ("deadline", "sent_ticks", "task", "token")
 
     def __init__(self, token: tuple[int, int], task: trio.lowlevel.Task, deadline: float) -> None:
         self.token = token
         self.task = task
         self.deadline = deadline
         # The tick of the last proposal; None while it waits to be proposed.
-        self.handed_ticks: int | None = None
+        self.sent_ticks: int | None = None
 
 
 class Seals:
@@ -103,7 +103,7 @@ class Seals:
     def __len__(self) -> int:
         return len(self._seals)
 
-    async def ask(self, token: tuple[int, int], deadline: float) -> bytes:
+    async def submit(self, token: tuple[int, int], deadline: float) -> bytes:
         """Seal that command, and return the answer. The caller must wake the driver before.
 
         A cancelled call may settle the command all the same.
@@ -122,38 +122,38 @@ class Seals:
     @property
     def waiting(self) -> bool:
         """Whether some seals wait to be proposed. O(seals)."""
-        return any(seal.handed_ticks is None for seal in self._seals.values())
+        return any(seal.sent_ticks is None for seal in self._seals.values())
 
-    def take(self, now_ticks: int, session: int, below: int) -> tuple[list[int], list[bytes]]:
-        """The seals to propose now: their numbers, and their commands. ``below`` is the mark of the own ``session``."""
+    def take(self, now_ticks: int, session: int, low: int) -> tuple[list[int], list[bytes]]:
+        """The seals to propose now: their numbers, and their commands. ``low`` is the mark of the own ``session``."""
         nonces: list[int] = []
         commands: list[bytes] = []
         for nonce, seal in self._seals.items():
-            if seal.handed_ticks is None:
-                seal.handed_ticks = now_ticks
+            if seal.sent_ticks is None:
+                seal.sent_ticks = now_ticks
                 owner, target = seal.token
-                mark = below if owner == session else 0
+                watermark = low if owner == session else 0
                 nonces.append(nonce)
-                commands.append(Envelope(CommandKind.SEAL, owner, nonce, mark, target.to_bytes(8)).encode())
+                commands.append(Envelope(CommandKind.SEAL, owner, nonce, watermark, target.to_bytes(8)).encode())
                 if len(nonces) == SEALS_PER_BATCH:
                     break
         return nonces, commands
 
-    def give_back(self, nonces: Iterable[int]) -> None:
+    def requeue(self, nonces: Iterable[int]) -> None:
         """These seals were not proposed: propose them again."""
         for nonce in nonces:
             if nonce in self._seals:
-                self._seals[nonce].handed_ticks = None
+                self._seals[nonce].sent_ticks = None
 
     def retry_all(self) -> None:
         """All seals under way may be lost: propose them again."""
-        self.give_back(self._seals)
+        self.requeue(self._seals)
 
     def retry_overdue(self, before_ticks: int) -> None:
         """Propose again the seals that were proposed before that tick and have no answer yet."""
         for seal in self._seals.values():
-            if seal.handed_ticks is not None and seal.handed_ticks < before_ticks:
-                seal.handed_ticks = None
+            if seal.sent_ticks is not None and seal.sent_ticks < before_ticks:
+                seal.sent_ticks = None
 
     def applied(self, commands: Sequence[bytes], results: Sequence[bytes]) -> None:
         """The replica has applied these commands of the log."""

@@ -8,29 +8,29 @@ from collections.abc import Callable
 from replikv.errors import UnavailableError, with_cli_message
 from replikv.peer.leases.client import LeaseClient
 from replikv.peer.requests.proposals import Proposals
-from replikv.peer.requests.read_index import Barriers
+from replikv.peer.requests.read_index import ReadBarriers
 from replikv.settings import Settings
 
-__all__ = ["Callers"]
+__all__ = ["PendingRequests"]
 
 
-class Callers:
+class PendingRequests:
     """The commands, linearizable reads and questions about leases of one peer."""
 
     def __init__(self, node_id: str, settings: Settings, randomness: random.Random) -> None:
         self.proposals = Proposals(node_id, settings.proposals_max, randomness, settings.request_budget_s)
-        self.barriers = Barriers(randomness.getrandbits(62))
+        self.barriers = ReadBarriers(randomness.getrandbits(62))
         self.lease_client = LeaseClient(randomness.getrandbits(62))
         self._limit_s = settings.request_timeout_s
 
-    def expire(self, now: float, why: Callable[[], str]) -> None:
-        """Raise an error in the callers whose deadline has passed. ``why`` returns the cause."""
+    def expire(self, now: float, reason: Callable[[], str]) -> None:
+        """Raise an error in the callers whose deadline has passed. ``reason`` returns the cause."""
 
         def error(what: str, advice: str) -> Callable[[], Exception]:
-            return lambda: UnavailableError(f"{what} within {self._limit_s} s: {why()}; {advice}")
+            return lambda: UnavailableError(f"{what} within {self._limit_s} s: {reason()}; {advice}")
 
         def read_error() -> Exception:
-            problem = f"no linearizable read within {self._limit_s} s: {why()}"
+            problem = f"no linearizable read within {self._limit_s} s: {reason()}"
             return with_cli_message(
                 UnavailableError(f"{problem}; this process's replica can still be read without await"), problem
             )
@@ -38,7 +38,7 @@ class Callers:
         self.proposals.expire(
             now,
             error("not applied", "nothing was changed, so it is safe to try again"),
-            lambda: f"no answer within {self._limit_s} s: {why()}",
+            lambda: f"no answer within {self._limit_s} s: {reason()}",
         )
         self.barriers.expire(now, read_error)
         self.lease_client.expire(

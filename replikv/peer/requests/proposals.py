@@ -47,7 +47,7 @@ class Proposal:
     It is also what the task is rescheduled with: trio unwraps it as a ``Returned``, which takes longer to make.
     """
 
-    __slots__ = ("attempts", "deadline", "handed_ticks", "kind", "owner", "payload", "result", "sequence", "task")
+    __slots__ = ("attempts", "deadline", "kind", "owner", "payload", "result", "sent_ticks", "sequence", "task")
 
     def __init__(self, owner: Proposals, kind: int, payload: bytes, task: trio.lowlevel.Task, deadline: float) -> None:
         self.owner = owner
@@ -60,7 +60,7 @@ class Proposal:
         self.sequence = 0
         # How often it was handed over, without the rejected attempts. 0 means that it was certainly not applied.
         self.attempts = 0
-        self.handed_ticks = 0
+        self.sent_ticks = 0
 
     def unwrap(self) -> bytes:
         """The result, for the task."""
@@ -83,45 +83,45 @@ class Proposal:
         self.task = None
         self.payload = b""
         if self.sequence:
-            self.owner.leave_unsettled(self, token=False)
+            self.owner.mark_unsettled(self, token=False)
         return trio.lowlevel.Abort.SUCCEEDED
 
 
 class Proposals:
     """The session of this peer and the commands in it.
 
-    Invariants: sequences begin at 1, and each is used once. ``low`` is the lowest sequence in ``handed`` or
+    Invariants: sequences begin at 1, and each is used once. ``low`` is the lowest sequence in ``in_flight`` or
     ``unsettled``, or else the next one. ``next_sequence - low`` never exceeds the window. The deadlines in ``queue``
-    and in ``handed`` ascend, except for proposals in ``_early_deadlines``.
+    and in ``in_flight`` ascend, except for proposals in ``_early_deadlines``.
     """
 
-    def __init__(self, node_id: str, in_flight_max: int, randomness: random.Random, patience_s: float) -> None:
-        """``patience_s`` is the time from a call to its deadline, except for early deadlines."""
-        self.patience_s = patience_s
+    def __init__(self, node_id: str, in_flight_max: int, randomness: random.Random, timeout_s: float) -> None:
+        """``timeout_s`` is the time from a call to its deadline, except for early deadlines."""
+        self.timeout_s = timeout_s
         self._node_id = node_id
         self._in_flight_max = min(in_flight_max, UNSETTLED_MAX)
         self._random = randomness
         self._queue: deque[Proposal] = deque()
-        self._handed: dict[int, Proposal] = {}
+        self._in_flight: dict[int, Proposal] = {}
         # Proposals with an earlier deadline than the usual one -> when they were submitted.
         self._early_deadlines: dict[Proposal, float] = {}
         # Commands to hand over again, before new ones.
-        self._again: deque[Proposal] = deque()
+        self._retries: deque[Proposal] = deque()
         # Sequence -> until when it holds the mark back. Without end, if the caller has its token and may ask for the
         # outcome. A cancelled caller never asks. Its command is here until it is applied, so that the mark does not
         # pass an attempt under way, or until its deadline, because the attempt may be lost. Every replica rejects a
         # command that arrives below the mark.
         self._unsettled: dict[int, float] = {}
-        self.crowded = False
+        self.window_full = False
         """Whether a replica keeps too many results of this session to accept a command: wait a little."""
         # The position at which the session was registered; 0 without a session.
         self.session = 0
         self._nonce = randomness.getrandbits(63)
-        self._registration_handed_ticks: int | None = None
+        self._registration_sent_ticks: int | None = None
         self._next_sequence = 1
-        self._low = 1
+        self._low_watermark = 1
         self._seals = Seals(randomness)
-        self.handed_over = 0
+        self.sent = 0
         """How many commands were handed over, each counted once."""
         self.failed = 0
         """How many callers got an error."""
@@ -161,7 +161,7 @@ class Proposals:
 
         A settled command does not hold the mark back any more.
         """
-        answer = await self._seals.ask(token, deadline)
+        answer = await self._seals.submit(token, deadline)
         session, sequence = token
         if session == self.session:
             self._unsettled.pop(sequence, None)
@@ -183,31 +183,31 @@ class Proposals:
         if not self.session:
             return taken, b""
         size = 0
-        again, handed, queue = self._again, self._handed, self._queue
-        while again and size < bytes_max:
-            if taken and len(again[0].payload) > bytes_max:
+        retries, in_flight, queue = self._retries, self._in_flight, self._queue
+        while retries and size < bytes_max:
+            if taken and len(retries[0].payload) > bytes_max:
                 break  # a leader may reject it for its size, and the smaller ones with it
-            proposal = again.popleft()
-            if proposal.task is not None and proposal.sequence in handed:
+            proposal = retries.popleft()
+            if proposal.task is not None and proposal.sequence in in_flight:
                 size += len(proposal.payload)
                 taken.append(proposal)
-        low = self._advance_low()
+        low = self._advance_low_watermark()
         sequence = self._next_sequence
-        room = min(self._in_flight_max - len(handed), low + WINDOW - sequence)
+        room = min(self._in_flight_max - len(in_flight), low + WINDOW - sequence)
         while queue and size < bytes_max and room > 0:
             proposal = queue.popleft()
             if proposal.task is None:
                 continue
             proposal.sequence = sequence
-            handed[sequence] = proposal
+            in_flight[sequence] = proposal
             size += len(proposal.payload)
             taken.append(proposal)
             sequence += 1
             room -= 1
         if new := sequence - self._next_sequence:
-            self.handed_over += new
+            self.sent += new
             if self._timed is None:
-                self._timed = handed[self._next_sequence]
+                self._timed = in_flight[self._next_sequence]
             self._next_sequence = sequence
         return taken, self._pack(taken, low, now_ticks)
 
@@ -216,7 +216,7 @@ class Proposals:
         parts: list[bytes] = []
         for proposal in proposals:
             proposal.attempts += 1
-            proposal.handed_ticks = now_ticks
+            proposal.sent_ticks = now_ticks
             payload = proposal.payload
             parts += (pack_header(len(payload), proposal.kind, session, proposal.sequence, low), payload)
         return b"".join(parts)
@@ -225,17 +225,17 @@ class Proposals:
         """The seals to hand over now, packed as in an entry, and the function to call if they are rejected; or None."""
         if not self._seals.waiting:
             return None
-        nonces, commands = self._seals.take(now_ticks, self.session, self._advance_low())
-        return pack_commands(commands), lambda: self._seals.give_back(nonces)
+        nonces, commands = self._seals.take(now_ticks, self.session, self._advance_low_watermark())
+        return pack_commands(commands), lambda: self._seals.requeue(nonces)
 
     def take_registration(self, now_ticks: int) -> bytes | None:
         """The command that registers this peer's session; None if there is a session, or a registration under way."""
-        if self.session or self._registration_handed_ticks is not None:
+        if self.session or self._registration_sent_ticks is not None:
             return None
-        self._registration_handed_ticks = now_ticks
+        self._registration_sent_ticks = now_ticks
         return Envelope(CommandKind.REGISTER, 0, self._nonce, 0, self._node_id.encode()).encode()
 
-    def give_back(self, proposals: Sequence[Proposal], session: int) -> None:
+    def requeue(self, proposals: Sequence[Proposal], session: int) -> None:
         """These proposals were rejected: hand them over again, and do not count this attempt.
 
         ``session`` is the one in which they were handed over. The rejection does not concern attempts in a later
@@ -244,28 +244,28 @@ class Proposals:
         if session != self.session:
             return
         for proposal in proposals:
-            if proposal.sequence in self._handed:
+            if proposal.sequence in self._in_flight:
                 proposal.attempts -= 1
-        self._again.extend(proposals)
+        self._retries.extend(proposals)
 
     def registration_lost(self) -> None:
         """The registration was rejected, or its answer is overdue."""
-        self._registration_handed_ticks = None
+        self._registration_sent_ticks = None
 
     def retry_all(self) -> None:
         """Hand over everything again: the leader or the connection to it has changed, and commands may be lost."""
-        self._again = deque(self._handed.values())
-        self._registration_handed_ticks = None
+        self._retries = deque(self._in_flight.values())
+        self._registration_sent_ticks = None
         self._seals.retry_all()
 
     def retry_overdue(self, before_ticks: int) -> None:
         """Hand over again what was handed over before that tick and has no answer."""
         self._seals.retry_overdue(before_ticks)
-        first = next(iter(self._handed.values()), None)
-        if first is not None and first.handed_ticks < before_ticks and not self._again:
-            self._again = deque(p for p in self._handed.values() if p.handed_ticks < before_ticks)
-        if self._registration_handed_ticks is not None and self._registration_handed_ticks < before_ticks:
-            self._registration_handed_ticks = None
+        first = next(iter(self._in_flight.values()), None)
+        if first is not None and first.sent_ticks < before_ticks and not self._retries:
+            self._retries = deque(p for p in self._in_flight.values() if p.sent_ticks < before_ticks)
+        if self._registration_sent_ticks is not None and self._registration_sent_ticks < before_ticks:
+            self._registration_sent_ticks = None
 
     @property
     def waiting(self) -> bool:
@@ -273,18 +273,18 @@ class Proposals:
         if self._seals and self._seals.waiting:
             return True
         if not self.session:
-            return self._registration_handed_ticks is None
-        return bool(self._again) or (bool(self._queue) and len(self._handed) < self._in_flight_max)
+            return self._registration_sent_ticks is None
+        return bool(self._retries) or (bool(self._queue) and len(self._in_flight) < self._in_flight_max)
 
     @property
     def idle(self) -> bool:
         """Whether no caller waits."""
-        return not (self._queue or self._handed or self._seals)
+        return not (self._queue or self._in_flight or self._seals)
 
     @property
     def in_flight(self) -> int:
         """Commands handed over and without an answer."""
-        return len(self._handed)
+        return len(self._in_flight)
 
     # -- answers -------------------------------------------------------------------------------------------------------
 
@@ -295,44 +295,44 @@ class Proposals:
         if not self.session:
             self._find_registration(commands, results)
             return
-        session, handed = self.session, self._handed
+        session, in_flight = self.session, self._in_flight
         for command, result in zip(commands, results, strict=True):
             owner, sequence = _session_and_sequence(command, _SESSION_AT)
             if owner != session:
                 continue
-            if (proposal := handed.get(sequence)) is None:
+            if (proposal := in_flight.get(sequence)) is None:
                 if self._unsettled.get(sequence, math.inf) < math.inf:
                     del self._unsettled[sequence]
                 continue
             if result[0] <= _FAILED:  # _answer's first case, for the many
-                del handed[sequence]
+                del in_flight[sequence]
                 proposal.answer(result)
                 continue
             self._answer(proposal, result)
             if self.session != session:
                 return  # the session has ended: the replica has rejected its later commands as well
-        if (timed := self._timed) is not None and timed.sequence not in handed:
-            called_at = self._early_deadlines.get(timed, timed.deadline - self.patience_s)
+        if (timed := self._timed) is not None and timed.sequence not in in_flight:
+            called_at = self._early_deadlines.get(timed, timed.deadline - self.timeout_s)
             self.latency.add(trio.current_time() - called_at)
             self._timed = None
 
     def _answer(self, proposal: Proposal, result: bytes) -> None:
         status = result[0]
         if status <= _FAILED or status >= _UNKNOWN_COMMAND:
-            del self._handed[proposal.sequence]
+            del self._in_flight[proposal.sequence]
             proposal.answer(result)
         elif status == ResultStatus.UNKNOWN_SESSION:
             # Earlier commands in the log have their answers already. So the commands that are still handed were not
             # applied, and never will be. It is safe to repeat them in a new session.
-            self._reset_session(list(self._handed.values()))
+            self._reset_session(list(self._in_flight.values()))
         elif status == ResultStatus.BEYOND_WINDOW:
             # The replicas keep too many results of this session. Release those without a waiting caller.
             proposal.attempts -= 1
-            self._again.append(proposal)
+            self._retries.append(proposal)
             self._unsettled.clear()
-            self.crowded = True
+            self.window_full = True
         elif status == ResultStatus.SEALED:
-            del self._handed[proposal.sequence]
+            del self._in_flight[proposal.sequence]
             self._fail(
                 proposal,
                 UnavailableError(
@@ -342,7 +342,7 @@ class Proposals:
             )
         else:
             error = InternalError(f"command {proposal.sequence} of session {self.session}: {ResultStatus(status).name}")
-            del self._handed[proposal.sequence]
+            del self._in_flight[proposal.sequence]
             self._fail(proposal, error)
 
     def _reset_session(self, proposals: list[Proposal]) -> None:
@@ -350,14 +350,14 @@ class Proposals:
             if proposal.task is not None:
                 proposal.sequence = proposal.attempts = 0
                 self._queue.appendleft(proposal)
-        self._handed.clear()
-        self._again.clear()
+        self._in_flight.clear()
+        self._retries.clear()
         self._unsettled.clear()
         self._timed = None
         self.session = 0
         self._nonce = self._random.getrandbits(63)
-        self._registration_handed_ticks = None
-        self._next_sequence = self._low = 1
+        self._registration_sent_ticks = None
+        self._next_sequence = self._low_watermark = 1
 
     def _find_registration(self, commands: Sequence[bytes], results: Sequence[bytes]) -> None:
         wanted = (0, self._nonce)
@@ -372,9 +372,9 @@ class Proposals:
 
     def _open_session(self, session: int) -> None:
         self.session = session
-        self._next_sequence = self._low = 1
+        self._next_sequence = self._low_watermark = 1
 
-    def find_in(self, sessions: Sessions) -> None:
+    def resolve_from_sessions(self, sessions: Sessions) -> None:
         """A snapshot was installed: complete the commands that its session table has results of."""
         if not self.session:
             found = sessions.find(self._nonce, self._node_id)
@@ -383,53 +383,53 @@ class Proposals:
             return
         if self.session not in sessions.table:
             # The session was evicted in a skipped part of the log. The commands may have been applied before that.
-            lost, session = list(self._handed.values()), self.session
+            lost, session = list(self._in_flight.values()), self.session
             self._reset_session([])
             for proposal in lost:
                 self._fail(proposal, self._unknown(session, proposal.sequence, "its session was removed meanwhile"))
             return
-        for proposal in list(self._handed.values()):
+        for proposal in list(self._in_flight.values()):
             result = sessions.result(self.session, proposal.sequence)
             if result is not None:
                 self._answer(proposal, result)
 
     # -- deadlines -----------------------------------------------------------------------------------------------------
 
-    def expire(self, now: float, not_applied: Callable[[], Exception], why: Callable[[], str]) -> None:
+    def expire(self, now: float, not_applied: Callable[[], Exception], reason: Callable[[], str]) -> None:
         """Raise an error in callers whose deadline has passed: ``not_applied`` if the command was never handed over."""
         self._seals.expire(
-            now, lambda: UnavailableError(f"the outcome is not known yet: {why()}; it is safe to ask again")
+            now, lambda: UnavailableError(f"the outcome is not known yet: {reason()}; it is safe to ask again")
         )
         queue = self._queue
         while queue and (queue[0].task is None or queue[0].deadline <= now):
             self._fail(queue.popleft(), not_applied)
-        while self._handed:
-            proposal = next(iter(self._handed.values()))
+        while self._in_flight:
+            proposal = next(iter(self._in_flight.values()))
             if proposal.task is not None and proposal.deadline > now:
                 break
-            self._give_up(proposal, not_applied, why)
+            self._give_up(proposal, not_applied, reason)
         for sequence in [sequence for sequence, until in self._unsettled.items() if until <= now < math.inf]:
             del self._unsettled[sequence]
         for proposal in [each for each in self._early_deadlines if each.deadline <= now]:
-            if self._handed.get(proposal.sequence) is proposal:
-                self._give_up(proposal, not_applied, why)
+            if self._in_flight.get(proposal.sequence) is proposal:
+                self._give_up(proposal, not_applied, reason)
             else:
                 self._fail(proposal, not_applied)  # it stays in the queue, where it is skipped
 
-    def _give_up(self, proposal: Proposal, not_applied: Callable[[], Exception], why: Callable[[], str]) -> None:
+    def _give_up(self, proposal: Proposal, not_applied: Callable[[], Exception], reason: Callable[[], str]) -> None:
         if proposal.attempts == 0:
-            del self._handed[proposal.sequence]
+            del self._in_flight[proposal.sequence]
             self._fail(proposal, not_applied)
         else:
             task = proposal.task
-            self.leave_unsettled(proposal, token=task is not None)
+            self.mark_unsettled(proposal, token=task is not None)
             proposal.task = task
-            self._fail(proposal, self._unknown(self.session, proposal.sequence, why()))
+            self._fail(proposal, self._unknown(self.session, proposal.sequence, reason()))
 
-    def fail_all(self, not_applied: Callable[[], Exception], why: str) -> None:
+    def fail_all(self, not_applied: Callable[[], Exception], reason: str) -> None:
         """The peer ends: raise an error in all callers."""
         self._seals.expire(float("inf"), not_applied)
-        self.expire(float("inf"), not_applied, lambda: why)
+        self.expire(float("inf"), not_applied, lambda: reason)
 
     def _fail(self, proposal: Proposal, error: Exception | Callable[[], Exception]) -> None:
         task, proposal.task = proposal.task, None
@@ -440,34 +440,34 @@ class Proposals:
             proposal.fail(task, error if isinstance(error, Exception) else error())
 
     @staticmethod
-    def _unknown(session: int, sequence: int, why: str) -> OutcomeUnknownError:
+    def _unknown(session: int, sequence: int, reason: str) -> OutcomeUnknownError:
         return OutcomeUnknownError(
-            f"command {sequence} of session {session} may have been applied, or may yet be: {why};"
+            f"command {sequence} of session {session} may have been applied, or may yet be: {reason};"
             " settle that with cluster.outcome(error.token) before you send it again",
             (session, sequence),
         )
 
-    def leave_unsettled(self, proposal: Proposal, *, token: bool) -> None:
+    def mark_unsettled(self, proposal: Proposal, *, token: bool) -> None:
         """The caller ends before the result is known; ``token``: it has the token, and may ask for the outcome."""
         if proposal is self._timed:
             self._timed = None
-        if self._handed.pop(proposal.sequence, None) is None or proposal.attempts == 0:
+        if self._in_flight.pop(proposal.sequence, None) is None or proposal.attempts == 0:
             return
         self._unsettled[proposal.sequence] = math.inf if token else proposal.deadline
         # The oldest first. A dict keeps the order, which is about that of the sequences.
         while self._unsettled and self._next_sequence - next(iter(self._unsettled)) > UNSETTLED_MAX:
             del self._unsettled[next(iter(self._unsettled))]
 
-    def _advance_low(self) -> int:
-        low = self._low
-        handed, unsettled, end = self._handed, self._unsettled, self._next_sequence
-        while low < end and low not in handed and low not in unsettled:
+    def _advance_low_watermark(self) -> int:
+        low = self._low_watermark
+        in_flight, unsettled, end = self._in_flight, self._unsettled, self._next_sequence
+        while low < end and low not in in_flight and low not in unsettled:
             low += 1
         if end - low > UNSETTLED_MAX:
             # Callers that have ended must not block the window: their results may be removed.
             for sequence in [s for s in unsettled if end - s > UNSETTLED_MAX]:
                 del unsettled[sequence]
-            while low < end and low not in handed and low not in unsettled:
+            while low < end and low not in in_flight and low not in unsettled:
                 low += 1
-        self._low = low
+        self._low_watermark = low
         return low

@@ -21,9 +21,9 @@ from replikv.machine.envelope import HEADER_BYTES, CommandKind, Envelope, pack_c
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.replica import Replica
 from replikv.peer.leases.server import LeaseServer
-from replikv.peer.network.fragments import PartSender
+from replikv.peer.network.fragments import FragmentSender
 from replikv.peer.network.protocol import Forwarded, Refusal, encode_forwarded, encode_refusal
-from replikv.peer.network.sizes import Sizes
+from replikv.peer.network.sizes import SizeLimits
 from replikv.peer.requests.proposals import Proposals
 from replikv.process.logs import get_logger
 from replikv.raft.entries import NO_NODE
@@ -37,7 +37,7 @@ __all__ = ["Compactor", "Proposer"]
 REVOKE_BYTES: Final = 64
 """An upper limit for the size of a REVOKE in an entry: those of one turn must fit into one entry."""
 
-FORWARDED_REMEMBERED: Final = 1024
+RECENTLY_FORWARDED_MAX: Final = 1024
 """How many forwarded batches are remembered to detect duplicates."""
 
 
@@ -54,9 +54,9 @@ class Proposer:
     def __init__(
         self,
         settings: Settings,
-        sizes: Sizes,
+        sizes: SizeLimits,
         node: RawNode,
-        sender: PartSender,
+        sender: FragmentSender,
         replica: Replica,
         proposals: Proposals,
         lease_server: LeaseServer,
@@ -73,14 +73,14 @@ class Proposer:
         # Batches that other peers have forwarded, to be proposed in this turn.
         self._forwarded: list[Batch] = []
         # (sender, number) of the last ones, so that a duplicate of a proposed batch is not refused.
-        self._forwarded_lately: dict[tuple[str, int], None] = {}
+        self._recently_forwarded: dict[tuple[str, int], None] = {}
         # The number of the last batch that this peer has forwarded. The first number is random, so that a refusal for a
         # previous process of this peer matches no batch.
         self._batch = first_batch
         # The forwarded batches that may still be refused: number -> (tick, function to call then).
         self._outstanding: dict[int, tuple[int, Callable[[], None]]] = {}
         # Nothing is handed over before this tick: the last attempt was refused, or could not be sent.
-        self._hold_until_ticks = 0
+        self._paused_until_ticks = 0
         self.forwarded_index = 0
         """The last entry of this leader with commands of other peers."""
         self._compactor = Compactor(settings)
@@ -92,23 +92,23 @@ class Proposer:
         if self._node.raft.role is Role.LEADER:
             self._compactor.tick(ticks, self._replica.keyspace.revision)
         overdue = ticks - 2 * self._settings.election_ticks
-        for batch in [number for number, (handed_ticks, _) in self._outstanding.items() if handed_ticks < overdue]:
+        for batch in [number for number, (sent_ticks, _) in self._outstanding.items() if sent_ticks < overdue]:
             del self._outstanding[batch]
 
-    def hold(self) -> None:
+    def pause(self) -> None:
         """Hand over nothing before the next tick."""
-        self._hold_until_ticks = self._ticks + 1
+        self._paused_until_ticks = self._ticks + 1
 
     def reset(self) -> None:
         """Leader or term have changed."""
         self._compactor.reset()
-        self._hold_until_ticks = 0
+        self._paused_until_ticks = 0
 
     def forget_forwarded(self) -> None:
         """Ignore refusals of earlier batches: their commands are handed over again anyway."""
         self._outstanding.clear()
 
-    def hand_over(self) -> None:
+    def flush(self) -> None:
         """Propose the waiting commands, or forward them to the leader."""
         raft = self._node.raft
         if raft.leader == raft.id:
@@ -118,10 +118,10 @@ class Proposer:
             forwarded, self._forwarded = self._forwarded, []
             for batch in forwarded:
                 batch.dropped()  # this peer has lost leadership in this turn
-        if raft.leader != NO_NODE and self._proposals.waiting and self._ticks >= self._hold_until_ticks:
+        if raft.leader != NO_NODE and self._proposals.waiting and self._ticks >= self._paused_until_ticks:
             self._forward(raft.leader)
 
-    def take_forwarded(self, sender: str, forwarded: Forwarded) -> None:
+    def handle_forwarded(self, sender: str, forwarded: Forwarded) -> None:
         """Accept or refuse a batch that another peer has forwarded to this one as the leader."""
         packed = forwarded.commands
         machine_in_use = self._replica.cluster_settings.versions.machine > 0
@@ -146,28 +146,28 @@ class Proposer:
                 return
 
         name = (sender, forwarded.batch)
-        if name in self._forwarded_lately:
+        if name in self._recently_forwarded:
             return
-        self._forwarded_lately[name] = None
-        while len(self._forwarded_lately) > FORWARDED_REMEMBERED:
-            del self._forwarded_lately[next(iter(self._forwarded_lately))]
+        self._recently_forwarded[name] = None
+        while len(self._recently_forwarded) > RECENTLY_FORWARDED_MAX:
+            del self._recently_forwarded[next(iter(self._recently_forwarded))]
 
         def refuse() -> None:
             self._sender.send(sender, encode_refusal(forwarded.batch, self._node.raft.leader))
 
-        if self._node.raft.role is Role.LEADER and len(packed) <= self._sizes.taken_bytes_max:
+        if self._node.raft.role is Role.LEADER and len(packed) <= self._sizes.accepted_bytes_max:
             self._forwarded.append(Batch(packed, refuse))
         else:
             refuse()
 
-    def take_refusal(self, refusal: Refusal) -> None:
+    def handle_refusal(self, refusal: Refusal) -> None:
         """The leader has refused a batch of this peer: hand it over again."""
         found = self._outstanding.pop(refusal.batch, None)
         if found is not None:
             found[1]()
-            self.hold()
+            self.pause()
 
-    def _own_batch(self) -> Batch | None:
+    def _local_batch(self) -> Batch | None:
         """The commands of this peer's tasks, at most one entry."""
         proposals = self._proposals
         seals = proposals.take_seals(self._ticks)
@@ -178,7 +178,7 @@ class Proposer:
             return Batch(pack_commands([registration]), proposals.registration_lost)
         taken, commands = proposals.take(self._ticks, self._sizes.batch_bytes_max)
         session = proposals.session
-        return Batch(commands, lambda: proposals.give_back(taken, session)) if taken else None
+        return Batch(commands, lambda: proposals.requeue(taken, session)) if taken else None
 
     def _propose(self) -> None:
         batches = self._forwarded
@@ -188,9 +188,9 @@ class Proposer:
             batches.append(self._floor_command(floor))
         if revocations := self._lease_server.take_revocations(1 + entry_bytes_max // REVOKE_BYTES):
             batches.append(self._revoke_commands(revocations))
-        if self._ticks >= self._hold_until_ticks:
-            while self._proposals.waiting and (own := self._own_batch()) is not None:
-                batches.append(own)
+        if self._ticks >= self._paused_until_ticks:
+            while self._proposals.waiting and (local := self._local_batch()) is not None:
+                batches.append(local)
         if not batches:
             return
         self._forwarded = []
@@ -211,18 +211,18 @@ class Proposer:
         try:
             self._node.propose(b"".join(batch.commands for batch in batches))
         except ProposalDroppedError:
-            self.hold()
+            self.pause()
             for batch in batches:
                 batch.dropped()
 
     def _forward(self, leader: str) -> None:
-        while self._proposals.waiting and (own := self._own_batch()) is not None:
+        while self._proposals.waiting and (local := self._local_batch()) is not None:
             self._batch += 1
-            if not self._sender.send(leader, encode_forwarded(self._batch, own.commands)):
-                own.dropped()
-                self.hold()
+            if not self._sender.send(leader, encode_forwarded(self._batch, local.commands)):
+                local.dropped()
+                self.pause()
                 return
-            self._outstanding[self._batch] = (self._ticks, own.dropped)
+            self._outstanding[self._batch] = (self._ticks, local.dropped)
 
     def _revoke_commands(self, leases: list[int]) -> Batch:
         """The leader's commands that end leases. They need no session, because a repeated one changes nothing."""

@@ -14,7 +14,7 @@ import trio
 
 from replikv.process.results import Raised, resume
 
-__all__ = ["Barriers"]
+__all__ = ["ReadBarriers"]
 
 ROUNDS_MAX = 2
 """Rounds at the same time: one that is being confirmed, and one for the tasks that came later."""
@@ -31,7 +31,7 @@ class Waiter:
         self.deadline = deadline
 
 
-class Barriers:
+class ReadBarriers:
     """The reads in progress. The waiters are in the order of their deadlines, which is the order of their calls."""
 
     def __init__(self, first_context: int) -> None:
@@ -93,7 +93,7 @@ class Barriers:
         if found is not None:
             heapq.heappush(self._confirmed, (index, context, found[1]))
 
-    def give_up_rounds(self, before_ticks: int | None = None) -> None:
+    def abandon_rounds(self, before_ticks: int | None = None) -> None:
         """End unanswered rounds that began before the tick, or all. Their waiters join the next round."""
         given_up = [c for c, (began, _) in self._rounds.items() if before_ticks is None or began < before_ticks]
         if given_up:

@@ -12,12 +12,12 @@ from replikv.machine.keyspace import Keyspace
 from replikv.machine.ranges import KeyRange
 from replikv.machine.record import unpack_record
 from replikv.machine.values import decode_value
-from replikv.store.bound.conversion import readings
-from replikv.store.bound.fields import WrongValueError, fields_of, is_secret, library_of
-from replikv.store.bound.objects import take_over
+from replikv.store.bound.conversion import interpretations
+from replikv.store.bound.fields import InvalidValueError, fields_of, is_secret, library_of
+from replikv.store.bound.objects import update_in_place
 from replikv.store.bound.templates import template_of
 
-__all__ = ["COPIES", "HIDDEN", "Binding", "Reading", "Values"]
+__all__ = ["HIDDEN", "LAST_VALID_PREFIX", "Binding", "EffectiveValues", "Values"]
 
 Values: TypeAlias = Mapping[str, bytes | None]
 """Key -> its encoded value; None if the key is absent."""
@@ -25,7 +25,7 @@ Values: TypeAlias = Mapping[str, bytes | None]
 HIDDEN: Final = "**********"
 """What people see in place of a secret, as in pydantic."""
 
-COPIES: Final = "_replikv/last-right/"
+LAST_VALID_PREFIX: Final = "_replikv/last-right/"
 """Under this prefix and a key with a wrong value is its last right one (``copies.py``)."""
 
 VERSIONS_MAX: Final = 32
@@ -61,7 +61,7 @@ class Binding:
         self._add_fields(type(settings), settings, (), (), hidden=False)
         try:
             self._template = template_of(settings)
-        except WrongValueError as exc:
+        except InvalidValueError as exc:
             raise ConfigurationError(
                 f"{self.name} cannot be bound, since it refuses the values that this object has:"
                 f" {self._without_secrets(exc.reason, {})}"
@@ -92,7 +92,7 @@ class Binding:
             plain = {key: decode_value(data) for key in self.paths if (data := merged.get(key)) is not None}
             return self._template.make(self._tree(plain)) if plain else self._template.original
         except (Exception, SystemExit) as exc:  # a validator that was written for the start may call sys.exit
-            wrong = WrongValueError.of(exc)
+            wrong = InvalidValueError.of(exc)
             path, reason = wrong.path, self._without_secrets(wrong.reason, plain)
         # The keys on the way to the wrong field, or below it.
         keys = [key for key in changes if all(a == b for a, b in zip(self.paths[key], path, strict=False))]
@@ -109,12 +109,12 @@ class Binding:
         for key, value in plain.items():
             *above, name = self.paths[key]
             if key in self.secrets and value == HIDDEN:
-                raise WrongValueError("this is what is shown in place of a secret: put the secret", *above, name)
+                raise InvalidValueError("this is what is shown in place of a secret: put the secret", *above, name)
             branch = tree
             for step in above:
-                *_, parsed = readings(branch.get(step, {}))
+                *_, parsed = interpretations(branch.get(step, {}))
                 if not isinstance(parsed, dict):
-                    raise WrongValueError(f"{step} is set to something without fields, and {key} is set, too", *above)
+                    raise InvalidValueError(f"{step} is set to something without fields, and {key} is set, too", *above)
                 branch[step] = dict(parsed)
                 branch = branch[step]
             branch[name] = value
@@ -131,7 +131,7 @@ class Binding:
     def show(self, made: Any) -> None:
         """Give the application's object the values of a new one."""
         if made is not self._shown:
-            take_over(self.settings, made, self._shown)
+            update_in_place(self.settings, made, self._shown)
             self._shown = made
 
 
@@ -146,7 +146,7 @@ def _texts(value: Any) -> Iterator[str]:
         value = value.get_secret_value()
     if isinstance(value, str):
         yield value.strip()
-        *_, value = readings(value)
+        *_, value = interpretations(value)
     if isinstance(value, dict | list | tuple | set):
         for item in value.values() if isinstance(value, dict) else value:
             yield from _texts(item)
@@ -157,7 +157,7 @@ def _texts(value: Any) -> Iterator[str]:
             yield str(value)
 
 
-class Reading:
+class EffectiveValues:
     """The values of a binding that are in effect, by one replica.
 
     Usually these are the stored ones. If the class refuses those, the retained changes are tried in their order, and
@@ -177,15 +177,15 @@ class Reading:
     def read(self, keyspace: Keyspace) -> None:
         """Take the values of the replica, as far as they are right."""
         self._stored = {key: keyspace.get_value(key) for key in self.binding.paths}
-        if self._take(self._stored) is not None:
+        if self._apply(self._stored) is not None:
             wanted: Values = {}
             for changes in [*self._history(keyspace), self._stored]:
                 wanted = {**wanted, **changes}
-                self._take_most(wanted)
-                self._take_most(changes)
+                self._apply_valid(wanted)
+                self._apply_valid(changes)
                 for key, data in wanted.items():
-                    self._take({key: data})
-        errors = {key: self._take({key: data}) for key, data in self._news(self._stored).items()}
+                    self._apply({key: data})
+        errors = {key: self._apply({key: data}) for key, data in self._differences(self._stored).items()}
         self.refused = {key: str(error) for key, error in errors.items() if error is not None}
 
     def used(self, key: str) -> bytes | None:
@@ -200,24 +200,24 @@ class Reading:
                 return
         self.binding.make(self._used, changes)
 
-    def _news(self, values: Values) -> dict[str, bytes | None]:
+    def _differences(self, values: Values) -> dict[str, bytes | None]:
         return {key: data for key, data in values.items() if data != self._used.get(key)}
 
-    def _take(self, values: Values) -> SchemaError | None:
+    def _apply(self, values: Values) -> SchemaError | None:
         """Let all of the values take effect, or return why not."""
-        if news := self._news(values):
+        if differences := self._differences(values):
             try:
-                self.made = self.binding.make(self._used, news)
+                self.made = self.binding.make(self._used, differences)
             except SchemaError as exc:
                 return exc
-            self._used = {**self._used, **news}
+            self._used = {**self._used, **differences}
         return None
 
-    def _take_most(self, values: Values) -> None:
+    def _apply_valid(self, values: Values) -> None:
         """Let the values take effect together, except those that the class names as wrong."""
-        news = self._news(values)
-        while (error := self._take(news)) is not None and error.field:
-            del news[error.key]
+        differences = self._differences(values)
+        while (error := self._apply(differences)) is not None and error.field:
+            del differences[error.key]
 
     def _history(self, keyspace: Keyspace) -> list[Values]:
         """The retained changes since the values in effect, by revision. Copies stand for those not retained."""
@@ -229,6 +229,6 @@ class Reading:
                     break
                 revisions.setdefault(revision, {})[key] = data
             else:
-                if (copy := keyspace.get_value(COPIES + key)) is not None:
+                if (copy := keyspace.get_value(LAST_VALID_PREFIX + key)) is not None:
                     revisions.setdefault(0, {})[key] = copy
         return [revisions[revision] for revision in sorted(revisions)]

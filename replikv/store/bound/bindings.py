@@ -16,8 +16,8 @@ from replikv.errors import ClusterClosedError, ConfigurationError, SchemaError
 from replikv.machine.keyspace import Keyspace
 from replikv.process.logs import get_logger
 from replikv.process.loop_thread import LoopThread
-from replikv.store.bound.binding import COPIES, Binding, Reading, Values
-from replikv.store.bound.copies import Copies
+from replikv.store.bound.binding import LAST_VALID_PREFIX, Binding, EffectiveValues, Values
+from replikv.store.bound.copies import LastValidCopies
 from replikv.store.bound.writes import writes_of
 from replikv.store.replicator import Propose, Replicator
 
@@ -42,13 +42,13 @@ class Bindings:
     def __init__(self, of: Bindings | None = None) -> None:
         self._all: list[Binding] = [] if of is None else of._all
         self._changes_objects = of is None
-        self._readings: dict[Binding, Reading] = {}
+        self._effective_values: dict[Binding, EffectiveValues] = {}
         self._log = get_logger("settings")
         self._problems: dict[Binding, list[str]] = {} if of is None else of._problems
         # -- of a run --
         self._replicator: Replicator | None = None
         self._thread: LoopThread | None = None
-        self._copies: Copies
+        self._copies: LastValidCopies
         # The state that the readings are of.
         self._keyspace: Keyspace | None = None
         self._revision = 0
@@ -70,7 +70,7 @@ class Bindings:
 
     def attach(self, replicator: Replicator) -> Propose:
         """Follow the replica of a new run, from now on. Returns its ``propose``, with a check of each command."""
-        self._copies = Copies(replicator, self._readings.values())
+        self._copies = LastValidCopies(replicator, self._effective_values.values())
         self._thread, self._replicator, self._keyspace = LoopThread(), replicator, None
         if self._changes_objects:
             replicator.add_listener(self._read)
@@ -98,14 +98,17 @@ class Bindings:
         for key, data in writes.items():
             if data is not None and (reason := self._unknown(key)):
                 raise SchemaError(reason, key, "", None)
-        for binding, reading in self._readings.items():
+        for binding, effective in self._effective_values.items():
             changes = {key: data for key, data in writes.items() if key in binding.paths}
             if any(changes.values()):
-                reading.check(changes)
+                effective.check(changes)
 
     def hides(self, key: str) -> bool:
         """Whether people are not shown the value of a key."""
-        return any(key.replace(GATEWAY_TEXTS, "", 1).removeprefix(COPIES) in binding.secrets for binding in self._all)
+        return any(
+            key.replace(GATEWAY_TEXTS, "", 1).removeprefix(LAST_VALID_PREFIX) in binding.secrets
+            for binding in self._all
+        )
 
     def describe(self) -> list[dict[str, object]]:
         """Each binding, for the control socket."""
@@ -123,17 +126,17 @@ class Bindings:
         if not self._all or self._replicator is None:
             return
         keyspace, bindings = self._replicator.replica.keyspace, list(self._all)
-        everything = keyspace is not self._keyspace or len(bindings) != len(self._readings)
+        everything = keyspace is not self._keyspace or len(bindings) != len(self._effective_values)
         since, self._keyspace, self._revision = self._revision, keyspace, keyspace.revision
         for binding in bindings:
             if everything or not keyspace.unchanged_since(binding.range, since):
-                if binding not in self._readings:
-                    self._readings[binding] = Reading(binding)
-                reading = self._readings[binding]
-                reading.read(keyspace)
+                if binding not in self._effective_values:
+                    self._effective_values[binding] = EffectiveValues(binding)
+                effective = self._effective_values[binding]
+                effective.read(keyspace)
                 if self._changes_objects:
-                    binding.show(reading.made)
-                    self._report(binding, list(self._problems_of(reading, keyspace)))
+                    binding.show(effective.made)
+                    self._report(binding, list(self._problems_of(effective, keyspace)))
                     self._copies.update()
 
     def _report(self, binding: Binding, problems: list[str]) -> None:
@@ -142,12 +145,12 @@ class Bindings:
                 self._log.error("a setting is not in effect", reason=problem)
         self._problems[binding] = problems
 
-    def _problems_of(self, reading: Reading, keyspace: Keyspace) -> Iterator[str]:
-        for key, reason in reading.refused.items():
+    def _problems_of(self, effective: EffectiveValues, keyspace: Keyspace) -> Iterator[str]:
+        for key, reason in effective.refused.items():
             what = "The stored value" if key in keyspace else "The deletion"
-            stays = "the last right value" if reading.used(key) else "the value that this process began with"
+            stays = "the last right value" if effective.used(key) else "the value that this process began with"
             yield f"{reason}. {what} is not in effect, and {stays} stays: put a right value"
-        keys = keyspace.first_keys(reading.binding.range, sum(len(each.paths) for each in self._all) + UNKNOWN_MAX)
+        keys = keyspace.first_keys(effective.binding.range, sum(len(each.paths) for each in self._all) + UNKNOWN_MAX)
         yield from itertools.islice(filter(None, map(self._unknown, keys)), UNKNOWN_MAX)
 
     def _unknown(self, key: str) -> str | None:

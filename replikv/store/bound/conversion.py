@@ -17,9 +17,9 @@ import typing
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
-from replikv.store.bound.fields import WrongValueError, alternatives, fields_of, library_of
+from replikv.store.bound.fields import InvalidValueError, alternatives, fields_of, library_of
 
-__all__ = ["convert", "first_accepted", "readings"]
+__all__ = ["convert", "first_accepted", "interpretations"]
 
 _TRUTH: Final = dict.fromkeys(("true", "yes", "on", "1"), True) | dict.fromkeys(("false", "no", "off", "0"), False)
 
@@ -30,7 +30,7 @@ _COLLECTIONS: Final[dict[Any, type]] = {
 }
 
 
-def readings(value: Any) -> Iterator[Any]:
+def interpretations(value: Any) -> Iterator[Any]:
     """What a stored value may mean, itself first.
 
     Text may be JSON. And a number may be meant as text, since the shell stores a password of digits as a number.
@@ -46,12 +46,12 @@ def readings(value: Any) -> Iterator[Any]:
 def first_accepted(accept: Callable[[Any], Any], value: Any) -> Any:
     """The result for the first reading of a value that a function accepts. Raises WrongValueError."""
     refusal = None
-    for reading in readings(value):
+    for effective in interpretations(value):
         try:
-            return accept(reading)
+            return accept(effective)
         except Exception as exc:  # a validator may raise anything
-            if refusal is None or isinstance(reading, list | dict):
-                refusal = WrongValueError.of(exc)
+            if refusal is None or isinstance(effective, list | dict):
+                refusal = InvalidValueError.of(exc)
     assert refusal is not None
     raise refusal
 
@@ -64,8 +64,8 @@ def convert(annotation: Any, value: Any) -> Any:
     refusals = []
     for member in members:
         try:
-            return first_accepted(lambda reading: _convert(member, reading), value)  # noqa: B023 - called at once
-        except WrongValueError as exc:
+            return first_accepted(lambda effective: _convert(member, effective), value)  # noqa: B023 - called at once
+        except InvalidValueError as exc:
             refusals.append(exc)
     raise refusals[0]
 
@@ -82,7 +82,7 @@ def _convert(annotation: Any, value: Any) -> Any:
         if kind is not tuple or not arguments or arguments[-1] is Ellipsis:
             arguments = (arguments[:1] or (Any,)) * len(value)
         if len(arguments) != len(value):
-            raise WrongValueError(f"expected {len(arguments)} items")
+            raise InvalidValueError(f"expected {len(arguments)} items")
         return _COLLECTIONS[kind](map(convert, arguments, value))
     if isinstance(value, dict):
         if kind in (dict, collections.abc.Mapping, collections.abc.MutableMapping):
@@ -93,7 +93,7 @@ def _convert(annotation: Any, value: Any) -> Any:
     elif kind not in _COLLECTIONS and not library_of(kind):
         with contextlib.suppress(ValueError, TypeError, LookupError, ArithmeticError):
             return _atom(kind, value)
-    raise WrongValueError(f"expected {'true or false' if kind is bool else getattr(kind, '__name__', kind)}")
+    raise InvalidValueError(f"expected {'true or false' if kind is bool else getattr(kind, '__name__', kind)}")
 
 
 def _choose(choices: tuple[Any, ...], value: Any) -> Any:
@@ -101,7 +101,7 @@ def _choose(choices: tuple[Any, ...], value: Any) -> Any:
     for choice, plain in zip(choices, stored, strict=True):
         if type(plain) is type(value) and plain == value:
             return choice
-    raise WrongValueError(f"expected one of {', '.join(map(repr, stored))}")
+    raise InvalidValueError(f"expected one of {', '.join(map(repr, stored))}")
 
 
 def _atom(kind: Any, value: Any) -> Any:
@@ -133,13 +133,13 @@ def _record(kind: Any, values: dict[str, Any]) -> Any:
     else:
         annotations = typing.get_type_hints(kind)
         if missing := kind.__required_keys__ - values.keys():
-            raise WrongValueError("is missing", min(missing))
+            raise InvalidValueError("is missing", min(missing))
     converted = {}
     for name, value in values.items():
         if name not in annotations:
-            raise WrongValueError(f"{kind.__name__} has no such field", str(name))
+            raise InvalidValueError(f"{kind.__name__} has no such field", str(name))
         try:
             converted[name] = convert(annotations[name], value)
-        except WrongValueError as exc:
-            raise WrongValueError.of(exc, name) from None
+        except InvalidValueError as exc:
+            raise InvalidValueError.of(exc, name) from None
     return kind(**converted)

@@ -13,18 +13,18 @@ from replikv.errors import OutcomeUnknownError, ReplikvError, UnavailableError
 from replikv.machine.envelope import CommandKind
 from replikv.machine.record import mod_revision_of
 from replikv.machine.txn import Comparison, Delete, Put, RawTxn, Relation, Target, encode_transact
-from replikv.store.bound.binding import COPIES, Reading
+from replikv.store.bound.binding import LAST_VALID_PREFIX, EffectiveValues
 from replikv.store.replicator import Replicator
 
-__all__ = ["Copies"]
+__all__ = ["LastValidCopies"]
 
 
-class Copies:
+class LastValidCopies:
     """Writes the copies for the readings of one run."""
 
-    def __init__(self, replicator: Replicator, readings: Collection[Reading]) -> None:
+    def __init__(self, replicator: Replicator, effective_values: Collection[EffectiveValues]) -> None:
         self._replicator = replicator
-        self._readings = readings
+        self._effective_values = effective_values
         self._writing = False
 
     def update(self) -> None:
@@ -43,17 +43,21 @@ class Copies:
         self._writing = False
 
     def _next_write(self) -> RawTxn | None:
-        for reading in self._readings:
-            for key in reading.binding.paths:
-                stored, copied = self._revision(key), self._revision(COPIES + key)
-                right = reading.used(key) if stored and key in reading.refused else None
+        for effective in self._effective_values:
+            for key in effective.binding.paths:
+                stored, copied = self._revision(key), self._revision(LAST_VALID_PREFIX + key)
+                right = effective.used(key) if stored and key in effective.refused else None
                 if (stored and copied >= stored) or not (right or copied):
                     continue
                 unchanged = [
                     Comparison(Target.MOD_REVISION, key, Relation.EQUAL, stored),
-                    Comparison(Target.MOD_REVISION, COPIES + key, Relation.EQUAL, copied),
+                    Comparison(Target.MOD_REVISION, LAST_VALID_PREFIX + key, Relation.EQUAL, copied),
                 ]
-                return RawTxn(unchanged, [Put(COPIES + key, right, 0) if right else Delete(COPIES + key)], ())
+                return RawTxn(
+                    unchanged,
+                    [Put(LAST_VALID_PREFIX + key, right, 0) if right else Delete(LAST_VALID_PREFIX + key)],
+                    (),
+                )
         return None
 
     def _revision(self, key: str) -> int:

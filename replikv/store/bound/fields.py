@@ -13,10 +13,10 @@ from typing import Any, Literal, NamedTuple
 from replikv.errors import ConfigurationError
 from replikv.store.typed.schema import resolved
 
-__all__ = ["Field", "WrongValueError", "alternatives", "fields_of", "is_secret", "library_of"]
+__all__ = ["Field", "InvalidValueError", "alternatives", "fields_of", "is_secret", "library_of"]
 
 
-class WrongValueError(Exception):
+class InvalidValueError(Exception):
     """The class refuses a value. ``path`` has the names that lead to the field; none if no single field is wrong.
 
     It is no ValueError, so that it passes through pydantic unchanged.
@@ -28,9 +28,9 @@ class WrongValueError(Exception):
         self.path = path
 
     @classmethod
-    def of(cls, error: BaseException, *path: str) -> WrongValueError:
+    def of(cls, error: BaseException, *path: str) -> InvalidValueError:
         """The same for any error of a validator, below a path."""
-        if isinstance(error, WrongValueError):
+        if isinstance(error, InvalidValueError):
             return cls(error.reason, *path, *error.path)
         if type(error).__module__.startswith("pydantic") and hasattr(error, "errors"):
             first = error.errors()[0]

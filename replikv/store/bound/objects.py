@@ -11,7 +11,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, TypeVar
 
-__all__ = ["clone", "set_field", "take_over"]
+__all__ = ["clone", "set_field", "update_in_place"]
 
 T = TypeVar("T")
 
@@ -33,8 +33,8 @@ def set_field(settings: object, name: str, value: object) -> None:
         vars(settings)[name] = value
 
 
-def take_over(settings: Any, new: Any, former: Any) -> None:
-    """Give an object the attributes of a new one, in one step for all threads. It has those of ``former`` so far."""
+def update_in_place(settings: Any, new: Any, previous: Any) -> None:
+    """Give an object the attributes of a new one, in one step for all threads. It has those of ``previous`` so far."""
     steps: list[Callable[[], object]] = []
     if hasattr(settings, "__dict__"):
         steps += [partial(vars(settings).pop, name, None) for name in _cached(settings)]
@@ -44,7 +44,7 @@ def take_over(settings: Any, new: Any, former: Any) -> None:
     for slot, value in slots.items():
         if slot.__name__ == "__pydantic_private__" and value is not None:
             # Only those that the class has computed anew: the application may have set the others.
-            before = former.__pydantic_private__
+            before = previous.__pydantic_private__
             steps.append(partial(present[slot].update, {k: v for k, v in value.items() if v is not before.get(k)}))
         else:
             steps.append(partial(slot.__set__, settings, value))

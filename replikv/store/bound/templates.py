@@ -13,8 +13,8 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
-from replikv.store.bound.conversion import convert, first_accepted, readings
-from replikv.store.bound.fields import WrongValueError, alternatives, fields_of, library_of
+from replikv.store.bound.conversion import convert, first_accepted, interpretations
+from replikv.store.bound.fields import InvalidValueError, alternatives, fields_of, library_of
 from replikv.store.bound.objects import clone, set_field
 
 __all__ = ["Template", "template_of"]
@@ -39,7 +39,7 @@ class Template:
         try:
             again = self._make({})
         except Exception as exc:
-            raise WrongValueError.of(exc) from exc
+            raise InvalidValueError.of(exc) from exc
         # Fields that the class changes each time when it makes an object.
         self._unstable = {name for name, value in self._values.items() if getattr(again, name) != value}
 
@@ -50,28 +50,28 @@ class Template:
             try:
                 values[name] = self._field(name, value)
             except Exception as exc:
-                raise WrongValueError.of(exc, str(name)) from None
+                raise InvalidValueError.of(exc, str(name)) from None
         try:
             made = self._make(values)
         except Exception as exc:
-            raise WrongValueError.of(exc) from None
+            raise InvalidValueError.of(exc) from None
         for name in self._unstable - changes.keys():
             set_field(made, name, self._values[name])
         return made
 
     def _field(self, name: str, value: Any) -> Any:
         if name not in self._fields:
-            raise WrongValueError(f"{self._class.__name__} has no such field")
+            raise InvalidValueError(f"{self._class.__name__} has no such field")
         field = self._fields[name]
         kind = field.nested_class(self._values[name])
-        *_, parsed = readings(value)
+        *_, parsed = interpretations(value)
         if kind is None or not isinstance(parsed, dict):
             return self._convert(name, value)
         if name not in self._nested:
             return self._convert(name, _as_arguments(kind, parsed))
         try:
             return self._nested[name].make(parsed)
-        except WrongValueError:
+        except InvalidValueError:
             if field.nested_class(None) is not None or not any(map(library_of, alternatives(field.annotation))):
                 raise
             return self._convert(name, parsed)  # it may be another class of a union
@@ -104,7 +104,7 @@ class _Dataclass(Template):
     def _convert(self, name: str, value: Any) -> Any:
         try:
             return super()._convert(name, value)
-        except WrongValueError:
+        except InvalidValueError:
             if hasattr(self._class, "__pydantic_validator__"):  # a dataclass of pydantic knows more conversions
                 return value
             raise
@@ -136,7 +136,7 @@ class _Attrs(Template):
                 try:
                     attribute.validator(made, attribute, getattr(made, attribute.name))
                 except Exception as exc:
-                    raise WrongValueError.of(exc, attribute.name) from None
+                    raise InvalidValueError.of(exc, attribute.name) from None
         if hasattr(made, "__attrs_post_init__"):
             made.__attrs_post_init__()
         return made
@@ -216,11 +216,11 @@ class _Model(Template):
             return value
         try:
             return first_accepted(validate, value)
-        except WrongValueError as exc:
+        except InvalidValueError as exc:
             with contextlib.suppress(Exception):  # a strict field takes an enum or a path only as such
                 if self._is_strict(name):
                     return validate(convert(self._fields[name].annotation, value))
-            raise WrongValueError.of(exc, name) from None
+            raise InvalidValueError.of(exc, name) from None
 
     def _check_kept(self, name: str, checks: list[Callable[[Any, Any], Any]], value: Any, info: Any) -> Any:
         """For a value that is not converted again, ask the validators that may compare it with other fields."""

@@ -18,9 +18,9 @@ def writes_of(payload: bytes, keyspace: Keyspace, fields: Collection[str]) -> It
     """The writes of a command that puts, for each of its branches. Of a deleted range, only the ``fields`` count."""
     operation = payload[0]
     if operation in (Operation.PUT, Operation.SETDEFAULT, Operation.REPLACE, Operation.INCREMENT):
-        head = commands.REPLACE if operation == Operation.REPLACE else commands.KEYED
-        end = head.size + head.unpack_from(payload)[1]
-        key, data = payload[head.size : end].decode(), payload[end:]
+        header = commands.REPLACE if operation == Operation.REPLACE else commands.KEYED
+        end = header.size + header.unpack_from(payload)[1]
+        key, data = payload[header.size : end].decode(), payload[end:]
         if operation == Operation.INCREMENT and (stored := keyspace.get_value(key)) is not None:
             if type(number := decode_value(stored)) is not int:
                 return  # the replicas refuse it

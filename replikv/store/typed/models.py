@@ -35,7 +35,7 @@ class ModelCodec(abc.ABC):
         self._class = model_class
         self._library = library
         self._ignore_unknown = ignore_unknown
-        self.words: str = model_class.__qualname__
+        self.description: str = model_class.__qualname__
 
     @abc.abstractmethod
     def dump(self, value: Any) -> Any:
@@ -48,13 +48,13 @@ class ModelCodec(abc.ABC):
     def encode(self, value: Any) -> dict[str, Any]:
         """As :meth:`Shape.encode`."""
         if type(value) is not self._class:
-            raise MismatchError.of(self.words, value)
+            raise MismatchError.of(self.description, value)
         try:
             plain = _plain(self.dump(value))
         except Exception as exc:
-            raise MismatchError(f"{self.words} does not become plain data: {_reason(exc)}") from exc
+            raise MismatchError(f"{self.description} does not become plain data: {_reason(exc)}") from exc
         if type(plain) is not dict:
-            raise MismatchError(f"{self.words} becomes {describe(plain)}, and a dict of its fields can be stored")
+            raise MismatchError(f"{self.description} becomes {describe(plain)}, and a dict of its fields can be stored")
         self.decode(plain)
         return plain
 
@@ -63,27 +63,27 @@ class ModelCodec(abc.ABC):
         try:
             value = self.load(plain)
         except Exception as exc:
-            raise MismatchError(f"{self.words} refuses it: {_reason(exc)}") from exc
+            raise MismatchError(f"{self.description} refuses it: {_reason(exc)}") from exc
         self._compare(plain, _plain(self.dump(value)))
         return value
 
-    def _compare(self, stored: Any, told: Any) -> None:
+    def _compare(self, stored: Any, dumped: Any) -> None:
         """Raise MismatchError if the library has changed the stored data, apart from defaults."""
-        if type(stored) is dict and type(told) is dict:
+        if type(stored) is dict and type(dumped) is dict:
             for key, value in stored.items():
-                if key in told:
-                    self._step(value, told[key], f".{key}" if isinstance(key, str) else f"[{key!r}]")
+                if key in dumped:
+                    self._step(value, dumped[key], f".{key}" if isinstance(key, str) else f"[{key!r}]")
                 elif not self._ignore_unknown:
-                    raise MismatchError(f"{self.words} has no such field").inside(f".{key}")
-        elif type(stored) in _SEQUENCES and type(told) in _SEQUENCES and len(stored) == len(told):
-            for place, (value, again) in enumerate(zip(stored, told, strict=True)):
+                    raise MismatchError(f"{self.description} has no such field").inside(f".{key}")
+        elif type(stored) in _SEQUENCES and type(dumped) in _SEQUENCES and len(stored) == len(dumped):
+            for place, (value, again) in enumerate(zip(stored, dumped, strict=True)):
                 self._step(value, again, f"[{place}]")
-        elif not _same(stored, told):
-            raise MismatchError.of(describe(told), stored)
+        elif not _same(stored, dumped):
+            raise MismatchError.of(describe(dumped), stored)
 
-    def _step(self, stored: Any, told: Any, step: str) -> None:
+    def _step(self, stored: Any, dumped: Any, step: str) -> None:
         try:
-            self._compare(stored, told)
+            self._compare(stored, dumped)
         except MismatchError as exc:
             raise exc.inside(step) from None
 
@@ -147,11 +147,11 @@ def _plain(value: Any) -> Any:
     return value
 
 
-def _same(stored: object, told: object) -> bool:
+def _same(stored: object, dumped: object) -> bool:
     """Equal, and of the same type: 1 is not True. But an int may stand for a float, and NaN is NaN."""
-    if type(stored) is not type(told) and not (type(stored) is int and type(told) is float):
+    if type(stored) is not type(dumped) and not (type(stored) is int and type(dumped) is float):
         return False
-    return stored == told or (stored != stored and told != told)  # only NaN differs from itself
+    return stored == dumped or (stored != stored and dumped != dumped)  # only NaN differs from itself
 
 
 def _reason(exc: Exception) -> str:

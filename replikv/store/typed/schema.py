@@ -94,7 +94,7 @@ class Schema(Generic[T]):
         except ValueTooLargeError as exc:
             raise ValueTooLargeError(f"a value for {key!r:.100} cannot be stored: {exc}") from exc
         except RecursionError as exc:
-            message = f"{key!r} cannot be put: the {self._codec.words} contains itself, or is too deep"
+            message = f"{key!r} cannot be put: the {self._codec.description} contains itself, or is too deep"
             raise SchemaError(message, key, "", value) from exc
         return {VERSION_ENTRY: self.version, **plain}
 
@@ -104,7 +104,7 @@ class Schema(Generic[T]):
             fields = self._upgraded(plain)
             value: T = self._codec.decode(fields)
         except MismatchError as exc:
-            raise self._error(f"what is stored under {key!r} is no {self._codec.words}", key, exc, plain) from (
+            raise self._error(f"what is stored under {key!r} is no {self._codec.description}", key, exc, plain) from (
                 exc.__cause__
             )
         return value
@@ -140,7 +140,7 @@ class Schema(Generic[T]):
 
     def _error(self, what: str, key: str, mismatch: MismatchError, value: object) -> SchemaError:
         field = mismatch.field.removeprefix(".")
-        where = f"{self._codec.words}.{field}: " if field else ""
+        where = f"{self._codec.description}.{field}: " if field else ""
         return SchemaError(f"{what}: {where}{mismatch.problem}", key, field, value)
 
 
@@ -223,7 +223,7 @@ class _Shapes:
         if kind is dict:
             key, value = items or (AnyShape(), AnyShape())
             if not (key.hashed or isinstance(key, AnyShape)):
-                raise ConfigurationError(f"{where}: a {key.words} cannot be the key of a dict that is stored")
+                raise ConfigurationError(f"{where}: a {key.description} cannot be the key of a dict that is stored")
             return DictShape(key, value)
         item = items[0] if items else AnyShape()
         if kind is list:
@@ -246,8 +246,8 @@ class _Shapes:
                 other = by_kind.setdefault(kind, shape)
                 if other is not shape and not isinstance(shape, FloatShape):
                     raise ConfigurationError(
-                        f"{where}: {other.words} and {shape.words} are both stored as {kind.__name__}, so a stored"
-                        " value could be either: use one of them"
+                        f"{where}: {other.description} and {shape.description} are both stored as"
+                        f" {kind.__name__}, so a stored value could be either: use one of them"
                     )
         return UnionShape(shapes, by_kind)
 

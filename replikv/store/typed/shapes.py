@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 
 from replikv.errors import ValueTooLargeError
 from replikv.machine.values import encode_value
-from replikv.store.arguments import shown
+from replikv.store.arguments import short_repr
 
 __all__ = [
     "AnyShape",
@@ -67,7 +67,7 @@ def describe(found: object) -> str:
     if found is None or found is True or found is False:
         return repr(found)
     if type(found) in {int, float, str, bytes}:
-        return f"{kind} {shown(found)}"
+        return f"{kind} {short_repr(found)}"
     if type(found) in {list, tuple, dict, set, frozenset}:
         return f"{kind} of {len(found)}"  # type: ignore[arg-type]  # a container
     return kind
@@ -77,25 +77,25 @@ class Shape(abc.ABC):
     """One type. ``kinds`` are the exact types of plain data that it is stored as."""
 
     kinds: frozenset[type]
-    words: str
+    description: str
     """Its name in messages."""
     hashed = False
     """Whether it may be a key, or an element of a set, in its stored form."""
 
     def encode(self, value: Any) -> Any:
         """The object as plain data. Raises MismatchError."""
-        if not self._takes(value):
-            raise MismatchError.of(self.words, value)
+        if not self._accepts(value):
+            raise MismatchError.of(self.description, value)
         return self._to_plain(value)
 
     def decode(self, plain: Any) -> Any:
         """The object for this plain data. Raises MismatchError."""
         if type(plain) not in self.kinds:
-            raise MismatchError.of(self.words, plain)
+            raise MismatchError.of(self.description, plain)
         return self._from_plain(plain)
 
     @abc.abstractmethod
-    def _takes(self, value: Any) -> bool:
+    def _accepts(self, value: Any) -> bool:
         """Whether the object is of this type. Does not look at its items or fields."""
 
     def _to_plain(self, value: Any) -> Any:
@@ -109,9 +109,9 @@ class AnyShape(Shape):
     """Any plain data. The map itself checks whether it can be stored."""
 
     kinds = frozenset()
-    words = "plain data"
+    description = "plain data"
 
-    def _takes(self, _value: Any) -> bool:
+    def _accepts(self, _value: Any) -> bool:
         return True
 
     def decode(self, plain: Any) -> Any:
@@ -126,9 +126,9 @@ class AtomShape(Shape):
 
     def __init__(self, kind: type) -> None:
         self.kinds = frozenset({kind})
-        self.words = "None" if kind is type(None) else kind.__qualname__
+        self.description = "None" if kind is type(None) else kind.__qualname__
 
-    def _takes(self, value: Any) -> bool:
+    def _accepts(self, value: Any) -> bool:
         return type(value) in self.kinds
 
 
@@ -140,14 +140,14 @@ class ZonedShape(Shape):
 
     def __init__(self, zone: datetime.tzinfo) -> None:
         self._zone = zone
-        self.words = f"datetime with a time zone, for {zone}"
+        self.description = f"datetime with a time zone, for {zone}"
 
-    def _takes(self, value: Any) -> bool:
+    def _accepts(self, value: Any) -> bool:
         return type(value) is datetime.datetime and value.tzinfo is not None
 
     def _from_plain(self, plain: Any) -> Any:
         if plain.tzinfo is None:
-            raise MismatchError.of(self.words, plain)
+            raise MismatchError.of(self.description, plain)
         try:
             return plain.astimezone(self._zone)
         except OverflowError as exc:  # beyond the first or last datetime
@@ -158,10 +158,10 @@ class FloatShape(Shape):
     """A float. An int is accepted, too (PEP 484), if the float is the same number."""
 
     kinds = frozenset({float, int})
-    words = "float"
+    description = "float"
     hashed = True
 
-    def _takes(self, value: Any) -> bool:
+    def _accepts(self, value: Any) -> bool:
         return type(value) in self.kinds
 
     def _to_plain(self, value: Any) -> Any:
@@ -170,7 +170,7 @@ class FloatShape(Shape):
         except OverflowError:
             number = float("inf")
         if type(value) is int and number != value:
-            raise MismatchError(f"expected float, found an int that no float is equal to: {shown(value)}")
+            raise MismatchError(f"expected float, found an int that no float is equal to: {short_repr(value)}")
         return number
 
     def _from_plain(self, plain: Any) -> Any:
@@ -185,9 +185,9 @@ class EnumShape(Shape):
     def __init__(self, enum_class: type[enum.Enum], kinds: frozenset[type]) -> None:
         self._class = enum_class
         self.kinds = kinds
-        self.words = f"a value of {enum_class.__qualname__}"
+        self.description = f"a value of {enum_class.__qualname__}"
 
-    def _takes(self, value: Any) -> bool:
+    def _accepts(self, value: Any) -> bool:
         return isinstance(value, self._class)
 
     def _to_plain(self, value: Any) -> Any:
@@ -197,7 +197,7 @@ class EnumShape(Shape):
         try:
             return self._class(plain)
         except ValueError as exc:
-            raise MismatchError.of(self.words, plain) from exc
+            raise MismatchError.of(self.description, plain) from exc
 
 
 class LiteralShape(Shape):
@@ -208,9 +208,9 @@ class LiteralShape(Shape):
     def __init__(self, values: Sequence[Any]) -> None:
         self._values = frozenset((type(value), value) for value in values)
         self.kinds = frozenset(type(value) for value in values)
-        self.words = " or ".join(map(repr, values))
+        self.description = " or ".join(map(repr, values))
 
-    def _takes(self, value: Any) -> bool:
+    def _accepts(self, value: Any) -> bool:
         return type(value) in self.kinds and (type(value), value) in self._values
 
     def _from_plain(self, plain: Any) -> Any:
@@ -224,14 +224,14 @@ class UnionShape(Shape):
         self._shapes = shapes
         self._by_kind = by_kind
         self.kinds = frozenset(by_kind)
-        self.words = " or ".join(shape.words for shape in shapes)
+        self.description = " or ".join(shape.description for shape in shapes)
         self.hashed = all(shape.hashed for shape in shapes)
 
-    def _takes(self, value: Any) -> bool:
-        return any(shape._takes(value) for shape in self._shapes)
+    def _accepts(self, value: Any) -> bool:
+        return any(shape._accepts(value) for shape in self._shapes)
 
     def _to_plain(self, value: Any) -> Any:
-        return next(shape for shape in self._shapes if shape._takes(value)).encode(value)
+        return next(shape for shape in self._shapes if shape._accepts(value)).encode(value)
 
     def _from_plain(self, plain: Any) -> Any:
         return self._by_kind[type(plain)].decode(plain)
@@ -244,10 +244,10 @@ class ContainerShape(Shape):
 
     def encode(self, value: Any) -> Any:
         """As :meth:`Shape.encode`. Raises ValueTooLargeError, before it looks at the items, if there are too many."""
-        if self._takes(value) and len(value) > self.items_max:
+        if self._accepts(value) and len(value) > self.items_max:
             raise ValueTooLargeError(
-                f"a {self.words} of {len(value)} items takes more than {self.items_max} bytes: split it over several"
-                " keys, or raise value_bytes_max"
+                f"a {self.description} of {len(value)} items takes more than {self.items_max} bytes: split it over"
+                " several keys, or raise value_bytes_max"
             )
         return super().encode(value)
 
@@ -259,9 +259,9 @@ class ListShape(ContainerShape):
 
     def __init__(self, item: Shape) -> None:
         self._item = item
-        self.words = "list"
+        self.description = "list"
 
-    def _takes(self, value: Any) -> bool:
+    def _accepts(self, value: Any) -> bool:
         return type(value) is list
 
     def _to_plain(self, value: Any) -> Any:
@@ -278,10 +278,10 @@ class VariadicShape(ListShape):
 
     def __init__(self, item: Shape) -> None:
         super().__init__(item)
-        self.words = "tuple"
+        self.description = "tuple"
         self.hashed = item.hashed
 
-    def _takes(self, value: Any) -> bool:
+    def _accepts(self, value: Any) -> bool:
         return type(value) is tuple
 
     def _to_plain(self, value: Any) -> Any:
@@ -298,10 +298,10 @@ class TupleShape(Shape):
 
     def __init__(self, items: Sequence[Shape]) -> None:
         self._items = items
-        self.words = f"tuple of {len(items)}"
+        self.description = f"tuple of {len(items)}"
         self.hashed = all(item.hashed for item in items)
 
-    def _takes(self, value: Any) -> bool:
+    def _accepts(self, value: Any) -> bool:
         return type(value) is tuple
 
     def _to_plain(self, value: Any) -> Any:
@@ -316,7 +316,7 @@ class TupleShape(Shape):
 
     def _check_length(self, value: Any) -> None:
         if len(value) != len(self._items):
-            raise MismatchError.of(self.words, value)
+            raise MismatchError.of(self.description, value)
 
 
 class SetShape(ContainerShape):
@@ -329,10 +329,10 @@ class SetShape(ContainerShape):
         self._element = element
         self._kind = kind
         self.kinds = frozenset({set, frozenset}) if element.hashed else frozenset({list})
-        self.words = kind.__qualname__
+        self.description = kind.__qualname__
         self.hashed = element.hashed and kind is frozenset
 
-    def _takes(self, value: Any) -> bool:
+    def _accepts(self, value: Any) -> bool:
         return type(value) is self._kind
 
     def _to_plain(self, value: Any) -> Any:
@@ -346,9 +346,9 @@ class SetShape(ContainerShape):
         try:
             found = self._kind(elements)
         except TypeError as exc:
-            raise MismatchError(f"a {self.words} cannot have these elements: {exc}") from exc
+            raise MismatchError(f"a {self.description} cannot have these elements: {exc}") from exc
         if len(found) != len(elements):
-            raise MismatchError(f"expected a {self.words}, found equal elements in it")
+            raise MismatchError(f"expected a {self.description}, found equal elements in it")
         return found
 
 
@@ -360,9 +360,9 @@ class DictShape(ContainerShape):
     def __init__(self, key: Shape, value: Shape) -> None:
         self._key = key
         self._value = value
-        self.words = "dict"
+        self.description = "dict"
 
-    def _takes(self, value: Any) -> bool:
+    def _accepts(self, value: Any) -> bool:
         return type(value) is dict
 
     def _to_plain(self, value: Any) -> Any:
@@ -397,11 +397,11 @@ class RecordShape(Shape):
     def __init__(self, record_class: type, *, ignore_unknown: bool) -> None:
         self._class = record_class
         self._ignore_unknown = ignore_unknown
-        self.words = record_class.__qualname__
+        self.description = record_class.__qualname__
         self.fields: dict[str, FieldShape] = {}
         """By name. Filled in later: a class may contain itself."""
 
-    def _takes(self, value: Any) -> bool:
+    def _accepts(self, value: Any) -> bool:
         return type(value) is self._class
 
     def _to_plain(self, value: Any) -> Any:
@@ -416,14 +416,14 @@ class RecordShape(Shape):
             if name in plain:
                 arguments[field.argument] = _inside(field.shape.decode, plain[name], ".{}", name)
             elif field.required:
-                raise MismatchError.of(field.shape.words, _NOTHING).inside(f".{name}")
+                raise MismatchError.of(field.shape.description, _NOTHING).inside(f".{name}")
         if not self._ignore_unknown and len(arguments) < len(plain):
             unknown = next(name for name in plain if name not in self.fields)
-            raise MismatchError(f"{self.words} has no such field").inside(f".{unknown}")
+            raise MismatchError(f"{self.description} has no such field").inside(f".{unknown}")
         try:
             return self._class(**arguments)
         except Exception as exc:  # validators and __post_init__ may raise anything
-            raise MismatchError(f"{self.words} refuses it: {type(exc).__qualname__}: {exc}") from exc
+            raise MismatchError(f"{self.description} refuses it: {type(exc).__qualname__}: {exc}") from exc
 
 
 class _Nothing:

@@ -110,7 +110,7 @@ class TypedStore(LocalReads, Generic[T]):
         """
         _check_on_error(on_error)
         pairs = self._store.items(prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision)
-        return _fitting(pairs, self._typed_pair, on_error)
+        return _decoded(pairs, self._typed_pair, on_error)
 
     def _typed_pair(self, pair: tuple[str, Any]) -> tuple[str, T]:
         return pair[0], self._schema.decode(*pair)
@@ -146,7 +146,7 @@ class TypedStore(LocalReads, Generic[T]):
         """As :meth:`items`, with the revisions."""
         _check_on_error(on_error)
         entries = self._store.entries(prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision)
-        return _fitting(entries, self._typed_entry, on_error)
+        return _decoded(entries, self._typed_entry, on_error)
 
     def _typed_entry(self, entry: Entry) -> TypedEntry[T]:
         fields = _fields(entry)
@@ -385,7 +385,7 @@ class TypedWatch(Generic[T]):
                 self._on_error(exc)
 
 
-def _fitting(
+def _decoded(
     stored: Iterator[Stored], decode: Callable[[Stored], Typed], on_error: Callable[[SchemaError], object] | None
 ) -> Iterator[Typed]:
     """Decode each item. ``on_error`` is called for items that do not fit. Without it, the first of them is raised."""

@@ -10,7 +10,7 @@ from replikv.errors import ClusterClosedError, CompactedError, ConfigurationErro
 from replikv.machine import keyspace as mvcc
 from replikv.machine.keyspace import Keyspace
 from replikv.store.replicator import Replicator
-from replikv.store.watches.index import Audience, WatchIndex
+from replikv.store.watches.index import WatchGroup, WatchIndex
 from replikv.store.watches.watch import Watch, WatchOptions
 
 __all__ = ["WatchHub"]
@@ -84,7 +84,7 @@ class WatchHub:
         selection = options.selection
         wanted = snapshot and (selection.kinds is None or "put" in selection.kinds)
         state = keyspace.scan(selection.keys) if wanted else iter(()) if snapshot else None
-        watch.start(state)
+        watch._start(state)
         return watch
 
     @trio.lowlevel.enable_ki_protection
@@ -97,7 +97,7 @@ class WatchHub:
         self._closed = True
         self._replicator.remove_listener(self._publish)
         for watch in list(self._live):
-            watch.end(_closed_error())
+            watch._end(_closed_error())
 
     @trio.lowlevel.enable_ki_protection
     def add(self, watch: Watch) -> None:
@@ -125,23 +125,23 @@ class WatchHub:
             return
         # The matching changes of each audience. They are not stored in the audiences: there may be ten thousand of
         # those, and the garbage collector would traverse the last changes of each.
-        batches: dict[Audience, list[mvcc.Change]] = {}
-        audiences_of = self._live.audiences_of
+        batches: dict[WatchGroup, list[mvcc.Change]] = {}
+        groups_of = self._live.groups_of
         for _, changes in keyspace.changes_pinned(self._pin, keyspace.revision):
             for change in changes:
-                for audience in audiences_of(change[0]):
-                    batch = batches.get(audience)
+                for group in groups_of(change[0]):
+                    batch = batches.get(group)
                     if batch is None:
-                        batches[audience] = [change]
+                        batches[group] = [change]
                     else:
                         batch.append(change)
         done, self._pin = self._pin, keyspace.pin()
         done.release()
         after = done.revision
         self.spare_steps = SPARE_STEPS
-        for audience, batch in batches.items():
-            for watch in list(audience):  # a copy, since a watch that lags is removed
-                watch.offer(after, batch)
+        for group, batch in batches.items():
+            for watch in list(group):  # a copy, since a watch that lags is removed
+                watch._offer(after, batch)
 
     def _follow(self, keyspace: Keyspace) -> bool:
         """Continue after a snapshot was installed. Returns whether a live watch is left.
@@ -152,11 +152,11 @@ class WatchHub:
         published = self._pin.revision
         if published < keyspace.floor:
             for watch in list(self._live):
-                if watch.position < keyspace.floor:
-                    watch.end(
+                if watch._position < keyspace.floor:
+                    watch._end(
                         CompactedError(
                             f"this replica was replaced by a snapshot whose history begins at {keyspace.floor}; the"
-                            f" watch of {watch.selection} has all changes up to {published}: read the present state",
+                            f" watch of {watch._selection} has all changes up to {published}: read the present state",
                             keyspace.floor,
                         )
                     )

@@ -20,10 +20,10 @@ from replikv.store.watches.selection import Selection
 if TYPE_CHECKING:
     from replikv.store.watches.watch import Watch
 
-__all__ = ["Audience", "Intervals", "WatchIndex"]
+__all__ = ["Intervals", "WatchGroup", "WatchIndex"]
 
 
-class Audience(dict["Watch", None]):
+class WatchGroup(dict["Watch", None]):
     """The live watches of the same keys, in the order in which they were added. They share their lists of changes.
 
     It is a dict, so that a watch is removed in O(1), and it equals only itself. An object that contains a dict would
@@ -39,74 +39,74 @@ class WatchIndex:
     """Live watches. No audience in it is empty."""
 
     def __init__(self) -> None:
-        self._keys: dict[str, Audience] = {}
-        self._prefixes: dict[str, Audience] = {}
+        self._keys: dict[str, WatchGroup] = {}
+        self._prefixes: dict[str, WatchGroup] = {}
         self._prefixes_of_length: Counter[int] = Counter()
         """How many prefixes of that length there are. No zeros."""
         self._lengths: list[int] = []
         """The keys of ``_prefixes_of_length``, ascending."""
-        self._ranges: dict[tuple[str, str | None], Audience] = {}
+        self._ranges: dict[tuple[str, str | None], WatchGroup] = {}
         """(start, stop) -> the watches of that range."""
-        self._intervals: Intervals[Audience] = Intervals()
+        self._intervals: Intervals[WatchGroup] = Intervals()
         """The same audiences, for searches by key."""
 
     def __bool__(self) -> bool:
         return bool(self._keys or self._prefixes or self._ranges)
 
     def __iter__(self) -> Iterator[Watch]:
-        for audience in (*self._keys.values(), *self._prefixes.values(), *self._ranges.values()):
-            yield from audience
+        for group in (*self._keys.values(), *self._prefixes.values(), *self._ranges.values()):
+            yield from group
 
-    def audiences_of(self, key: str) -> list[Audience]:
+    def groups_of(self, key: str) -> list[WatchGroup]:
         """The audiences of all watches that include this key."""
-        found: list[Audience] = []
-        audience = self._keys.get(key)
-        if audience is not None:
-            found.append(audience)
+        found: list[WatchGroup] = []
+        group = self._keys.get(key)
+        if group is not None:
+            found.append(group)
         prefixes = self._prefixes
         for length in self._lengths:
             if length > len(key):
                 break
-            audience = prefixes.get(key[:length])
-            if audience is not None:
-                found.append(audience)
+            group = prefixes.get(key[:length])
+            if group is not None:
+                found.append(group)
         if self._ranges:
             found += self._intervals.at(key)
         return found
 
     def add(self, watch: Watch) -> None:
         """Add a watch that is not in the index. O(log n)."""
-        audience = self._find(watch.selection)
-        if audience is None:
-            audience = Audience()
-            self._file(watch.selection, audience)
-        audience[watch] = None
+        group = self._find(watch._selection)
+        if group is None:
+            group = WatchGroup()
+            self._insert(watch._selection, group)
+        group[watch] = None
 
     def remove(self, watch: Watch) -> None:
         """Remove a watch that is in the index. O(log n)."""
-        audience = self._find(watch.selection)
-        assert audience is not None
-        del audience[watch]
-        if not audience:
-            self._discard(watch.selection)
+        group = self._find(watch._selection)
+        assert group is not None
+        del group[watch]
+        if not group:
+            self._discard(watch._selection)
 
-    def _find(self, selection: Selection) -> Audience | None:
+    def _find(self, selection: Selection) -> WatchGroup | None:
         if selection.key is not None:
             return self._keys.get(selection.key)
         if selection.prefix is not None:
             return self._prefixes.get(selection.prefix)
         return self._ranges.get((selection.keys.start, selection.keys.stop))
 
-    def _file(self, selection: Selection, audience: Audience) -> None:
+    def _insert(self, selection: Selection, group: WatchGroup) -> None:
         if selection.key is not None:
-            self._keys[selection.key] = audience
+            self._keys[selection.key] = group
         elif selection.prefix is not None:
-            self._prefixes[selection.prefix] = audience
+            self._prefixes[selection.prefix] = group
             self._count_prefix(len(selection.prefix), 1)
         else:
             start, stop = selection.keys.start, selection.keys.stop
-            self._ranges[start, stop] = audience
-            self._intervals.add(start, stop, audience)
+            self._ranges[start, stop] = group
+            self._intervals.add(start, stop, group)
 
     def _discard(self, selection: Selection) -> None:
         if selection.key is not None:
@@ -190,21 +190,21 @@ def _end(stop: str | None) -> End:
     return (True, "") if stop is None else (False, stop)
 
 
-def _weighed(node: _Node[T]) -> _Node[T]:
+def _update_highest(node: _Node[T]) -> _Node[T]:
     """The node, whose children are new."""
     node.highest = max([node.end, *(child.highest for child in (node.left, node.right) if child is not None)])
     return node
 
 
-def _split(node: _Node[T] | None, place: tuple[str, End]) -> tuple[_Node[T] | None, _Node[T] | None]:
+def _split(node: _Node[T] | None, interval: tuple[str, End]) -> tuple[_Node[T] | None, _Node[T] | None]:
     """Two treaps: what is before the place, and the rest."""
     if node is None:
         return None, None
-    if (node.start, node.end) < place:
-        node.right, behind = _split(node.right, place)
-        return _weighed(node), behind
-    before, node.left = _split(node.left, place)
-    return before, _weighed(node)
+    if (node.start, node.end) < interval:
+        node.right, behind = _split(node.right, interval)
+        return _update_highest(node), behind
+    before, node.left = _split(node.left, interval)
+    return before, _update_highest(node)
 
 
 def _merge(left: _Node[T] | None, right: _Node[T] | None) -> _Node[T] | None:
@@ -213,19 +213,19 @@ def _merge(left: _Node[T] | None, right: _Node[T] | None) -> _Node[T] | None:
         return left or right
     if left.priority > right.priority:
         left.right = _merge(left.right, right)
-        return _weighed(left)
+        return _update_highest(left)
     right.left = _merge(left, right.left)
-    return _weighed(right)
+    return _update_highest(right)
 
 
-def _without(node: _Node[T] | None, place: tuple[str, End]) -> _Node[T] | None:
+def _without(node: _Node[T] | None, interval: tuple[str, End]) -> _Node[T] | None:
     if node is None:
-        raise KeyError(place)
-    own = (node.start, node.end)
-    if own == place:
+        raise KeyError(interval)
+    current = (node.start, node.end)
+    if current == interval:
         return _merge(node.left, node.right)
-    if place < own:
-        node.left = _without(node.left, place)
+    if interval < current:
+        node.left = _without(node.left, interval)
     else:
-        node.right = _without(node.right, place)
-    return _weighed(node)
+        node.right = _without(node.right, interval)
+    return _update_highest(node)

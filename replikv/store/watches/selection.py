@@ -33,7 +33,7 @@ class Selection:
     def __contains__(self, key: str) -> bool:
         return key in self.keys
 
-    def takes(self, record: Record) -> bool:
+    def matches_kind(self, record: Record) -> bool:
         """Whether the change to this record is of a selected kind."""
         return self.kinds is None or kind_of(record) in self.kinds
 

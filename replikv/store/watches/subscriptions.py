@@ -81,7 +81,7 @@ class Subscription(ProcessLocal):
         self._watch.close()
 
     @trio.lowlevel.enable_ki_protection
-    async def run(self) -> None:
+    async def _run(self) -> None:
         """The subscription's task."""
         self._replicator.check_thread()
         try:

@@ -79,19 +79,19 @@ class Watch(ProcessLocal):
         "_hub",
         "_kinds",
         "_live",
-        "_mark_due",
-        "_marked",
         "_options",
         "_pause_at",
+        "_position",
         "_progress",
+        "_progress_due",
+        "_progress_requested",
+        "_progress_revision",
         "_ready",
-        "_requested",
         "_scope_length",
         "_since",
         "_sleeper",
         "_sleepers",
         "_state",
-        "position",
     )
 
     def __init__(self, hub: WatchHub, options: WatchOptions, since: int) -> None:
@@ -104,7 +104,7 @@ class Watch(ProcessLocal):
         self._progress = options.progress
         # Every matching change up to this revision was given or is in _ready. It is not updated while the watch is
         # live: changes above it that the hub offers are new.
-        self.position = since
+        self._position = since
         # All changes have a greater revision. The state that a watch may begin with is given at this revision.
         self._since = since
         # The waiting changes. None until the first has to wait: in most watches the reader waits, and not the changes.
@@ -124,13 +124,13 @@ class Watch(ProcessLocal):
         # The revision of the last change or mark; the revision of the last mark; and whether another mark is due when
         # no change is waiting.
         self._delivered = since
-        self._marked = -1
-        self._mark_due = False
+        self._progress_revision = -1
+        self._progress_due = False
         # Whether a mark was requested before the watch was live. It is due when the watch is live.
-        self._requested = False
+        self._progress_requested = False
 
     @property
-    def selection(self) -> Selection:
+    def _selection(self) -> Selection:
         """The selected keys and kinds."""
         return self._options.selection
 
@@ -142,19 +142,19 @@ class Watch(ProcessLocal):
         self._check_thread()
         if self._ready:
             await self._yield_control()
-        elif self._mark_due or not self._live:
+        elif self._progress_due or not self._live:
             await self._pause()
         while not self._ready:
             if self._error is not None:
                 raise self._error
-            if self._mark_due and (mark := self._mark()) is not None:
-                return mark
+            if self._progress_due and (notification := self._progress_change()) is not None:
+                return notification
             if not self._live:
                 self._read()
                 if not self._ready and not self._live:
                     await self._pause()
                 continue
-            timed = self._progress or self._mark_due
+            timed = self._progress or self._progress_due
             change = await (self._sleep_for(self._hub.progress_interval_s) if timed else self._sleep())
             if change is not None and not self._closed:
                 return self._convert(*change)
@@ -197,7 +197,7 @@ class Watch(ProcessLocal):
         with trio.move_on_after(seconds) as waiting:
             return await self._sleep()
         if waiting.cancelled_caught and self._live and self._hub.published > self._delivered:
-            self._mark_due = True
+            self._progress_due = True
         return None
 
     def _convert(self, key: str, record: Record, replaced: Record | None) -> Change:
@@ -230,19 +230,19 @@ class Watch(ProcessLocal):
             return self._state is None
         return isinstance(ready, deque) and self._revision_of(ready[0][1]) != revision
 
-    def _mark(self) -> Change | None:
+    def _progress_change(self) -> Change | None:
         """The mark that is due. No change is waiting, so all matching changes up to its revision were given before.
 
         None if it would repeat the last mark, and while the replica is behind ``since``: a watch that resumes from a
         mark below that would repeat changes.
         """
-        revision = self._hub.published if self._live else self.position
-        if revision < self.position:
+        revision = self._hub.published if self._live else self._position
+        if revision < self._position:
             return None
-        self._mark_due = False
-        if revision == self._marked:
+        self._progress_due = False
+        if revision == self._progress_revision:
             return None
-        self._delivered = self._marked = revision
+        self._delivered = self._progress_revision = revision
         return Change("", None, None, revision, "progress")
 
     @trio.lowlevel.enable_ki_protection
@@ -257,11 +257,11 @@ class Watch(ProcessLocal):
         self._check_thread()
         if self._closed:
             raise _closed_error()
-        self._marked = -1
+        self._progress_revision = -1
         if not self._live:
-            self._requested = True
+            self._progress_requested = True
             return
-        self._mark_due = True
+        self._progress_due = True
         if self._sleepers:
             trio.lowlevel.reschedule(self._sleepers.pop(0))
 
@@ -271,18 +271,18 @@ class Watch(ProcessLocal):
         if not self._closed:
             self._closed = True
             self._ready = None
-            self.end(_closed_error())
+            self._end(_closed_error())
             self._hub.watch_closed()
 
     # -- the state and the history -------------------------------------------------------------------------------------
 
-    def start(self, state: Iterator[tuple[str, Record]] | None) -> None:
-        """Begin with the state as of ``position`` if it is given, else with the history after that, or live at once.
+    def _start(self, state: Iterator[tuple[str, Record]] | None) -> None:
+        """Begin with the state as of ``_position`` if it is given, else with the history after that, or live at once.
 
         No change after this call is missed.
         """
         self._state = state
-        if state is None and self.position >= self._hub.keyspace.revision:
+        if state is None and self._position >= self._hub.keyspace.revision:
             self._go_live()
 
     def _read(self) -> None:
@@ -304,15 +304,17 @@ class Watch(ProcessLocal):
         self._queue().extend(batch)
         if not batch:
             self._state = None
-            self._mark_due = self._progress
+            self._progress_due = self._progress
 
     def _read_history(self, keyspace: Keyspace) -> None:
         seen = 0
-        selection, ready = self.selection, self._queue()
-        if self.position < keyspace.revision:
-            for revision, changes in keyspace.changes_since(self.position):
-                ready.extend([change for change in changes if change[0] in selection and selection.takes(change[1])])
-                self.position = revision
+        selection, ready = self._selection, self._queue()
+        if self._position < keyspace.revision:
+            for revision, changes in keyspace.changes_since(self._position):
+                ready.extend(
+                    [change for change in changes if change[0] in selection and selection.matches_kind(change[1])]
+                )
+                self._position = revision
                 seen += len(changes)
                 if seen >= SLICE_CHANGES or len(ready) >= self._options.buffer:
                     return
@@ -321,18 +323,18 @@ class Watch(ProcessLocal):
     def _go_live(self) -> None:
         self._live = True
         self._hub.add(self)
-        self._mark_due = self._progress or self._requested
-        self._requested = False
+        self._progress_due = self._progress or self._progress_requested
+        self._progress_requested = False
 
     # -- called by the hub: no user code, no decoding, no exceptions ---------------------------------------------------
 
-    def offer(self, after: int, batch: Sequence[mvcc.Change]) -> None:
+    def _offer(self, after: int, batch: Sequence[mvcc.Change]) -> None:
         """Add the changes of one sweep to the selected keys: whole revisions above ``after``, in order.
 
         If a revision does not fit the buffer, the watch ends with LaggedError, at the revision before.
         """
-        if after < self.position:  # this replica was behind ``since``
-            batch = [change for change in batch if mod_revision_of(change[1]) > self.position]
+        if after < self._position:  # this replica was behind ``since``
+            batch = [change for change in batch if mod_revision_of(change[1]) > self._position]
         if self._kinds is not None:
             batch = [change for change in batch if kind_of(change[1]) in self._kinds]
         sleepers = self._sleepers
@@ -364,9 +366,9 @@ class Watch(ProcessLocal):
             changes = list(group)
             growth = ready.growth(changes) if isinstance(ready, Coalesced) else len(changes)
             if ready and growth and len(ready) + growth > buffer:
-                self.end(
+                self._end(
                     LaggedError(
-                        f"the watch of {self.selection} fell behind: {len(ready)} changes wait in its buffer of"
+                        f"the watch of {self._selection} fell behind: {len(ready)} changes wait in its buffer of"
                         f" {buffer}; continue with since={revision - 1}, and use a faster loop or a larger buffer",
                         revision - 1,
                     )
@@ -374,7 +376,7 @@ class Watch(ProcessLocal):
                 return
             ready.extend(changes)
 
-    def end(self, error: Exception) -> None:
+    def _end(self, error: Exception) -> None:
         """Add no more changes. Readers get the waiting changes, and then the error."""
         self._error = error
         self._state = None

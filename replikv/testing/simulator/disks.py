@@ -203,7 +203,7 @@ class Writer(Persister):
         super()._pass_to_thread()
         if not self._busy and not self._queue.empty():
             self._busy = True
-            self._later(lambda: self._store(*self._gather()[:2]))
+            self._later(lambda: self._store(*self._next_batch()[:2]))
 
     def _later(self, step: Callable[[], None], pause_s: float = 0.0) -> None:
         def run() -> None:

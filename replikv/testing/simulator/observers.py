@@ -109,7 +109,7 @@ class Observer(Node):
 class ObservedApplier(Applier):
     """Reports what is applied. It also pauses within entries, although they have few commands here."""
 
-    commands_per_look = 1
+    commands_per_clock_check = 1
     observer: Observer
 
     def __init__(self, replica: Replica, index: int, term: int, on_results: Any, on_membership: Any) -> None:

@@ -244,7 +244,7 @@ class Simulation(World):
         leases = node.replica.map.leases.table.keys()
         keys = (key for key, _ in node.replica.keyspace.scan() if key.startswith(candidates("job j")[:-1]))
         held = {
-            lease for process in self.site.processes() for lease in process.cluster._open_peer().lease_blocks.running
+            lease for process in self.site.processes() for lease in process.cluster._open_peer().lease_holders.running
         }
         return leases - ({int(key.rpartition("/")[2], 16) for key in keys} & held)
 

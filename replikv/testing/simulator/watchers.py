@@ -74,7 +74,7 @@ class Watcher(Actor):
         stream = self._stream = WatchStream(
             watcher=self.name,
             stream=len(self.oracle.streams) + 1,
-            since=watch.position,
+            since=watch._position,
             **asked,
         )
         self.oracle.streams.append(stream)
@@ -131,7 +131,7 @@ class Watcher(Actor):
         if process is None or watch is None or stream is None or not watch._sleepers or watch._ready:
             return None
         self.world.counts["watchers up to date"] += 1
-        mark = StreamEvent(event="progress", rev=max(process.node.replica.keyspace.revision, watch.position))
+        mark = StreamEvent(event="progress", rev=max(process.node.replica.keyspace.revision, watch._position))
         return WatchStream(
             **{name: getattr(stream, name) for name in stream.__slots__ if name != "events"},
             events=[*stream.events, mark],

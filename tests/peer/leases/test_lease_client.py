@@ -7,8 +7,8 @@ import trio
 import trio.testing
 
 from replikv.errors import UnavailableError
-from replikv.peer.leases.client import QUESTIONS_PER_FRAME, LeaseClient
-from replikv.peer.network.protocol import LeaseAnswers, LeaseQuestions
+from replikv.peer.leases.client import REQUESTS_PER_FRAME, LeaseClient
+from replikv.peer.network.protocol import LeaseRequests, LeaseResponses
 
 NEVER = float("inf")
 
@@ -35,7 +35,7 @@ class Askers:
         with trio.CancelScope() as scope:
             self.scopes[lease] = scope
             try:
-                self.ends[lease] = await self._lease_client.ask(lease, renew=True, deadline=deadline)
+                self.ends[lease] = await self._lease_client.request(lease, renew=True, deadline=deadline)
             except UnavailableError:
                 self.ends[lease] = "unavailable"
         if scope.cancelled_caught:
@@ -56,19 +56,19 @@ async def askers(lease_client: LeaseClient, nursery: trio.Nursery) -> Askers:
     return Askers(lease_client, nursery)
 
 
-def take(lease_client: LeaseClient, *, ticks: int = 0, now: float = 0.0) -> LeaseQuestions:
-    questions = lease_client.take(ticks, now)
-    assert questions is not None
-    return questions
+def take(lease_client: LeaseClient, *, ticks: int = 0, now: float = 0.0) -> LeaseRequests:
+    requests = lease_client.take(ticks, now)
+    assert requests is not None
+    return requests
 
 
 async def test_questions_of_one_turn_share_a_frame(lease_client: LeaseClient, askers: Askers) -> None:
     """Each task gets its own answer, with the time at which the frame was sent."""
     await askers.ask(1, 2)
-    questions = take(lease_client, now=7.0)
-    assert {(1, True), (2, True)} == set(questions.items)
+    requests = take(lease_client, now=7.0)
+    assert {(1, True), (2, True)} == set(requests.items)
     assert lease_client.take(0, 8.0) is None
-    lease_client.answered(LeaseAnswers(questions.number, ((1, 5000, 4000), (2, 0, 0))))
+    lease_client.handle_responses(LeaseResponses(requests.number, ((1, 5000, 4000), (2, 0, 0))))
     assert {1: (7.0, 5000, 4000), 2: (7.0, 0, 0)} == await askers.settled()
 
 
@@ -85,9 +85,9 @@ async def test_an_answer_counts_from_when_its_own_question_was_sent(
     lease_client.tick(4, 2)
     second = take(lease_client, ticks=4, now=2.0)
     lease_client.tick(10 if late else 9, 2)
-    lease_client.answered(LeaseAnswers(first.number, ((1, 5000, 5000),)))
+    lease_client.handle_responses(LeaseResponses(first.number, ((1, 5000, 5000),)))
     assert ({} if late else {1: (1.0, 5000, 5000)}) == await askers.settled()
-    lease_client.answered(LeaseAnswers(second.number, ((1, 6000, 6000),)))
+    lease_client.handle_responses(LeaseResponses(second.number, ((1, 6000, 6000),)))
     assert {1: (2.0, 6000, 6000) if late else (1.0, 5000, 5000)} == await askers.settled()
 
 
@@ -104,13 +104,13 @@ async def test_an_overdue_question_is_asked_again_once_each_time(lease_client: L
 async def test_an_unanswered_lease_is_asked_for_again_when_overdue(lease_client: LeaseClient, askers: Askers) -> None:
     """A lease without an answer waits until it is overdue, and is then sent again. The others have their answers."""
     await askers.ask(1, 2)
-    questions = take(lease_client)
-    lease_client.answered(LeaseAnswers(questions.number, ((2, 5000, 5000),)))
+    requests = take(lease_client)
+    lease_client.handle_responses(LeaseResponses(requests.number, ((2, 5000, 5000),)))
     assert {2: (0.0, 5000, 5000)} == await askers.settled()
-    lease_client.ask_again()
+    lease_client.retry_all()
     again = take(lease_client, now=3.0)
     assert ((1, True),) == again.items
-    lease_client.answered(LeaseAnswers(again.number, ((1, 0, 0),)))
+    lease_client.handle_responses(LeaseResponses(again.number, ((1, 0, 0),)))
     assert (3.0, 0, 0) == (await askers.settled())[1]
 
 
@@ -119,12 +119,12 @@ async def test_a_cancelled_question_leaves_nothing_behind(lease_client: LeaseCli
     await askers.ask(1, 2)
     askers.scopes[1].cancel()
     await askers.settled()
-    questions = take(lease_client)
-    assert ((2, True),) == questions.items
+    requests = take(lease_client)
+    assert ((2, True),) == requests.items
     askers.scopes[2].cancel()
     assert {1: "cancelled", 2: "cancelled"} == await askers.settled()
-    lease_client.answered(LeaseAnswers(questions.number, ((2, 5000, 5000),)))
-    lease_client.ask_again()
+    lease_client.handle_responses(LeaseResponses(requests.number, ((2, 5000, 5000),)))
+    lease_client.retry_all()
     assert lease_client.take(0, 0.0) is None
 
 
@@ -142,6 +142,6 @@ async def test_sent_and_unsent_questions_time_out(lease_client: LeaseClient, ask
 
 async def test_frames_are_bounded(lease_client: LeaseClient, askers: Askers) -> None:
     """If there are more questions, they are sent in several frames."""
-    await askers.ask(*range(1, QUESTIONS_PER_FRAME + 2))
-    assert [QUESTIONS_PER_FRAME, 1] == [len(take(lease_client).items), len(take(lease_client).items)]
+    await askers.ask(*range(1, REQUESTS_PER_FRAME + 2))
+    assert [REQUESTS_PER_FRAME, 1] == [len(take(lease_client).items), len(take(lease_client).items)]
     lease_client.fail_all(unavailable)

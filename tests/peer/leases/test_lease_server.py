@@ -17,8 +17,8 @@ from replikv.machine.cluster_settings import KNOWN_VERSION, Limits, Versions, en
 from replikv.machine.envelope import CommandKind, Envelope, ResultStatus
 from replikv.machine.replica import Replica
 from replikv.machine.values import encode_value
-from replikv.peer.leases.server import LOOKED_AT_PER_TICK, QUESTIONS_MAX, REVOKES_PER_LEASE, LeaseServer
-from replikv.peer.network.protocol import LeaseQuestions
+from replikv.peer.leases.server import DEADLINES_PER_TICK, REQUESTS_MAX, REVOKES_PER_LEASE, LeaseServer
+from replikv.peer.network.protocol import LeaseRequests
 
 TICK_S = 0.1
 STALL_S = 1.0
@@ -35,7 +35,7 @@ class Leader:
         self.cluster(encode_upgrade(Versions(KNOWN_VERSION, 0)))
         self.cluster(encode_set_limits(Limits(operations=operations)))
         self.lease_server = LeaseServer(self.replica, STALL_S, 0)
-        self.may_end = True
+        self.may_revoke = True
         self.index = 0
         """What is committed."""
         self.applied = 0
@@ -71,7 +71,7 @@ class Leader:
     def ask(self, *leases: int, renew: bool = True) -> int:
         """A question arrives. Returns its number."""
         self.number += 1
-        self.lease_server.take("a", LeaseQuestions(self.number, tuple((lease, renew) for lease in leases)), self.now)
+        self.lease_server.handle("a", LeaseRequests(self.number, tuple((lease, renew) for lease in leases)), self.now)
         self.turn()
         return self.number
 
@@ -103,7 +103,7 @@ class Leader:
 
     def tick(self, *, after_s: float = TICK_S) -> None:
         self.now += after_s
-        self.lease_server.tick(self.now, may_end=self.may_end)
+        self.lease_server.tick(self.now, may_revoke=self.may_revoke)
         self.turn()
 
     def pass_time(self, seconds: float) -> None:
@@ -253,10 +253,10 @@ def test_nothing_ends_before_an_entry_of_the_own_term_is_applied() -> None:
     """Until then, the table of leases may be old."""
     leader = Leader()
     lease = leader.grant()
-    leader.may_end = False
+    leader.may_revoke = False
     leader.pass_time(3 * TTL_S)
     assert ({lease}, []) == (leader.leases, leader.log)
-    leader.may_end = True
+    leader.may_revoke = True
     leader.pass_time(0.5)
     assert set() == leader.leases
 
@@ -290,7 +290,7 @@ def test_questions_of_one_turn_share_a_confirmation() -> None:
     leader = Leader()
     leases = [leader.grant() for _ in range(50)]
     for number, lease in enumerate(leases):
-        leader.lease_server.take("a", LeaseQuestions(number, ((lease, True),)), leader.now)
+        leader.lease_server.handle("a", LeaseRequests(number, ((lease, True),)), leader.now)
     leader.confirms = False
     leader.turn()
     assert 1 == len(leader.rounds)
@@ -368,7 +368,7 @@ def test_waiting_questions_are_bounded() -> None:
     leader = Leader()
     lease = leader.grant()
     leader.confirms = False
-    leader.ask(*[lease] * QUESTIONS_MAX)
+    leader.ask(*[lease] * REQUESTS_MAX)
     dropped = leader.ask(lease)
     leader.confirms = True
     leader.turn()
@@ -382,7 +382,7 @@ def test_questions_that_were_given_up_take_no_room() -> None:
     lease = leader.grant()
     leader.confirms = False
     for _ in range(10):
-        leader.ask(*[lease] * (QUESTIONS_MAX // 4))
+        leader.ask(*[lease] * (REQUESTS_MAX // 4))
         leader.tick(after_s=STALL_S + 0.1)
     leader.confirms = True
     assert leader.ask(lease) in leader.answers
@@ -468,11 +468,11 @@ def test_a_lease_being_revoked_is_reported_as_missing() -> None:
 def test_mass_expiry_is_proposed_in_steps() -> None:
     """Leases whose end is not proposed yet can still be renewed, and other commands get into the log in between."""
     leader = Leader()
-    for _ in range(2 * LOOKED_AT_PER_TICK):
+    for _ in range(2 * DEADLINES_PER_TICK):
         leader.grant()
     while not leader.log:
         leader.tick()
-    assert LOOKED_AT_PER_TICK == len(leader.log)
+    assert DEADLINES_PER_TICK == len(leader.log)
     leader.pass_time(1.0)
     assert set() == leader.leases
 
@@ -497,12 +497,12 @@ def test_expiries_that_do_not_fit_an_entry_follow_in_the_next() -> None:
 def test_uncommitted_expiries_cost_nothing_per_tick() -> None:
     """If nothing is committed, ticks do not become longer."""
     leader = Leader()
-    for _ in range(5 * LOOKED_AT_PER_TICK):
+    for _ in range(5 * DEADLINES_PER_TICK):
         leader.grant()
     leader.tick()
     for _ in range(round(TTL_S / TICK_S) + 12):
         leader.tick()  # nothing is applied
-    assert 5 * LOOKED_AT_PER_TICK == len(leader.log)
+    assert 5 * DEADLINES_PER_TICK == len(leader.log)
     calls = 0
 
     def count(_frame: object, event: str, _argument: object) -> None:
@@ -543,7 +543,7 @@ def test_ten_thousand_leases_cost_little() -> None:
     ticks = 200
     for tick in range(ticks):
         for lease in leases[tick % 17 :: 17]:
-            leader.lease_server.take("a", LeaseQuestions(lease, ((lease, True),)), leader.now)
+            leader.lease_server.handle("a", LeaseRequests(lease, ((lease, True),)), leader.now)
         leader.turn()
         started = time.process_time()
         leader.tick()

@@ -9,9 +9,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from replikv.peer.membership.admission import Admission
-from replikv.peer.network.fragments import PART_BYTES_MAX, PartReceiver, PartSender
-from replikv.peer.network.protocol import MalformedFrameError, Part, decode
-from replikv.peer.network.sizes import ALWAYS_TAKEN_BYTES, Sizes, announced
+from replikv.peer.network.fragments import FRAGMENT_BYTES_MAX, FragmentReceiver, FragmentSender
+from replikv.peer.network.protocol import Fragment, MalformedFrameError, decode
+from replikv.peer.network.sizes import ALWAYS_ACCEPTED_BYTES, SizeLimits, announced
 from replikv.raft.membership import Membership
 from replikv.settings import KIB, MIB, Settings
 from replikv.storage.base import Identity
@@ -36,16 +36,18 @@ class Wire(MemoryTransport):
         return True
 
 
-def sending(theirs: dict[str, str], ours: Settings = SETTINGS) -> tuple[PartSender, Wire]:
+def sending(theirs: dict[str, str], ours: Settings = SETTINGS) -> tuple[FragmentSender, Wire]:
     """A sender from a to b, where b has announced these attributes."""
     admission = Admission(Identity("c1", "a", "a1", "", ""), Membership.of_voters({"a": "", "b": ""}))
     assert admission.admit(Hello(cluster_id="c1", node_id="b", incarnation="b1", attributes=theirs)) is None
     wire = Wire()
-    return PartSender(wire, ours, Sizes(ours, admission, "a")), wire
+    return FragmentSender(wire, ours, SizeLimits(ours, admission, "a")), wire
 
 
-def parts(message: bytes, size: int, number: int = 1) -> list[Part]:
-    return [Part(number, len(message), start, message[start : start + size]) for start in range(0, len(message), size)]
+def fragments(message: bytes, size: int, number: int = 1) -> list[Fragment]:
+    return [
+        Fragment(number, len(message), start, message[start : start + size]) for start in range(0, len(message), size)
+    ]
 
 
 def test_frames_are_as_large_as_both_sides_allow() -> None:
@@ -59,9 +61,9 @@ def test_frames_are_as_large_as_both_sides_allow() -> None:
         message += b"more"
         assert sender.send("b", message)
         _, *frames = wire.sent
-        assert PART_BYTES_MAX == max(map(len, frames))
-        receiver = PartReceiver(lambda _: 8 * MIB)
-        wholes = [receiver.take("a", part, 1) for part in (decode(frame, "a", "b") for frame in frames)]  # type: ignore[arg-type]
+        assert FRAGMENT_BYTES_MAX == max(map(len, frames))
+        receiver = FragmentReceiver(lambda _: 8 * MIB)
+        wholes = [receiver.add("a", fragment, 1) for fragment in (decode(frame, "a", "b") for frame in frames)]  # type: ignore[arg-type]
         assert [None] * (len(frames) - 1) + [message] == wholes
 
 
@@ -80,7 +82,7 @@ def test_invalid_size_attributes_are_replaced(nonsense: str) -> None:
     assert sender.send("b", bytes(MIB))
     assert MIB <= sum(map(len, wire.sent))
     sizes = sender._sizes
-    sizes.check(ALWAYS_TAKEN_BYTES)
+    sizes.check(ALWAYS_ACCEPTED_BYTES)
     assert sizes.batch_bytes_max > 0
     assert isinstance(sizes.differing(), dict)
 
@@ -97,24 +99,24 @@ def test_a_message_is_not_sent_when_a_part_is_not() -> None:
 def test_a_reassembled_message_equals_the_sent_one(data: st.DataObject) -> None:
     """This holds if parts are lost, repeated or late. Without faults, every message arrives."""
     messages = data.draw(st.lists(st.binary(min_size=1, max_size=30), min_size=1, max_size=4))
-    sent = [part for number, message in enumerate(messages) for part in parts(message, 7, number)]
-    receiver = PartReceiver(lambda _: 30)
-    assert messages == [whole for part in sent if (whole := receiver.take("a", part, 1)) is not None]
+    sent = [fragment for number, message in enumerate(messages) for fragment in fragments(message, 7, number)]
+    receiver = FragmentReceiver(lambda _: 30)
+    assert messages == [whole for fragment in sent if (whole := receiver.add("a", fragment, 1)) is not None]
 
     arriving = data.draw(st.lists(st.sampled_from(sent), max_size=30))
-    for part in arriving:
-        whole = receiver.take("a", part, 1)
-        assert whole in (None, messages[part.number])
+    for fragment in arriving:
+        whole = receiver.add("a", fragment, 1)
+        assert whole in (None, messages[fragment.number])
 
 
 def test_kept_parts_are_bounded() -> None:
     """At most one message of each sender is kept, within its limit, and only for a limited time."""
-    receiver = PartReceiver({"a": 10, "b": 10}.__getitem__)
+    receiver = FragmentReceiver({"a": 10, "b": 10}.__getitem__)
     with pytest.raises(MalformedFrameError, match="a sends a message of 11 bytes, and may send 10"):
-        receiver.take("a", Part(1, 11, 0, b"12345"), 1)
-    first, second = parts(b"1234567890", 5)
+        receiver.add("a", Fragment(1, 11, 0, b"12345"), 1)
+    first, second = fragments(b"1234567890", 5)
     for sender, ticks in (("a", 1), ("b", 2)):
-        assert receiver.take(sender, first, ticks) is None
-    receiver.forget(2)
-    assert receiver.take("a", second, 3) is None
-    assert b"1234567890" == receiver.take("b", second, 3)
+        assert receiver.add(sender, first, ticks) is None
+    receiver.expire(2)
+    assert receiver.add("a", second, 3) is None
+    assert b"1234567890" == receiver.add("b", second, 3)

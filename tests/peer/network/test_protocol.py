@@ -13,16 +13,16 @@ from replikv.peer.network.protocol import (
     NUMBER_MAX,
     Forwarded,
     FrameKind,
-    LeaseAnswers,
-    LeaseQuestions,
+    LeaseRequests,
+    LeaseResponses,
     MalformedFrameError,
     Moved,
     Refusal,
     SnapshotHeader,
     decode,
     encode_forwarded,
-    encode_lease_answers,
-    encode_lease_questions,
+    encode_lease_requests,
+    encode_lease_responses,
     encode_message,
     encode_moved,
     encode_refusal,
@@ -151,8 +151,8 @@ def test_refusals_round_trip(batch: int, leader: str) -> None:
 @given(numbers, st.lists(st.tuples(numbers, st.booleans()), max_size=5).map(tuple))
 def test_lease_questions_round_trip(number: int, items: tuple[tuple[int, bool], ...]) -> None:
     """A frame has any number of leases. A truncated one is invalid."""
-    questions = LeaseQuestions(number, items)
-    frame = encode_lease_questions(questions)
+    questions = LeaseRequests(number, items)
+    frame = encode_lease_requests(questions)
     assert questions == decode(frame, "us", "them")
     with pytest.raises(MalformedFrameError):
         decode(frame + b"\0", "us", "them")
@@ -164,8 +164,8 @@ milliseconds = st.integers(0, 2**32 - 1)
 @given(numbers, st.lists(st.tuples(numbers, milliseconds, milliseconds), max_size=5).map(tuple))
 def test_lease_answers_round_trip(number: int, items: tuple[tuple[int, int, int], ...]) -> None:
     """Times of up to 49 days are possible. A truncated frame is invalid."""
-    answers = LeaseAnswers(number, items)
-    frame = encode_lease_answers(answers)
+    answers = LeaseResponses(number, items)
+    frame = encode_lease_responses(answers)
     assert answers == decode(frame, "us", "them")
     with pytest.raises(MalformedFrameError):
         decode(frame + b"\0", "us", "them")

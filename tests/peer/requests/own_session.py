@@ -46,7 +46,7 @@ class Peer:
     """Proposals with a replica. The test controls the log."""
 
     def __init__(self, nursery: trio.Nursery, in_flight_max: int = 2048) -> None:
-        self.proposals = Proposals("a", in_flight_max, random.Random(1), patience_s=10.0)
+        self.proposals = Proposals("a", in_flight_max, random.Random(1), timeout_s=10.0)
         self.counted = Counted()
         self.replica = Replica(self.counted)
         self.results: dict[int, object] = {}

@@ -59,7 +59,7 @@ async def test_nothing_is_handed_over_without_a_session(nursery: trio.Nursery) -
 async def test_the_registration_of_another_peer_opens_no_session(nursery: trio.Nursery) -> None:
     """Nor does a command that only looks like one."""
     peer = Peer(nursery)
-    other = Proposals("b", 10, random.Random(2), patience_s=10.0).take_registration(0)
+    other = Proposals("b", 10, random.Random(2), timeout_s=10.0).take_registration(0)
     own = peer.proposals.take_registration(0)
     assert other is not None
     assert own is not None
@@ -188,7 +188,7 @@ async def test_a_refused_batch_is_retried_before_new_commands(peer: Peer) -> Non
     await peer.put(1)
     taken, data = peer.proposals.take(0, PLENTY)
     await peer.put(2)
-    peer.proposals.give_back(taken, 1)
+    peer.proposals.requeue(taken, 1)
     assert [1, 2] == sequences(peer.take())
     assert [1] == sequences(data)
 
@@ -274,7 +274,7 @@ async def test_a_command_cancelled_after_a_refusal_is_dropped(peer: Peer) -> Non
     """Surely not taken by anybody: there is nothing to remember."""
     await peer.put(1)
     taken, _ = peer.proposals.take(0, PLENTY)
-    peer.proposals.give_back(taken, 1)
+    peer.proposals.requeue(taken, 1)
     await peer.cancel(1)
     await peer.put(2)
     data = peer.take()
@@ -316,7 +316,7 @@ async def test_a_timeout_has_an_unknown_outcome_only_after_hand_over(peer: Peer)
     taken, _ = peer.proposals.take(0, 1)
     await peer.put(3, deadline=7.0)
     given_back, _ = peer.proposals.take(0, 1)
-    peer.proposals.give_back(given_back, 1)
+    peer.proposals.requeue(given_back, 1)
     peer.proposals.expire(4.9, not_applied, lambda: "why")
     assert {} == await peer.settled()
     peer.proposals.expire(6.0, not_applied, lambda: "the reason")
@@ -338,7 +338,7 @@ async def test_a_command_refused_once_and_taken_once_is_unknown(peer: Peer) -> N
     first, _ = peer.proposals.take(0, PLENTY)
     peer.proposals.retry_all()
     peer.take()
-    peer.proposals.give_back(first, 1)
+    peer.proposals.requeue(first, 1)
     peer.proposals.expire(5.0, not_applied, lambda: "why")
     assert isinstance((await peer.settled())[1], OutcomeUnknownError)
 
@@ -405,7 +405,7 @@ async def test_a_refusal_from_the_time_of_a_lost_session_does_not_count(peer: Pe
     peer.apply(old)
     peer.register()
     peer.take()
-    peer.proposals.give_back(of_old_session, 1)
+    peer.proposals.requeue(of_old_session, 1)
     peer.proposals.expire(5.0, not_applied, lambda: "why")
     assert isinstance((await peer.settled())[1], OutcomeUnknownError)
 
@@ -419,7 +419,7 @@ async def test_results_that_came_with_a_snapshot_are_found(peer: Peer, nursery: 
     elsewhere.restore(peer.replica.snapshot())
     elsewhere.apply_many([first, third])
     peer.replica.restore(elsewhere.snapshot())
-    peer.proposals.find_in(peer.replica.sessions)
+    peer.proposals.resolve_from_sessions(peer.replica.sessions)
     results = await peer.settled()
     assert {1, 3} == set(results)
     assert [b"\x01", b"\x02"] == [results[1][-1:], results[3][-1:]]  # type: ignore[index]
@@ -439,7 +439,7 @@ async def test_a_session_registered_twice_does_not_count_as_evicted(nursery: tri
     elsewhere.restore(peer.replica.snapshot())
     elsewhere.apply(first)
     peer.replica.restore(elsewhere.snapshot())
-    peer.proposals.find_in(peer.replica.sessions)
+    peer.proposals.resolve_from_sessions(peer.replica.sessions)
     assert 1 == peer.proposals.session
     results = await peer.settled()
     assert {1} == set(results)
@@ -453,12 +453,12 @@ async def test_a_registration_that_came_with_a_snapshot_is_found(nursery: trio.N
     await peer.put(1)
     registration = peer.proposals.take_registration(0)
     assert registration is not None
-    peer.proposals.find_in(peer.replica.sessions)
+    peer.proposals.resolve_from_sessions(peer.replica.sessions)
     assert 0 == peer.proposals.session
     elsewhere = Replica(Counted())
     elsewhere.apply(registration)
     peer.replica.restore(elsewhere.snapshot())
-    peer.proposals.find_in(peer.replica.sessions)
+    peer.proposals.resolve_from_sessions(peer.replica.sessions)
     assert 1 == peer.proposals.session
     peer.apply(peer.take())
     assert {1} == set(await peer.settled())
@@ -469,7 +469,7 @@ async def test_a_session_that_a_snapshot_no_longer_has_leaves_outcomes_unknown(p
     await peer.put(1)
     peer.take()
     await peer.put(2)
-    peer.proposals.find_in(Replica().sessions)
+    peer.proposals.resolve_from_sessions(Replica().sessions)
     results = await peer.settled()
     assert {1} == set(results)
     assert isinstance(results[1], OutcomeUnknownError)
@@ -504,13 +504,13 @@ async def tell_truly(chance: random.Random) -> None:
             number += 1
             await peer.put(number, deadline=now + chance.randint(1, 30))
 
-        def hand_over() -> None:
+        def flush() -> None:
             registration = proposals.take_registration(now)
             if registration is not None:
                 under_way.append(([], pack_commands([registration])))
             taken, data = proposals.take(now, PLENTY)
             if data and chance.random() < 0.3:
-                refusable.append(functools.partial(proposals.give_back, taken, proposals.session))
+                refusable.append(functools.partial(proposals.requeue, taken, proposals.session))
             elif data:
                 under_way.append((taken, data))
 
@@ -525,7 +525,7 @@ async def tell_truly(chance: random.Random) -> None:
                 case 0 | 1:
                     await submit()
                 case 2 | 3 | 4:
-                    hand_over()
+                    flush()
                 case 5 | 6:
                     arrive()
                 case 7 if refusable:
@@ -565,7 +565,7 @@ async def test_abandoned_results_are_released_to_make_room(peer: Peer) -> None:
     peer.apply(first)
     await peer.put(2, by=1)
     peer.apply(peer.take())
-    assert peer.proposals.crowded
+    assert peer.proposals.window_full
     assert 2 not in await peer.settled()
     peer.apply(peer.take())
     assert isinstance((await peer.settled())[2], bytes)

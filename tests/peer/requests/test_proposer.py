@@ -13,9 +13,9 @@ from replikv.machine.cluster_settings import Versions, encode_upgrade
 from replikv.machine.envelope import CommandKind, Envelope, pack_commands
 from replikv.peer.leases.server import LeaseServer
 from replikv.peer.membership.admission import Admission
-from replikv.peer.network.fragments import PartSender
+from replikv.peer.network.fragments import FragmentSender
 from replikv.peer.network.protocol import Forwarded, Refusal, decode
-from replikv.peer.network.sizes import Sizes, entry_bytes_max
+from replikv.peer.network.sizes import SizeLimits, entry_bytes_max
 from replikv.peer.requests.proposer import Proposer
 from replikv.raft.core import Config
 from replikv.raft.entries import Entry
@@ -49,7 +49,7 @@ class Side:
 
     def __init__(self, nursery: trio.Nursery, *, leads: bool) -> None:
         membership = Membership.of_voters({"a": ""} if leads else {"a": "", "b": "", "c": ""})
-        sizes = Sizes(SETTINGS, Admission(Identity("c1", "a", "a1", "", ""), membership), "a")
+        sizes = SizeLimits(SETTINGS, Admission(Identity("c1", "a", "a1", "", ""), membership), "a")
         self.storage = MemoryStorage(membership)
         self.node = RawNode(Config(node_id="a"), self.storage, Random(1))
         self.outbox = Outbox()
@@ -59,7 +59,7 @@ class Side:
             SETTINGS,
             sizes,
             self.node,
-            PartSender(self.outbox, SETTINGS, sizes),
+            FragmentSender(self.outbox, SETTINGS, sizes),
             self.peer.replica,
             self.peer.proposals,
             LeaseServer(self.peer.replica, SETTINGS.election_timeout_s, 0),
@@ -90,7 +90,7 @@ class Side:
 
     def turn(self) -> list[bytes]:
         """One turn; the data of the entries that were proposed."""
-        self.proposer.hand_over()
+        self.proposer.flush()
         return [entry.data for entry in self.work() if entry.data]
 
     def tick(self) -> list[bytes]:
@@ -132,8 +132,8 @@ def command(size: int = 0, kind: CommandKind = CommandKind.MAP, payload: bytes =
 
 async def test_forwarded_batches_are_proposed_in_arrival_order(leader: Side) -> None:
     """All batches of a turn share an entry, in the order of their coming; nobody is told anything."""
-    leader.proposer.take_forwarded("b", Forwarded(1, command(3)))
-    leader.proposer.take_forwarded("c", Forwarded(1, command(5)))
+    leader.proposer.handle_forwarded("b", Forwarded(1, command(3)))
+    leader.proposer.handle_forwarded("c", Forwarded(1, command(5)))
 
     assert [command(3) + command(5)] == leader.turn()
     assert [] == leader.turn()
@@ -142,19 +142,19 @@ async def test_forwarded_batches_are_proposed_in_arrival_order(leader: Side) -> 
 
 async def test_a_batch_that_arrives_twice_is_taken_once(leader: Side) -> None:
     """And a late copy is not refused: whoever sent it would take the first one for refused as well."""
-    leader.proposer.take_forwarded("b", Forwarded(1, command(3)))
-    leader.proposer.take_forwarded("b", Forwarded(1, command(3)))
+    leader.proposer.handle_forwarded("b", Forwarded(1, command(3)))
+    leader.proposer.handle_forwarded("b", Forwarded(1, command(3)))
     assert [command(3)] == leader.turn()
 
     leader.lose_leadership()
-    leader.proposer.take_forwarded("b", Forwarded(1, command(3)))
+    leader.proposer.handle_forwarded("b", Forwarded(1, command(3)))
 
     assert [] == leader.outbox.sent
 
 
 async def test_a_follower_refuses_a_batch_and_names_the_leader(follower: Side) -> None:
     """One hop and no more: it is not passed on, and the refusal names whom this peer takes for the leader."""
-    follower.proposer.take_forwarded("c", Forwarded(7, command(3)))
+    follower.proposer.handle_forwarded("c", Forwarded(7, command(3)))
 
     assert [("c", Refusal(7, "b"))] == follower.outbox.sent
     assert [] == follower.turn()
@@ -162,7 +162,7 @@ async def test_a_follower_refuses_a_batch_and_names_the_leader(follower: Side) -
 
 async def test_a_batch_taken_as_leadership_is_lost_is_refused(leader: Side) -> None:
     """It is in no log: whoever forwarded it must not wait until it is overdue."""
-    leader.proposer.take_forwarded("b", Forwarded(7, command(3)))
+    leader.proposer.handle_forwarded("b", Forwarded(7, command(3)))
     leader.lose_leadership()
 
     assert [] == leader.turn()
@@ -173,7 +173,7 @@ async def test_entries_respect_the_size_limit(leader: Side) -> None:
     """What does not fit beside the batches before it goes into the next entry; two that just fit share one."""
     half = SETTINGS.entry_bytes_max // 2 - len(command())
     for number, size in enumerate((half, half, half, 1)):
-        leader.proposer.take_forwarded("b", Forwarded(number, command(size)))
+        leader.proposer.handle_forwarded("b", Forwarded(number, command(size)))
 
     assert [SETTINGS.entry_bytes_max, len(command(half)) + len(command(1))] == [len(data) for data in leader.turn()]
 
@@ -181,8 +181,8 @@ async def test_entries_respect_the_size_limit(leader: Side) -> None:
 async def test_a_batch_that_no_entry_holds_is_refused(leader: Side) -> None:
     """Its sender has other settings; the largest that every member takes is taken."""
     largest = entry_bytes_max(SETTINGS) - len(command())
-    leader.proposer.take_forwarded("b", Forwarded(1, command(largest)))
-    leader.proposer.take_forwarded("b", Forwarded(2, command(largest + 1)))
+    leader.proposer.handle_forwarded("b", Forwarded(1, command(largest)))
+    leader.proposer.handle_forwarded("b", Forwarded(2, command(largest + 1)))
 
     assert [command(largest)] == leader.turn()
     assert [("b", Refusal(2, "a"))] == leader.outbox.sent
@@ -197,7 +197,7 @@ async def test_a_batch_that_no_entry_holds_is_refused(leader: Side) -> None:
 )
 async def test_forwarded_leader_only_commands_are_dropped(leader: Side, commands: bytes) -> None:
     """An UPGRADE that a follower makes up would end every replica that does not know it."""
-    leader.proposer.take_forwarded("b", Forwarded(1, commands))
+    leader.proposer.handle_forwarded("b", Forwarded(1, commands))
 
     assert [] == leader.turn()
 
@@ -211,7 +211,7 @@ async def test_a_refused_batch_is_retried_at_the_next_tick(follower: Side) -> No
     follower.turn()
     assert [(101, [1])] == follower.forwarded()
 
-    follower.proposer.take_refusal(Refusal(101, ""))
+    follower.proposer.handle_refusal(Refusal(101, ""))
     follower.turn()
     assert [] == follower.forwarded()
 
@@ -226,7 +226,7 @@ async def test_a_refused_large_command_is_retried_alone(follower: Side) -> None:
     follower.turn()
     assert [(101, [1, 2]), (102, [3])] == follower.forwarded()
 
-    follower.proposer.take_refusal(Refusal(101, "b"))
+    follower.proposer.handle_refusal(Refusal(101, "b"))
     follower.tick()
     assert [(103, [1]), (104, [2])] == follower.forwarded()
 
@@ -235,7 +235,7 @@ async def test_a_refused_batch_goes_to_a_new_leader_at_once(follower: Side) -> N
     """That the one before it has refused says nothing of the next."""
     await follower.peer.put(1)
     follower.turn()
-    follower.proposer.take_refusal(Refusal(101, ""))
+    follower.proposer.handle_refusal(Refusal(101, ""))
     follower.proposer.reset()
 
     follower.turn()
@@ -268,8 +268,8 @@ async def test_a_late_refusal_of_a_retried_batch_is_ignored(follower: Side) -> N
     follower.turn()
     assert [(101, [1]), (102, [1])] == follower.forwarded()
 
-    follower.proposer.take_refusal(Refusal(101, ""))
-    follower.proposer.take_refusal(Refusal(102, ""))
+    follower.proposer.handle_refusal(Refusal(101, ""))
+    follower.proposer.handle_refusal(Refusal(102, ""))
     follower.peer.proposals.expire(5.0, lambda: UnavailableError("not applied"), lambda: "why")
 
     assert isinstance((await follower.peer.settled())[1], OutcomeUnknownError)
@@ -282,7 +282,7 @@ async def test_a_refusal_is_not_waited_for_beyond_two_election_timeouts(follower
     for _ in range(2 * SETTINGS.election_ticks + 1):
         follower.tick()
 
-    follower.proposer.take_refusal(Refusal(101, ""))
+    follower.proposer.handle_refusal(Refusal(101, ""))
     follower.tick()
 
     assert [(101, [1])] == follower.forwarded()

@@ -7,7 +7,7 @@ import trio
 import trio.testing
 
 from replikv.errors import UnavailableError
-from replikv.peer.requests.read_index import ROUNDS_MAX, Barriers
+from replikv.peer.requests.read_index import ROUNDS_MAX, ReadBarriers
 
 NEVER = float("inf")
 
@@ -19,7 +19,7 @@ def unavailable() -> Exception:
 class Waiters:
     """Tasks that wait for barriers, by name. ``ends`` has their results."""
 
-    def __init__(self, barriers: Barriers, nursery: trio.Nursery) -> None:
+    def __init__(self, barriers: ReadBarriers, nursery: trio.Nursery) -> None:
         self.ends: dict[str, object] = {}
         self.scopes: dict[str, trio.CancelScope] = {}
         self._barriers = barriers
@@ -47,22 +47,22 @@ class Waiters:
 
 
 @pytest.fixture
-def barriers() -> Barriers:
-    return Barriers(0)
+def barriers() -> ReadBarriers:
+    return ReadBarriers(0)
 
 
 @pytest.fixture
-async def waiters(barriers: Barriers, nursery: trio.Nursery) -> Waiters:
+async def waiters(barriers: ReadBarriers, nursery: trio.Nursery) -> Waiters:
     return Waiters(barriers, nursery)
 
 
-def begin(barriers: Barriers, ticks: int = 0) -> int:
+def begin(barriers: ReadBarriers, ticks: int = 0) -> int:
     context = barriers.begin_round(ticks)
     assert context is not None
     return context
 
 
-async def test_waiting_tasks_share_a_round(barriers: Barriers, waiters: Waiters) -> None:
+async def test_waiting_tasks_share_a_round(barriers: ReadBarriers, waiters: Waiters) -> None:
     """They continue when its index is applied, not before."""
     assert barriers.begin_round(0) is None  # no task waits
     await waiters.add("a", "b")
@@ -77,7 +77,7 @@ async def test_waiting_tasks_share_a_round(barriers: Barriers, waiters: Waiters)
     assert {"a": "fresh", "b": "fresh"} == await waiters.settled()
 
 
-async def test_a_late_task_waits_for_the_next_round(barriers: Barriers, waiters: Waiters) -> None:
+async def test_a_late_task_waits_for_the_next_round(barriers: ReadBarriers, waiters: Waiters) -> None:
     """The leader may have answered before the call, so that answer is too old."""
     await waiters.add("early")
     first = begin(barriers)
@@ -92,7 +92,7 @@ async def test_a_late_task_waits_for_the_next_round(barriers: Barriers, waiters:
     assert {"early": "fresh", "late": "fresh"} == await waiters.settled()
 
 
-async def test_rounds_are_bounded(barriers: Barriers, waiters: Waiters) -> None:
+async def test_rounds_are_bounded(barriers: ReadBarriers, waiters: Waiters) -> None:
     """If there are enough rounds, later tasks wait, and share the next one."""
     contexts = []
     for number in range(ROUNDS_MAX):
@@ -107,7 +107,7 @@ async def test_rounds_are_bounded(barriers: Barriers, waiters: Waiters) -> None:
     assert {"0", "x", "y"} == set(await waiters.settled())
 
 
-async def test_rounds_may_be_confirmed_out_of_order(barriers: Barriers, waiters: Waiters) -> None:
+async def test_rounds_may_be_confirmed_out_of_order(barriers: ReadBarriers, waiters: Waiters) -> None:
     """Each round waits for its own index."""
     await waiters.add("a")
     first = begin(barriers)
@@ -121,7 +121,7 @@ async def test_rounds_may_be_confirmed_out_of_order(barriers: Barriers, waiters:
     assert {"a": "fresh", "b": "fresh"} == await waiters.settled()
 
 
-async def test_two_rounds_at_one_index_both_complete(barriers: Barriers, waiters: Waiters) -> None:
+async def test_two_rounds_at_one_index_both_complete(barriers: ReadBarriers, waiters: Waiters) -> None:
     """The tasks of both continue."""
     await waiters.add("a")
     first = begin(barriers)
@@ -133,11 +133,11 @@ async def test_two_rounds_at_one_index_both_complete(barriers: Barriers, waiters
     assert {"a": "fresh", "b": "fresh"} == await waiters.settled()
 
 
-async def test_an_answer_to_a_round_given_up_is_ignored(barriers: Barriers, waiters: Waiters) -> None:
+async def test_an_answer_to_a_round_given_up_is_ignored(barriers: ReadBarriers, waiters: Waiters) -> None:
     """Its tasks have joined another round. Contexts are never used again."""
     await waiters.add("a")
     first = begin(barriers)
-    barriers.give_up_rounds()
+    barriers.abandon_rounds()
     second = begin(barriers)
     barriers.confirm(first, 1)
     barriers.confirm(999, 1)
@@ -149,27 +149,27 @@ async def test_an_answer_to_a_round_given_up_is_ignored(barriers: Barriers, wait
     assert {"a": "fresh"} == await waiters.settled()
 
 
-async def test_only_overdue_rounds_are_abandoned(barriers: Barriers, waiters: Waiters) -> None:
+async def test_only_overdue_rounds_are_abandoned(barriers: ReadBarriers, waiters: Waiters) -> None:
     """Only rounds that began before the tick are given up."""
     await waiters.add("a")
     begin(barriers, ticks=1)
     await waiters.add("b")
     young = begin(barriers, ticks=3)
-    barriers.give_up_rounds(before_ticks=3)
+    barriers.abandon_rounds(before_ticks=3)
     assert begin(barriers, ticks=5) > young
     barriers.confirm(young, 1)
     barriers.release(1)
     assert {"b": "fresh"} == await waiters.settled()
 
 
-async def test_tasks_of_an_abandoned_round_keep_their_order(barriers: Barriers, waiters: Waiters) -> None:
+async def test_tasks_of_an_abandoned_round_keep_their_order(barriers: ReadBarriers, waiters: Waiters) -> None:
     """The waiting tasks stay in the order of their deadlines."""
     await waiters.add("a", deadline=1.0)
     begin(barriers)
     await waiters.add("b", deadline=2.0)
     begin(barriers)
     await waiters.add("c", deadline=3.0)
-    barriers.give_up_rounds()
+    barriers.abandon_rounds()
     barriers.expire(1.0, unavailable)
     assert {"a": "unavailable"} == await waiters.settled()
     barriers.expire(2.5, unavailable)
@@ -180,7 +180,7 @@ async def test_tasks_of_an_abandoned_round_keep_their_order(barriers: Barriers, 
 
 
 @pytest.mark.parametrize("stage", ["waiting", "asked", "confirmed"])
-async def test_a_barrier_times_out_at_every_stage(barriers: Barriers, waiters: Waiters, stage: str) -> None:
+async def test_a_barrier_times_out_at_every_stage(barriers: ReadBarriers, waiters: Waiters, stage: str) -> None:
     """This includes tasks whose round is confirmed, but whose index is not applied."""
     await waiters.add("a", deadline=1.0)
     await waiters.add("b", deadline=2.0)
@@ -198,7 +198,7 @@ async def test_a_barrier_times_out_at_every_stage(barriers: Barriers, waiters: W
 
 
 @pytest.mark.parametrize("stage", ["waiting", "asked", "confirmed"])
-async def test_a_barrier_can_be_cancelled_at_every_stage(barriers: Barriers, waiters: Waiters, stage: str) -> None:
+async def test_a_barrier_can_be_cancelled_at_every_stage(barriers: ReadBarriers, waiters: Waiters, stage: str) -> None:
     """The cancelled task is removed at once, and the others of its round continue."""
     await waiters.add("a", "b")
     context = 0
@@ -214,7 +214,7 @@ async def test_a_barrier_can_be_cancelled_at_every_stage(barriers: Barriers, wai
     assert {"a": "cancelled", "b": "fresh"} == await waiters.settled()
 
 
-async def test_no_round_begins_for_cancelled_tasks(barriers: Barriers, waiters: Waiters) -> None:
+async def test_no_round_begins_for_cancelled_tasks(barriers: ReadBarriers, waiters: Waiters) -> None:
     """If all waiting tasks were cancelled, no round begins."""
     await waiters.add("a")
     waiters.scopes["a"].cancel()
@@ -222,7 +222,7 @@ async def test_no_round_begins_for_cancelled_tasks(barriers: Barriers, waiters: 
     assert barriers.begin_round(0) is None
 
 
-async def test_all_barriers_fail_when_the_peer_stops(barriers: Barriers, waiters: Waiters) -> None:
+async def test_all_barriers_fail_when_the_peer_stops(barriers: ReadBarriers, waiters: Waiters) -> None:
     """All tasks get the error, whatever they wait for."""
     await waiters.add("confirmed")
     barriers.confirm(begin(barriers), 5)
@@ -235,7 +235,7 @@ async def test_all_barriers_fail_when_the_peer_stops(barriers: Barriers, waiters
 
 async def test_contexts_begin_at_the_given_number(nursery: trio.Nursery) -> None:
     """The first context is random. So an answer to the previous process matches no waiting task."""
-    first, second = Barriers(10), Barriers(1 << 61)
+    first, second = ReadBarriers(10), ReadBarriers(1 << 61)
     contexts = []
     for barriers in (first, second):
         waiters = Waiters(barriers, nursery)
@@ -248,15 +248,15 @@ async def test_contexts_begin_at_the_given_number(nursery: trio.Nursery) -> None
     nursery.cancel_scope.cancel()
 
 
-async def test_barriers_time_out_in_arrival_order(barriers: Barriers, waiters: Waiters) -> None:
+async def test_barriers_time_out_in_arrival_order(barriers: ReadBarriers, waiters: Waiters) -> None:
     """This holds even if rounds were given up at different times."""
     await waiters.add("a", deadline=1.0)
     begin(barriers, ticks=0)
     await waiters.add("b", deadline=2.0)
     begin(barriers, ticks=1)
-    barriers.give_up_rounds(1)
+    barriers.abandon_rounds(1)
     await waiters.add("c", deadline=3.0)
     begin(barriers, ticks=2)
-    barriers.give_up_rounds()
+    barriers.abandon_rounds()
     barriers.expire(1.0, unavailable)
     assert {"a": "unavailable"} == await waiters.settled()

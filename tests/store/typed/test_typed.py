@@ -301,12 +301,12 @@ async def test_a_watch_takes_the_options_of_the_store(
     async with users.untyped.watch(**options) as plain, users.watch(**options) as typed:
         for changes in (plain, typed._watch):
             assert plain._options == changes._options
-            assert plain.position == changes.position
+            assert plain._position == changes._position
             assert ("snapshot" in options) == (changes._state is not None)
     if "snapshot" not in options:
         first, second = users.untyped.subscribe(print, **options), users.subscribe(print, **options)
         assert first._watch._options == second._watch._options
-        assert first._watch.position == second._watch.position
+        assert first._watch._position == second._watch._position
         first.cancel()
         second.cancel()
 

@@ -49,7 +49,7 @@ def test_a_change_finds_exactly_its_matching_watches(steps: list[tuple[Arguments
         if leaves < len(there):
             index.remove(there.pop(leaves)[1])
         for key in [*WORDS, "abcd", "x"]:
-            found = [one for audience in index.audiences_of(key) for one in audience]
+            found = [one for audience in index.groups_of(key) for one in audience]
             expected = [one for arguments, one in there if matches(arguments, key)]
             assert sorted(map(id, expected)) == sorted(map(id, found))
     assert sorted(id(one) for _, one in there) == sorted(map(id, index))
@@ -110,7 +110,7 @@ def test_watches_that_do_not_match_cost_nothing() -> None:
         for _ in range(20):
             began = time.process_time()
             for _ in range(200):
-                assert 3 == len(index.audiences_of("00007"))
+                assert 3 == len(index.groups_of("00007"))
             best = min(best, time.process_time() - began)
         return best
 

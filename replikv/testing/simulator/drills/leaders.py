@@ -166,8 +166,8 @@ def load_leader(cluster: DrillCluster) -> None:
     if placed:
         cluster.make_leader(first := voters[0])
     placement = first.processes[0].node.driver.placement
-    moves = not placed and placement._stays_in_term != first.processes[0].node.raft.term
-    moves = moves and all(one.processes[0].node.driver.placement._silent_until < 0 for one in voters)
+    moves = not placed and placement._pinned_term != first.processes[0].node.raft.term
+    moves = moves and all(one.processes[0].node.driver.placement._backoff_until < 0 for one in voters)
     leaders = [first]
     for _ in range(30 if placed else 90):
         if cluster.leader() is not leaders[-1]:

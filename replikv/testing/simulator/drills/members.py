@@ -47,7 +47,7 @@ def end_holder(cluster: DrillCluster) -> None:
     process.spawn(hold)
     cluster.expect(lambda: len(leases) == 4, "no lease is granted")
     world.advance(4 * timeout_s if way == "gone" or options.pods else 0.1)
-    if len(process.cluster._open_peer().lease_blocks.running & held()) < 4:
+    if len(process.cluster._open_peer().lease_holders.running & held()) < 4:
         cluster.fail("a lease has ended while its holder runs")
     errors, committed = cluster.watch_end(host), process.node.raft.log.committed
     host.down = way != "restarted"

@@ -7,13 +7,13 @@ import math
 from replikv.machine import history
 from replikv.machine.record import Record
 from replikv.peer.leases.server import LeaseServer
-from replikv.peer.network.protocol import LeaseQuestions
+from replikv.peer.network.protocol import LeaseRequests
 from replikv.testing.simulator.patching import Patch
 from replikv.testing.simulator.planted.catalogue import Right, bug, replaces
 
 
 @bug()
-@replaces(LeaseServer, "_note_new")
+@replaces(LeaseServer, "_track_new_leases")
 def end_leases_with_their_leader(right: Right, self: LeaseServer, now: float) -> None:
     """A new leader takes the time of its election for the deadline of all leases (etcd#20273)."""
     known = self._newest
@@ -39,12 +39,12 @@ def end_leases_by_what_was_known_before(patch: Patch) -> None:
 
 
 @bug()
-@replaces(LeaseServer, "take")
+@replaces(LeaseServer, "handle")
 def keep_leases_alive_without_asking(
-    right: Right, self: LeaseServer, asker: str, questions: LeaseQuestions, now: float
+    right: Right, self: LeaseServer, sender: str, requests: LeaseRequests, now: float
 ) -> None:
     """A deposed leader still confirms renewals of leases (etcd#15247)."""
-    right(self, asker, questions, now)
+    right(self, sender, requests, now)
     if self._waiting:
         self._confirmed.append((0, self._waiting))
         self._waiting = []

@@ -159,4 +159,4 @@ def keep_the_mark_of_a_creation(
 @bug()
 def tell_a_watch_of_other_kinds(patch: Patch) -> None:
     """A watch receives kinds of changes that it did not select."""
-    patch.set(Selection, "takes", lambda self, record: True)
+    patch.set(Selection, "matches_kind", lambda self, record: True)

@@ -7,17 +7,17 @@ import math
 from replikv.peer.bootstrap.static import StaticBootstrap
 from replikv.peer.membership.admission import Admission
 from replikv.peer.membership.changes import MembershipChanges
-from replikv.peer.placement import Placement
+from replikv.peer.placement import LeaderPlacement
 from replikv.testing.simulator.patching import Patch
 from replikv.testing.simulator.planted.catalogue import Right, bug, replaces
 from replikv.transport.base import Hello
 
 
 @bug()
-@replaces(Placement, "look")
-def insist_on_a_successor_that_hangs(right: Right, self: Placement, successor: object) -> None:
+@replaces(LeaderPlacement, "check")
+def insist_on_a_successor_that_hangs(right: Right, self: LeaderPlacement, successor: object) -> None:
     """A busy leader transfers leadership to an idle voter again and again, although that one's disk hangs."""
-    self._committed, self._silent_until = 0, -math.inf
+    self._committed, self._backoff_until = 0, -math.inf
     right(self, successor)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from replikv.peer.driver import Driver
 from replikv.peer.leases.messages import LeaseMessages
 from replikv.peer.leases.server import LeaseServer
-from replikv.peer.network.protocol import LeaseAnswers, LeaseQuestions
+from replikv.peer.network.protocol import LeaseRequests, LeaseResponses
 from replikv.peer.snapshots.coordinator import SnapshotCoordinator
 from replikv.raft import elections, leader
 from replikv.raft.core import Raft
@@ -40,7 +40,7 @@ class LeaderChecks(Checks):
         self._before(elections, "_request_votes", self._campaigns)
         self._after(elections, "record_vote", self._counted)
         self._before(RawNode, "report_commit", self._reported)
-        self._before(LeaseMessages, "take", self._taken)
+        self._before(LeaseMessages, "handle", self._taken)
         self._after(LeaseServer, "release", self._answered)
         self._before(LeaseServer, "_propose", self._revokes)
 
@@ -102,11 +102,11 @@ class LeaderChecks(Checks):
             broken("commits spread", f"{node.raft.id} takes entry {index} of term {term} for committed")
 
     def _taken(self, process: Process, _: LeaseMessages, sender: str, content: object) -> None:
-        if isinstance(content, LeaseQuestions):
+        if isinstance(content, LeaseRequests):
             self._asked.setdefault((sender, content.number), process.oracle.committed_index)
 
     def _answered(
-        self, process: Process, server: LeaseServer, *_: object, result: list[tuple[str, LeaseAnswers]]
+        self, process: Process, server: LeaseServer, *_: object, result: list[tuple[str, LeaseResponses]]
     ) -> None:
         """An answer reflects all entries that were committed before its question arrived."""
         node = _node_with(process, server)

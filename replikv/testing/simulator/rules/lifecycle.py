@@ -134,5 +134,5 @@ class LifecycleChecks(Checks):
         if self._leaving[node] and self._is_steady(process):
             if node.raft.role is Role.LEADER:
                 broken("graceful shutdown", f"{node.node_id} stops without transferring leadership")
-            if held := supervisor.lease_blocks.running:
+            if held := supervisor.lease_holders.running:
                 broken("graceful shutdown", f"{node.node_id} stops without releasing the leases {sorted(held)}")

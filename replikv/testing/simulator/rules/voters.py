@@ -13,7 +13,7 @@ from replikv.peer.membership.admission import (
 from replikv.peer.membership.changes import MembershipChanges
 from replikv.peer.membership.messages import ChangeRequest
 from replikv.peer.membership.voters import VoterManager
-from replikv.peer.placement import Placement
+from replikv.peer.placement import LeaderPlacement
 from replikv.raft.changer import apply_change
 from replikv.raft.membership import ChangeKind, MemberChange, Membership, MembershipChange
 from replikv.raft.progress import ProgressState
@@ -52,8 +52,8 @@ class VoterChecks(Checks):
         self._before(VoterManager, "tick", self._leader_ticks)
         self._after(VoterManager, "tick", self._leader_ticked)
         self._after(MembershipChanges, "_propose", self._requested)
-        self._before(Placement, "look", self._looks)
-        self._after(Placement, "look", self._looked)
+        self._before(LeaderPlacement, "check", self._looks)
+        self._after(LeaderPlacement, "check", self._looked)
 
     def _proposal(self, leader: Node) -> tuple[MembershipChange, Membership]:
         """The change that a leader has just proposed, and the membership that it leads to."""
@@ -217,10 +217,10 @@ class VoterChecks(Checks):
         term, commits = self._commits.get(leader, (0, collections.deque()))
         return term == leader.raft.term and leader.raft.tracker.progress[node_id].match < commits[0]
 
-    def _looks(self, _: Process, placement: Placement, __: object) -> None:
+    def _looks(self, _: Process, placement: LeaderPlacement, __: object) -> None:
         self._transferee = placement._node.raft.transferee
 
-    def _looked(self, process: Process, placement: Placement, *_: object, **__: object) -> None:
+    def _looked(self, process: Process, placement: LeaderPlacement, *_: object, **__: object) -> None:
         """A busy leader moves leadership to an idle voter, and does not insist if that fails."""
         leader = process.nodes[placement._node.raft.id]
         raft, now, timeout_s = leader.raft, self._world.now, leader.driver.settings.election_timeout_s
