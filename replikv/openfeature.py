@@ -42,13 +42,13 @@ class ReplikvProvider(AbstractProvider):
 
     def __init__(self, cluster: replikv.Cluster | aio.Cluster | blocking.Cluster, prefix: str = "flags/") -> None:
         super().__init__()
-        own = getattr(cluster, "_own", cluster)
-        if not isinstance(own, replikv.Cluster):
+        trio_cluster = getattr(cluster, "_own", cluster)
+        if not isinstance(trio_cluster, replikv.Cluster):
             raise ConfigurationError(f"ReplikvProvider needs a Cluster, not {cluster!r:.100}")
         self._cluster = cluster
         self._prefix = prefix
         self._log = get_logger("openfeature")
-        own.accompany(f"provider {id(self)}", lambda: self._tell_changes(own.store.scoped(prefix)))
+        trio_cluster.accompany(f"provider {id(self)}", lambda: self._emit_changes(trio_cluster.store.scoped(prefix)))
 
     def get_metadata(self) -> Metadata:
         """The name of the provider."""
@@ -101,23 +101,23 @@ class ReplikvProvider(AbstractProvider):
             return _failed(default, ErrorCode.TYPE_MISMATCH, f"{key} is no {kinds[0].__name__}")
         return FlagResolutionDetails(value, reason=Reason.STATIC)
 
-    async def _tell_changes(self, flags: replikv.Store) -> None:
+    async def _emit_changes(self, flags: replikv.Store) -> None:
         """Emit an event for each revision. One that names all flags stands for changes that were not seen."""
         known: set[str] = set()
         while True:
             with contextlib.suppress(LaggedError, CompactedError):
                 async with flags.watch(previous=False) as changes:
-                    former, known = known, set(flags)
-                    await self._tell(former | known)
+                    previously_known, known = known, set(flags)
+                    await self._emit(previously_known | known)
                     changed = set()
                     async for change in changes:
                         changed.add(change.key)
                         (known.add if change.kind == "put" else known.discard)(change.key)
                         if change.last:
-                            await self._tell(changed)
+                            await self._emit(changed)
                             changed = set()
 
-    async def _tell(self, flags: set[str]) -> None:
+    async def _emit(self, flags: set[str]) -> None:
         if not flags:
             return
         emit, details = self.emit_provider_configuration_changed, ProviderEventDetails(flags_changed=sorted(flags))

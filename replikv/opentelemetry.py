@@ -19,8 +19,8 @@ __all__ = ["traced"]
 
 S = TypeVar("S")
 
-OF_ONE_KEY: Final = ("put", "delete", "pop", "setdefault", "increment", "compare_and_set", "replace")
-CHANGES: Final = (*OF_ONE_KEY, "delete_prefix", "update", "txn", "transact")
+SINGLE_KEY_OPERATIONS: Final = ("put", "delete", "pop", "setdefault", "increment", "compare_and_set", "replace")
+TRACED_OPERATIONS: Final = (*SINGLE_KEY_OPERATIONS, "delete_prefix", "update", "txn", "transact")
 """The operations that have spans."""
 
 
@@ -33,18 +33,20 @@ def traced(store: S, tracer: Tracer | None = None) -> S:
     marks it as failed.
     """
     used = tracer or get_tracer("replikv")
-    methods = {name: _traced(getattr(type(store), name), name, used) for name in CHANGES if hasattr(store, name)}
+    methods = {
+        name: _traced(getattr(type(store), name), name, used) for name in TRACED_OPERATIONS if hasattr(store, name)
+    }
     kind = type(type(store).__name__, (type(store),), {"__slots__": (), **methods})
-    twin: S = object.__new__(kind)
+    clone: S = object.__new__(kind)
     for slot in {slot for base in kind.__mro__ for slot in getattr(base, "__slots__", ())} - {"__weakref__"}:
-        setattr(twin, slot, getattr(store, slot))
-    return twin
+        setattr(clone, slot, getattr(store, slot))
+    return clone
 
 
 def _traced(method: Callable[..., Any], name: str, tracer: Tracer) -> Callable[..., Any]:
     def span(args: tuple[Any, ...], kwargs: dict[str, Any]) -> AbstractContextManager[Span]:
         attributes = {"db.system.name": "replikv", "db.operation.name": name}
-        if name in OF_ONE_KEY:
+        if name in SINGLE_KEY_OPERATIONS:
             attributes["replikv.key"] = str(args[0] if args else kwargs.get("key"))
         return tracer.start_as_current_span(f"replikv {name}", kind=SpanKind.CLIENT, attributes=attributes)
 

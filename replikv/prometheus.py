@@ -23,7 +23,7 @@ except ImportError as exc:
 __all__ = ["ClusterCollector"]
 
 
-class Number(NamedTuple):
+class MetricSpec(NamedTuple):
     """A metric without labels."""
 
     name: str
@@ -32,38 +32,40 @@ class Number(NamedTuple):
 
 
 COUNTERS: Final = (
-    Number("proposals", "Commands of this peer's callers that were handed to the leader.", lambda m: m.proposals),
-    Number(
+    MetricSpec("proposals", "Commands of this peer's callers that were handed to the leader.", lambda m: m.proposals),
+    MetricSpec(
         "failed_proposals", "Commands whose callers got an error instead of a result.", lambda m: m.failed_proposals
     ),
-    Number("applied_commands", "Commands of all peers that this replica has applied.", lambda m: m.applied_commands),
-    Number("leader_changes", "Terms in which this peer has seen a leader.", lambda m: m.leader_changes),
+    MetricSpec(
+        "applied_commands", "Commands of all peers that this replica has applied.", lambda m: m.applied_commands
+    ),
+    MetricSpec("leader_changes", "Terms in which this peer has seen a leader.", lambda m: m.leader_changes),
 )
 
 GAUGES: Final = (
-    Number("has_leader", "Whether this peer knows a leader.", lambda m: m.leader is not None),
-    Number("is_leader", "Whether this peer is the leader, as far as it knows.", lambda m: m.leader == m.node_id),
-    Number("term", "The term of Raft.", lambda m: m.term),
-    Number("commit_index", "The last entry that this peer knows to be committed.", lambda m: m.commit_index),
-    Number("applied_index", "The last entry that this replica has applied.", lambda m: m.applied_index),
-    Number("voters", "Members that vote.", lambda m: m.voters),
-    Number("learners", "Members that do not vote.", lambda m: m.learners),
-    Number("unreachable_voters", "Voters that this peer cannot reach.", lambda m: m.unreachable_voters),
-    Number("log_entries", "Entries that are kept in the log.", lambda m: m.log_entries),
-    Number("log_bytes", "Size of the entries in the log.", lambda m: m.log_bytes),
-    Number("snapshot_bytes", "Size of the newest snapshot.", lambda m: m.snapshot_bytes),
-    Number("state_bytes", "Size of the map.", lambda m: m.state_bytes),
-    Number("history_bytes", "Size of the kept history of the map.", lambda m: m.history_bytes),
-    Number("disk_free_bytes", "Free space on the disk of data_dir.", lambda m: m.disk_free_bytes),
-    Number("keys", "Keys of the map.", lambda m: m.keys),
-    Number("sessions", "Sessions in the replicated state.", lambda m: m.sessions),
-    Number("leases", "Leases that are granted.", lambda m: m.leases),
-    Number("watches", "Open watches and subscriptions of this process.", lambda m: m.watches),
-    Number("failing_backups", "Members whose last attempt at a backup failed.", lambda m: m.failing_backups),
+    MetricSpec("has_leader", "Whether this peer knows a leader.", lambda m: m.leader is not None),
+    MetricSpec("is_leader", "Whether this peer is the leader, as far as it knows.", lambda m: m.leader == m.node_id),
+    MetricSpec("term", "The term of Raft.", lambda m: m.term),
+    MetricSpec("commit_index", "The last entry that this peer knows to be committed.", lambda m: m.commit_index),
+    MetricSpec("applied_index", "The last entry that this replica has applied.", lambda m: m.applied_index),
+    MetricSpec("voters", "Members that vote.", lambda m: m.voters),
+    MetricSpec("learners", "Members that do not vote.", lambda m: m.learners),
+    MetricSpec("unreachable_voters", "Voters that this peer cannot reach.", lambda m: m.unreachable_voters),
+    MetricSpec("log_entries", "Entries that are kept in the log.", lambda m: m.log_entries),
+    MetricSpec("log_bytes", "Size of the entries in the log.", lambda m: m.log_bytes),
+    MetricSpec("snapshot_bytes", "Size of the newest snapshot.", lambda m: m.snapshot_bytes),
+    MetricSpec("state_bytes", "Size of the map.", lambda m: m.state_bytes),
+    MetricSpec("history_bytes", "Size of the kept history of the map.", lambda m: m.history_bytes),
+    MetricSpec("disk_free_bytes", "Free space on the disk of data_dir.", lambda m: m.disk_free_bytes),
+    MetricSpec("keys", "Keys of the map.", lambda m: m.keys),
+    MetricSpec("sessions", "Sessions in the replicated state.", lambda m: m.sessions),
+    MetricSpec("leases", "Leases that are granted.", lambda m: m.leases),
+    MetricSpec("watches", "Open watches and subscriptions of this process.", lambda m: m.watches),
+    MetricSpec("failing_backups", "Members whose last attempt at a backup failed.", lambda m: m.failing_backups),
 )
 
 
-class Observed(Protocol):
+class MonitoredCluster(Protocol):
     """A cluster of ``replikv``, ``replikv.aio`` or ``replikv.blocking``."""
 
     def healthy(self) -> bool: ...
@@ -79,7 +81,7 @@ class ClusterCollector(Collector):
     it gives ``replikv_healthy`` and ``replikv_ready`` only. docs/monitoring.md has the list of metrics.
     """
 
-    def __init__(self, cluster: Observed) -> None:
+    def __init__(self, cluster: MonitoredCluster) -> None:
         self._cluster = cluster
 
     def describe(self) -> Iterator[Metric]:
@@ -90,10 +92,10 @@ class ClusterCollector(Collector):
         yield InfoMetricFamily("replikv_node", "The name of this peer.")
         yield _histogram("commit_latency", "Time from a call until its result, for the oldest command of a batch.")
         yield _histogram("log_sync", "Time of a write to the log on disk, with its sync.")
-        for number in COUNTERS:
-            yield CounterMetricFamily(f"replikv_{number.name}", number.text)
-        for number in GAUGES:
-            yield _gauge(number.name, number.text)
+        for spec in COUNTERS:
+            yield CounterMetricFamily(f"replikv_{spec.name}", spec.text)
+        for spec in GAUGES:
+            yield _gauge(spec.name, spec.text)
         yield GaugeMetricFamily(
             "replikv_member_lag_entries",
             "Entries of the log that a member lacks. Only the leader knows.",
@@ -121,9 +123,9 @@ class ClusterCollector(Collector):
             ("log_sync_seconds", metrics.sync_s),
         ]:
             _fill(families[name], histogram)
-        for number in (*COUNTERS, *GAUGES):
-            if (value := number.value(metrics)) is not None:
-                add(number.name, value)
+        for spec in (*COUNTERS, *GAUGES):
+            if (value := spec.value(metrics)) is not None:
+                add(spec.name, value)
         for member, lag in metrics.lags.items():
             families["member_lag_entries"].add_sample("replikv_member_lag_entries", {"member": member}, lag)
         return [family for family in families.values() if family.samples]

@@ -14,7 +14,7 @@ import sys
 from collections.abc import Sequence
 
 from replikv.cli.escapes import discard_output, escape_unknown_characters
-from replikv.cli.suggestions import SHELL, suggestion
+from replikv.cli.suggestions import CLIENT_COMMANDS, suggestion
 
 __all__ = ["main"]
 
@@ -22,7 +22,7 @@ __all__ = ["main"]
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run one command. Returns the exit code of the process."""
     if arguments is None:
-        _leave_ascii()
+        _reexec_in_utf8_mode()
     if sys.stdout is None:  # it was closed, as by ">&-" in a shell
         sys.stdout = open(os.devnull, "w", encoding="utf-8")  # noqa: SIM115 - until the end of the process
     escape_unknown_characters()
@@ -46,7 +46,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return code
 
 
-def _leave_ascii() -> None:
+def _reexec_in_utf8_mode() -> None:
     """In an ASCII locale, begin again in Python's UTF-8 mode, as Python itself does in the locale C by default.
 
     Otherwise a word such as "Zoë" is either a valid key or a valid file name, and never both. The mode can be chosen
@@ -56,28 +56,28 @@ def _leave_ascii() -> None:
         os.execv(sys.executable, [sys.executable, "-Xutf8", *sys.orig_argv[1:]])  # noqa: S606 - this very command
 
 
-def _run(words: list[str]) -> int:
+def _run(args: list[str]) -> int:
     # An alias may begin with the directory.
-    before = 2 if words[:1] == ["--data-dir"] else int(words[:1] != [] and words[0].startswith("--data-dir="))
-    words = [*words[before : before + 1], *words[:before], *words[before + 1 :]]
-    if words[:1] == ["help"]:
-        words = [*words[1:], "--help"]
-    if words and words[0] in SHELL and not suggestion(words, SHELL):
-        return _run_shell(words)
+    before = 2 if args[:1] == ["--data-dir"] else int(args[:1] != [] and args[0].startswith("--data-dir="))
+    args = [*args[before : before + 1], *args[:before], *args[before + 1 :]]
+    if args[:1] == ["help"]:
+        args = [*args[1:], "--help"]
+    if args and args[0] in CLIENT_COMMANDS and not suggestion(args, CLIENT_COMMANDS):
+        return _run_client_command(args)
     from replikv.cli.parser import run_command  # noqa: PLC0415 - it needs most of the package
 
-    return run_command(words)
+    return run_command(args)
 
 
-def _run_shell(words: Sequence[str]) -> int:
+def _run_client_command(args: Sequence[str]) -> int:
     try:
-        from replikv.cli.client.commands import run_shell  # noqa: PLC0415 - its dependencies are optional
+        from replikv.cli.client.commands import run_client_command  # noqa: PLC0415 - its dependencies are optional
     except ModuleNotFoundError as exc:
         if exc.name not in {"click", "rich"}:
             raise
         print(
-            f"replikv {words[0]}: this command needs the package {exc.name}: pip install 'replikv[cli]'",
+            f"replikv {args[0]}: this command needs the package {exc.name}: pip install 'replikv[cli]'",
             file=sys.stderr,
         )
         return 1
-    return run_shell(words)
+    return run_client_command(args)

@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from replikv.cli.restore import left_out
+from replikv.cli.restore import leased_keys_note
 from replikv.offline.restore import export_map
 
 if TYPE_CHECKING:
@@ -34,5 +34,5 @@ def run_export(options: argparse.Namespace) -> int:
         sys.stdout.buffer.write(line.encode())
     sys.stdout.buffer.flush()
     if lines.leased_keys_left_out:
-        print(f"replikv export: {left_out(lines.leased_keys_left_out)}", file=sys.stderr)
+        print(f"replikv export: {leased_keys_note(lines.leased_keys_left_out)}", file=sys.stderr)
     return 0

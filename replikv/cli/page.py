@@ -23,7 +23,7 @@ HOST: Final = "127.0.0.1"
 
 PORT: Final = 7080
 
-TOKEN: Final = "REPLIKV_PAGE_TOKEN"  # noqa: S105 - the name of an environment variable
+TOKEN_VARIABLE: Final = "REPLIKV_PAGE_TOKEN"  # noqa: S105 - the name of an environment variable
 
 DESCRIPTION: Final = """\
 Show a running cluster in a browser, live: members, load, keys, locks, and what is wrong. The page is served on
@@ -70,7 +70,7 @@ def _serve(options: argparse.Namespace) -> int:
         if exc.name not in {"starlette", "uvicorn"}:
             raise
         raise ConfigurationError(f"the page needs the package {exc.name}: pip install 'replikv[web]'") from exc
-    token = (os.environ.get(TOKEN) or secrets.token_urlsafe()) if options.write or options.private else None
+    token = (os.environ.get(TOKEN_VARIABLE) or secrets.token_urlsafe()) if options.write or options.private else None
     page = status_page(options.data_dir, token=token, private=options.private, read_only=not options.write)
     with _listen(options.port) as listener:
         address = f"http://{HOST}:{listener.getsockname()[1]}/"

@@ -12,7 +12,7 @@ from replikv.cli.page import add_page
 from replikv.cli.recover import add_recover
 from replikv.cli.restore import add_restore
 from replikv.cli.run import add_run
-from replikv.cli.suggestions import SHELL, suggestion
+from replikv.cli.suggestions import CLIENT_COMMANDS, suggestion
 from replikv.cli.verify import add_verify
 from replikv.demo import run_demo
 from replikv.errors import AddressError, ReplikvError, cli_message
@@ -21,7 +21,7 @@ from replikv.version import COMPILED, __version__
 __all__ = ["run_command"]
 
 
-def run_command(words: Sequence[str]) -> int:
+def run_command(args: Sequence[str]) -> int:
     """Run the command that the first word names. Returns the exit code. Explains a command that is not there."""
     parser = argparse.ArgumentParser(
         prog="replikv",
@@ -39,14 +39,14 @@ def run_command(words: Sequence[str]) -> int:
     add_export(commands)
     add_import(commands)
     add_verify(commands)
-    for name, what in SHELL.items():
+    for name, what in CLIENT_COMMANDS.items():
         commands.add_parser(name, help=what)
-    if words and not words[0].startswith("-"):
-        if meant := suggestion(words, commands.choices):
+    if args and not args[0].startswith("-"):
+        if meant := suggestion(args, commands.choices):
             parser.error(f"there is no such command: did you mean 'replikv {meant}'?")
-        if words[0] not in commands.choices:
-            parser.error(f"there is no command {words[0]!r}: 'replikv --help' lists them")
-    options = parser.parse_args(words)
+        if args[0] not in commands.choices:
+            parser.error(f"there is no command {args[0]!r}: 'replikv --help' lists them")
+    options = parser.parse_args(args)
     try:
         return int(options.run(options))
     except ReplikvError as exc:

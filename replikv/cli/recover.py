@@ -17,7 +17,7 @@ from replikv.transport.addresses import parse_address
 if TYPE_CHECKING:
     Commands = argparse._SubParsersAction[argparse.ArgumentParser]
 
-__all__ = ["Commands", "add_recover", "listed", "parse_members"]
+__all__ = ["Commands", "add_recover", "bullet_list", "parse_members"]
 
 WIDTH: Final = 100
 _NO_ADDRESS: Final = "no address"
@@ -56,7 +56,7 @@ def add_recover(commands: Commands) -> None:
 def run_recover(options: argparse.Namespace) -> int:
     """Recover. Returns the exit code: 0, or 1 if the answer was no, or 2 without a terminal. Raises ReplikvError."""
     with Recovery(options.directory, parse_members(options.members)) as recovery:
-        print(_prospect(recovery.survivor, recovery.members))
+        print(_format_plan(recovery.survivor, recovery.members))
         if not options.yes:
             if not sys.stdin.isatty():
                 reason = "nothing was changed: there is no terminal to ask at, and --yes was not given"
@@ -69,10 +69,10 @@ def run_recover(options: argparse.Namespace) -> int:
     return 0
 
 
-def parse_members(words: Iterable[str]) -> dict[str, str | None]:
+def parse_members(args: Iterable[str]) -> dict[str, str | None]:
     """Node id -> address, or None without one. Raises ConfigurationError."""
     members: dict[str, str | None] = {}
-    for member in ",".join(words).split(","):
+    for member in ",".join(args).split(","):
         node_id, equals, address = member.partition("=")
         if node_id in members:
             raise ConfigurationError(f"{node_id!r} is twice in --members: remove one")
@@ -88,22 +88,22 @@ def _confirmed() -> bool:
         return False
 
 
-def _prospect(survivor: Survivor, members: Membership) -> str:
+def _format_plan(survivor: Survivor, members: Membership) -> str:
     """The data in the directory, the result of the recovery, and the possible losses."""
     node_id, old, others = survivor.node_id, survivor.members, sorted(members.learners)
     address = members.members[node_id].address or _NO_ADDRESS
-    does = [
+    effects = [
         f"The data of {node_id!r} becomes a new cluster, in which {node_id!r}, at {address}, is the only voter.",
         f"{_names(others)} may join it, with empty directories." if others else "It has no other members.",
         "Peers of the old cluster cannot join it with their old data.",
     ]
-    loses = [f"All writes that the old cluster acknowledged after index {survivor.last_index} are lost."]
+    risks = [f"All writes that the old cluster acknowledged after index {survivor.last_index} are lost."]
     if survivor.uncertain:
-        loses += [
+        risks += [
             f"{survivor.uncertain} entries, from index {survivor.commit_index + 1} on, are not known to be committed.",
             "They are kept and applied, since they may have been acknowledged.",
         ]
-    loses += [
+    risks += [
         "If a majority of the voters can still be started, do not recover: start them.",
         "If another survivor's log ends at a higher term, or in the same term at a higher index, recover that one.",
     ]
@@ -117,10 +117,10 @@ def _prospect(survivor: Survivor, members: Membership) -> str:
     map         {survivor.keys} keys at revision {survivor.revision}
 
 WHAT THIS DOES
-{listed(does)}
+{bullet_list(effects)}
 
 WHAT MAY BE LOST
-{listed(loses)}
+{bullet_list(risks)}
 """
 
 
@@ -151,23 +151,23 @@ RECOVERED
     kept        {recovered.kept}, which is {directory} as it was
 
 NEXT
-{listed(steps)}"""
+{bullet_list(steps)}"""
 
 
 def _names(node_ids: Iterable[str]) -> str:
     return ", ".join(sorted(node_ids))
 
 
-def listed(sentences: Iterable[str]) -> str:
+def bullet_list(items: Iterable[str]) -> str:
     """A list with one item per sentence, wrapped. Paths and addresses are never broken, so that they can be copied."""
     return "\n".join(
         textwrap.fill(
-            sentence,
+            item,
             WIDTH,
             initial_indent="  - ",
             subsequent_indent="    ",
             break_long_words=False,
             break_on_hyphens=False,
         )
-        for sentence in sentences
+        for item in items
     )

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from replikv.cli.recover import listed, parse_members
+from replikv.cli.recover import bullet_list, parse_members
 from replikv.cluster.config import check_node_id
 from replikv.errors import ConfigurationError
 from replikv.offline.restore import Restored, check_backup, restore
@@ -18,7 +18,7 @@ from replikv.transport.addresses import parse_address
 if TYPE_CHECKING:
     from replikv.cli.recover import Commands
 
-__all__ = ["add_directory", "add_restore", "checked_address", "left_out", "report"]
+__all__ = ["add_directory", "add_restore", "checked_address", "leased_keys_note", "report"]
 
 DESCRIPTION: Final = """\
 Make a new cluster that begins with the state in a backup. The cluster that wrote the backup may still run.
@@ -69,7 +69,7 @@ def add_directory(parser: argparse.ArgumentParser, *, required: bool) -> None:
 def run_restore(options: argparse.Namespace) -> int:
     """Restore. Returns the exit code. Raises ReplikvError."""
     if options.check:
-        print(_told(options.backup, check_backup(options.backup)))
+        print(_format_backup(options.backup, check_backup(options.backup)))
         return 0
     if options.data_dir is None or options.node_id is None:
         raise ConfigurationError("--data-dir and --node-id are missing; to only check the backup, add --check")
@@ -91,9 +91,9 @@ def checked_address(address: str | None, *, listening: bool = False) -> str:
     return str(parse_address(address, listening=listening)) if address else ""
 
 
-def _members(node_id: str, address: str, words: Sequence[str]) -> dict[str, str]:
+def _members(node_id: str, address: str, args: Sequence[str]) -> dict[str, str]:
     """Node id -> address of the first voters, this peer included."""
-    members = {name: given or "" for name, given in parse_members(words).items()} if words else {node_id: address}
+    members = {name: given or "" for name, given in parse_members(args).items()} if args else {node_id: address}
     for name in (node_id, *members):
         check_node_id(name)
     known = members.get(node_id)
@@ -102,7 +102,7 @@ def _members(node_id: str, address: str, words: Sequence[str]) -> dict[str, str]
     return members | ({node_id: address} if known == "" else {})
 
 
-def _told(path: Path, backup: Backup) -> str:
+def _format_backup(path: Path, backup: Backup) -> str:
     machine = "with" if backup.machine else "without"
     return f"""\
 {path} is whole.
@@ -113,7 +113,7 @@ def _told(path: Path, backup: Backup) -> str:
     machine     {machine} state of the application's own"""
 
 
-def left_out(keys: int) -> str:
+def leased_keys_note(keys: int) -> str:
     """The sentence about keys with a lease after an export or an import."""
     what = "1 key with a lease was" if keys == 1 else f"{keys} keys with a lease were"
     return f"{what} left out (locks, leaderships, services ...): such a key exists only while its process runs"
@@ -142,7 +142,7 @@ def report(what: str, restored: Restored) -> str:
 {what}
     cluster     {restored.cluster_id}
     voters      {", ".join(f"{name} at {one.address or 'no address'}" for name, one in sorted(members.items()))}
-    map         {restored.keys} keys at revision {restored.revision}{f"; {left_out(leased)}" if leased else ""}
+    map         {restored.keys} keys at revision {restored.revision}{f"; {leased_keys_note(leased)}" if leased else ""}
 
 NEXT
-{listed(steps)}"""
+{bullet_list(steps)}"""

@@ -105,9 +105,9 @@ def _run_configured(parser: argparse.ArgumentParser, options: argparse.Namespace
     """Run the peer, with the arguments of the file that the command line does not have."""
     if options.config is not None:
         known = sorted(vars(options).keys() - {"command", "config", "run"})
-        found = _read(options.config)
-        options.users = found.pop("users", None)
-        from_file = parser.parse_args(_words(options.config, found, known))
+        config = _read(options.config)
+        options.users = config.pop("users", None)
+        from_file = parser.parse_args(_config_args(options.config, config, known))
         for name in known:
             if getattr(options, name) is None:
                 setattr(options, name, getattr(from_file, name))
@@ -125,17 +125,17 @@ def _read(file: Path) -> dict[str, Any]:
         raise ConfigurationError(f"{file} is not TOML: {exc}") from exc
 
 
-def _words(file: Path, found: Mapping[str, Any], known: Sequence[str]) -> list[str]:
+def _config_args(file: Path, config: Mapping[str, Any], known: Sequence[str]) -> list[str]:
     """The arguments in a file, as they would be on the command line. Raises ConfigurationError."""
-    words = []
-    for name, value in found.items():
+    args = []
+    for name, value in config.items():
         if name.replace("-", "_") not in known:
             names = ", ".join(known).replace("_", "-")
             raise ConfigurationError(f"{file}: there is no argument {name!r}: choose from {names}")
         values = [f"{key}={_text(each)}" for key, each in value.items()] if isinstance(value, dict) else value
         option = name.replace("_", "-")
-        words += [f"--{option}={_text(each)}" for each in (values if isinstance(values, list) else [values])]
-    return words
+        args += [f"--{option}={_text(each)}" for each in (values if isinstance(values, list) else [values])]
+    return args
 
 
 def _text(value: object) -> str:
@@ -153,7 +153,7 @@ def run_peer(options: argparse.Namespace) -> int:
         members=_members(options.members) if options.members else None,
         address=options.address,
         listen=options.listen,
-        join=[address for word in options.join or () for address in word.split(",")],
+        join=[address for arg in options.join or () for address in arg.split(",")],
         data_dir=options.data_dir,
         settings=_settings(options.set or ()),
     )
@@ -170,26 +170,26 @@ async def _run(cluster: Cluster, gateway: EtcdGateway | None) -> None:
             await trio.sleep_forever()
 
 
-def _members(words: list[str]) -> dict[str, str]:
-    members = parse_members(words)
+def _members(args: list[str]) -> dict[str, str]:
+    members = parse_members(args)
     addresses = {name: address for name, address in members.items() if address}
     if missing := members.keys() - addresses.keys():
         raise ConfigurationError(f"--members has no address for {min(missing)!r}: write {min(missing)}=HOST:PORT")
     return addresses
 
 
-def _settings(words: Iterable[str]) -> Settings:
+def _settings(args: Iterable[str]) -> Settings:
     defaults = dataclasses.asdict(Settings())
     chosen: dict[str, Any] = {}
-    for word in words:
-        name, _, text = word.partition("=")
+    for arg in args:
+        name, _, text = arg.partition("=")
         if name not in defaults:
-            raise ConfigurationError(f"--set {word}: there is no setting {name!r}")
+            raise ConfigurationError(f"--set {arg}: there is no setting {name!r}")
         kind = type(defaults[name])
         try:
             chosen[name] = {"true": True, "false": False}[text.lower()] if kind is bool else kind(text)
         except (KeyError, ValueError) as exc:
-            raise ConfigurationError(f"--set {word}: the value must be of the type {kind.__name__}") from exc
+            raise ConfigurationError(f"--set {arg}: the value must be of the type {kind.__name__}") from exc
     return Settings(**chosen)
 
 

@@ -6,9 +6,9 @@ import difflib
 from collections.abc import Collection, Sequence
 from typing import Final
 
-__all__ = ["SHELL", "option_suggestion", "suggestion"]
+__all__ = ["CLIENT_COMMANDS", "option_suggestion", "suggestion"]
 
-SHELL: Final = {
+CLIENT_COMMANDS: Final = {
     "get": "print the value of a key",
     "put": "store a value",
     "del": "delete keys",
@@ -28,7 +28,7 @@ SHELL: Final = {
 }
 """Command -> its help. These commands talk to a running peer, and need the extra ``cli``."""
 
-_ELSEWHERE: Final = {
+_FOREIGN_COMMANDS: Final = {
     # consul
     "kv get": "get",
     "kv put": "put",
@@ -105,7 +105,7 @@ _ELSEWHERE: Final = {
 """What people type from etcdctl, consul, redis-cli and the shell -> the command here."""
 
 
-_OPTIONS: Final = {
+_FOREIGN_OPTIONS: Final = {
     "-w": "--json",
     "--write-out": "--json",
     "--keys-only": "replikv ls",
@@ -118,22 +118,22 @@ _OPTIONS: Final = {
 }
 """The same for options."""
 
-ALIKE: Final = 0.8
+SIMILARITY_MIN: Final = 0.8
 """How similar a misspelt word must be, from 0 to 1. At 0.7, "auth" would be taken for "watch"."""
 
 
 def option_suggestion(option: str) -> str | None:
     """What was probably meant by an option that a command does not have."""
-    return _OPTIONS.get(option)
+    return _FOREIGN_OPTIONS.get(option)
 
 
-def suggestion(words: Sequence[str], known: Collection[str]) -> str | None:
+def suggestion(args: Sequence[str], known: Collection[str]) -> str | None:
     """The command that was probably meant; None if the first word is a command, or without an idea."""
-    lowered = [word.lower() for word in words[:3]]
+    lowered = [word.lower() for word in args[:3]]
     for count in (3, 2):  # "snapshot save" is "backup", although there is a command "snapshot"
-        if found := _ELSEWHERE.get(" ".join(lowered[:count])):
+        if found := _FOREIGN_COMMANDS.get(" ".join(lowered[:count])):
             return found
-    if words[0] in known:
+    if args[0] in known:
         return None
-    nearest = difflib.get_close_matches(lowered[0], [*known, *_ELSEWHERE], 1, ALIKE)
-    return _ELSEWHERE.get(nearest[0], nearest[0]) if nearest else None
+    nearest = difflib.get_close_matches(lowered[0], [*known, *_FOREIGN_COMMANDS], 1, SIMILARITY_MIN)
+    return _FOREIGN_COMMANDS.get(nearest[0], nearest[0]) if nearest else None

@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from replikv.cli.recover import listed
+from replikv.cli.recover import bullet_list
 from replikv.errors import CorruptionError, ReplikvError
 from replikv.storage.verification import SegmentReport, SnapshotReport, Verification, verify
 
@@ -39,7 +39,7 @@ An interrupted write looks different, and is not the cause.
 The damaged entries may have been acknowledged. So nothing is removed or guessed, and the peer does not start.
 """.splitlines()
 
-SPARE: Final = (
+OLD_SNAPSHOT_DAMAGED: Final = (
     "Only an older snapshot is damaged, and the peer does not need it: the peer starts, and a later snapshot removes"
     " it. But the disk has changed bytes that were synced: check the disk."
 )
@@ -67,45 +67,47 @@ def add_verify(commands: Commands) -> None:
 def run_verify(options: argparse.Namespace) -> int:
     """Verify. Returns the exit code: 0 if sound, 1 if damaged, 2 if unreadable."""
     try:
-        found = verify(options.directory)
+        result = verify(options.directory)
     except ReplikvError as exc:
         print(f"replikv verify: {exc}", file=sys.stderr)
         return 2
-    print(_told(found))
-    return 1 if found.damage else 0
+    print(_format_report(result))
+    return 1 if result.damage else 0
 
 
-def _told(found: Verification) -> str:
-    parts = [_summary(found)]
-    if found.segments:
-        parts.append("SEGMENTS\n" + "\n".join(map(_segment, found.segments)))
-    if found.snapshots:
-        parts.append("SNAPSHOTS\n" + "\n".join(map(_snapshot, found.snapshots)))
-    if found.unfinished:
-        names = (f"    {path.relative_to(found.directory)}" for path in found.unfinished)
-        parts.append("UNFINISHED, removed by the next start\n" + "\n".join(names))
-    if found.meta_lost:
-        parts.append("MISSING\n" + listed([META_LOST]))
-    if found.torn is not None:
-        torn = found.torn
+def _format_report(result: Verification) -> str:
+    sections = [_summary(result)]
+    if result.segments:
+        sections.append("SEGMENTS\n" + "\n".join(map(_segment, result.segments)))
+    if result.snapshots:
+        sections.append("SNAPSHOTS\n" + "\n".join(map(_snapshot, result.snapshots)))
+    if result.unfinished:
+        names = (f"    {path.relative_to(result.directory)}" for path in result.unfinished)
+        sections.append("UNFINISHED, removed by the next start\n" + "\n".join(names))
+    if result.meta_lost:
+        sections.append("MISSING\n" + bullet_list([META_LOST]))
+    if result.torn is not None:
+        torn = result.torn
         where = f"{torn.path}, from byte {torn.offset} on, at most {torn.bytes} bytes."
-        parts.append("TORN\n" + listed([where, TORN]))
-    if found.damage:
-        parts.append("DAMAGED\n" + listed(map(_place, found.damage)))
-        parts.append("WHAT IT MEANS\n" + listed([SPARE] if found.can_start else DAMAGED))
-        parts.append("WHAT TO DO\n" + listed(ADVICE[:1] if found.can_start else ADVICE))
-    parts.append(_verdict(found))
-    return "\n\n".join(parts)
+        sections.append("TORN\n" + bullet_list([where, TORN]))
+    if result.damage:
+        sections.append("DAMAGED\n" + bullet_list(map(_damage_location, result.damage)))
+        sections.append("WHAT IT MEANS\n" + bullet_list([OLD_SNAPSHOT_DAMAGED] if result.can_start else DAMAGED))
+        sections.append("WHAT TO DO\n" + bullet_list(ADVICE[:1] if result.can_start else ADVICE))
+    sections.append(_verdict(result))
+    return "\n\n".join(sections)
 
 
-def _summary(found: Verification) -> str:
-    identity, recovered = found.identity, found.recovered
+def _summary(result: Verification) -> str:
+    identity, recovered = result.identity, result.recovered
     if identity is None:
-        known = f" A peer that has begun to join drew the incarnation {found.incarnation}." if found.incarnation else ""
-        what = "has no readable meta" if found.damage else "has not been given to a peer yet"
-        return f"{found.directory} {what}.{known}"
+        known = (
+            f" A peer that has begun to join drew the incarnation {result.incarnation}." if result.incarnation else ""
+        )
+        what = "has no readable meta" if result.damage else "has not been given to a peer yet"
+        return f"{result.directory} {what}.{known}"
     lines = [
-        f"{found.directory} is the directory of {identity.node_id!r}.",
+        f"{result.directory} is the directory of {identity.node_id!r}.",
         "",
         f"    cluster     {identity.cluster_id}",
         f"    incarnation {identity.incarnation}",
@@ -124,31 +126,31 @@ def _summary(found: Verification) -> str:
     return "\n".join(lines)
 
 
-def _segment(found: SegmentReport) -> str:
-    if not found.used_bytes:
-        return f"    {found.path.name}  {found.bytes} bytes, unreadable"
-    last = f" up to index {found.last_index}" if found.entries else ""
-    frames, entries = _count(found.frames, "frame"), _count(found.entries, "entry", "entries")
-    return f"    {found.path.name}  {frames}, {entries}{last}, {found.used_bytes} of {found.bytes} bytes"
+def _segment(result: SegmentReport) -> str:
+    if not result.used_bytes:
+        return f"    {result.path.name}  {result.bytes} bytes, unreadable"
+    last = f" up to index {result.last_index}" if result.entries else ""
+    frames, entries = _count(result.frames, "frame"), _count(result.entries, "entry", "entries")
+    return f"    {result.path.name}  {frames}, {entries}{last}, {result.used_bytes} of {result.bytes} bytes"
 
 
-def _snapshot(found: SnapshotReport) -> str:
-    if found.metadata is None:
-        return f"    {found.path.name}  unreadable"
-    index, term, membership = found.metadata
-    chunks, members = _count(found.chunks, "chunk"), _count(len(membership.members), "member")
-    return f"    {found.path.name}  index {index}, term {term}, {members}, {chunks}, {found.chunk_bytes} bytes"
+def _snapshot(result: SnapshotReport) -> str:
+    if result.metadata is None:
+        return f"    {result.path.name}  unreadable"
+    index, term, membership = result.metadata
+    chunks, members = _count(result.chunks, "chunk"), _count(len(membership.members), "member")
+    return f"    {result.path.name}  index {index}, term {term}, {members}, {chunks}, {result.chunk_bytes} bytes"
 
 
-def _place(error: CorruptionError) -> str:
+def _damage_location(error: CorruptionError) -> str:
     """The first sentence of the message: the damage and its place, without the advice."""
     return str(error).partition(". ")[0]
 
 
-def _verdict(found: Verification) -> str:
-    if found.damage:
-        return "Damaged, but the peer can start." if found.can_start else "Damaged."
-    return "Sound, except for an interrupted write." if found.torn else "Sound."
+def _verdict(result: Verification) -> str:
+    if result.damage:
+        return "Damaged, but the peer can start." if result.can_start else "Damaged."
+    return "Sound, except for an interrupted write." if result.torn else "Sound."
 
 
 def _count(number: int, one: str, many: str = "") -> str:

@@ -13,7 +13,7 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from replikv.cluster.config import check_node_id
-from replikv.control.protocol import LOCAL, STATE
+from replikv.control.protocol import LOCAL_NODE_DIR, STATE_DIR
 from replikv.errors import ConfigurationError
 from replikv.storage.locations import BackupLocation
 from replikv.transport.addresses import parse_address
@@ -137,7 +137,7 @@ def _add_defaults(arguments: dict[str, Any]) -> None:
     members = arguments["members"]
     if arguments["join"] is None:
         arguments["join"] = bool(members)
-    name = LOCAL
+    name = LOCAL_NODE_DIR
     if members or any(arguments[argument] for argument in ("join", "address", "listen")):
         name = arguments["node_id"] = arguments["node_id"] or socket.gethostname()
         if arguments["address"] is None and name not in (members or ()):
@@ -147,7 +147,7 @@ def _add_defaults(arguments: dict[str, Any]) -> None:
                 f" {PREFIX}NODE to one of the names in {PREFIX}MEMBERS{names}"
             )
     if arguments["data_dir"] is None:
-        arguments["data_dir"] = Path(STATE, quote(name, safe="")).absolute()
+        arguments["data_dir"] = Path(STATE_DIR, quote(name, safe="")).absolute()
 
 
 def _check_spelling(given: Mapping[str, Any]) -> None:

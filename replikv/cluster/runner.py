@@ -28,7 +28,7 @@ from replikv.cluster.workers.slots import (
     take_place,
 )
 from replikv.cluster.workers.waiting import start_worker
-from replikv.control.protocol import LOCAL, STATE, control_path
+from replikv.control.protocol import LOCAL_NODE_DIR, STATE_DIR, control_path
 from replikv.errors import (
     ClusterClosedError,
     OutcomeUnknownError,
@@ -56,7 +56,7 @@ class Runner(ProcessLocal):
     def __init__(self, config: ClusterConfig) -> None:
         self._config = config
         self._settings = config.settings
-        self._startup = Startup(config, local_dir=Path(STATE, LOCAL))
+        self._startup = Startup(config, local_dir=Path(STATE_DIR, LOCAL_NODE_DIR))
         self._bindings = Bindings()
         self._companions = Companions()
         # Whether it has workers, and its directory has its address.
@@ -192,7 +192,7 @@ class Runner(ProcessLocal):
                 place, local = await run_in_thread(take_local_place, data_dir, self._config.node_id, held)
             else:
                 place, local = await run_in_thread(take_place, data_dir, held), None
-            if data_dir.parent.name == STATE:
+            if data_dir.parent.name == STATE_DIR:
                 with contextlib.suppress(OSError):
                     await run_in_thread((data_dir.parent / ".gitignore").write_bytes, b"*\n")
             workplace, self._machine_peer = self._for_workers(local)

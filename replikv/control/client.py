@@ -17,10 +17,10 @@ from replikv.process.sigpipe import NO_SIGNAL
 
 __all__ = ["ControlClient", "HeldError", "NoPeerError", "socket_of"]
 
-ANSWER_S: Final = 30.0
+ANSWER_TIMEOUT_S: Final = 30.0
 """How long an answer may take. The peer itself answers within ``Settings.request_timeout_s``."""
 
-GREETING_S: Final = 10.0
+GREETING_TIMEOUT_S: Final = 10.0
 """How long the greeting may take. The peer sends it at once."""
 
 
@@ -48,10 +48,10 @@ class ControlClient:
     Raises NoPeerError if no peer listens. ``answer_s`` is how long an answer may take.
     """
 
-    def __init__(self, path: Path, *, answer_s: float = ANSWER_S) -> None:
+    def __init__(self, path: Path, *, answer_s: float = ANSWER_TIMEOUT_S) -> None:
         self._answer_s = answer_s
         self._socket = socket.socket(socket.AF_UNIX)
-        self._socket.settimeout(min(self._answer_s, GREETING_S))
+        self._socket.settimeout(min(self._answer_s, GREETING_TIMEOUT_S))
         self._id = 0
         try:
             with short_path(path) as address:
@@ -112,18 +112,18 @@ class ControlClient:
         with contextlib.suppress(OSError):  # the peer has ended: so has the call
             self._cancel(self._id)
 
-    def _cancel(self, number: int) -> None:
-        self._send({"id": number, "cancel": True})
+    def _cancel(self, call_id: int) -> None:
+        self._send({"id": call_id, "cancel": True})
 
     def _send(self, request: dict[str, Any]) -> None:
         self._socket.sendall(json.dumps(request, ensure_ascii=False).encode(errors="surrogatepass") + b"\n", NO_SIGNAL)
 
-    def _answers(self, number: int) -> Generator[Any, None, Any]:
+    def _answers(self, call_id: int) -> Generator[Any, None, Any]:
         ended = False
         try:
             while True:
                 answer = self._receive()
-                if answer.get("id") not in (number, None):
+                if answer.get("id") not in (call_id, None):
                     continue  # of a call that was cancelled
                 if "item" in answer:
                     yield answer["item"]
@@ -135,7 +135,7 @@ class ControlClient:
         finally:
             if not ended:
                 with contextlib.suppress(OSError):
-                    self._cancel(number)
+                    self._cancel(call_id)
 
     def _receive(self) -> dict[str, Any]:
         try:
@@ -173,5 +173,5 @@ def socket_of(data_dir: Path) -> Path:
 def _unreachable(path: Path, reason: Exception) -> ReplikvError:
     if isinstance(reason, PermissionError):
         return ConfigurationError(f"cannot use {path}: only the user who runs the peer can connect to it, and root")
-    why = getattr(reason, "strerror", None) or reason
-    return NoPeerError(f"no peer listens at {path} ({why}): start it, or name the data_dir of one that runs")
+    detail = getattr(reason, "strerror", None) or reason
+    return NoPeerError(f"no peer listens at {path} ({detail}): start it, or name the data_dir of one that runs")

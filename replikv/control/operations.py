@@ -20,7 +20,7 @@ from typing import Any, Final
 
 import trio
 
-from replikv.control.inspection import holders, search, shown
+from replikv.control.inspection import describe_record, holders, search
 from replikv.control.jobs import describe_jobs, steer_job
 from replikv.control.served import ServedCluster
 from replikv.errors import (
@@ -45,7 +45,7 @@ __all__ = ["Operations", "call"]
 PAGE_S: Final = 0.001
 """How long keys are collected for one answer. Then other tasks run."""
 
-PROGRESS_S: Final = 0.2
+PROGRESS_INTERVAL_S: Final = 0.2
 """How often a backup tells its size."""
 
 
@@ -167,11 +167,13 @@ class Operations:
 
     async def changes(self, limit: int = 50) -> Sequence[dict[str, Any]]:
         """The newest changes, the newest first, as far as this peer retains them."""
-        return [self._masked(shown(key, record)) for key, record in newest_changes(self._cluster.store, limit)]
+        return [
+            self._masked(describe_record(key, record)) for key, record in newest_changes(self._cluster.store, limit)
+        ]
 
     async def history(self, key: str, limit: int = 50) -> Sequence[dict[str, Any]]:
         """The newest changes of one key, the newest first, as far as this peer retains them."""
-        return [self._masked(shown(key, record)) for record in versions(self._cluster.store, key, limit)]
+        return [self._masked(describe_record(key, record)) for record in versions(self._cluster.store, key, limit)]
 
     async def holders(self) -> Sequence[dict[str, Any]]:
         """The leaderships, elections, locks and semaphores that are held, with their holders, as this peer knows them.
@@ -326,7 +328,7 @@ class Operations:
             raise ConfigurationError(f"the path of a backup must be absolute here, not {path!r:.200}")
         failure: ReplikvError | None = None
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._tell_size, Path(path))
+            nursery.start_soon(self._report_size, Path(path))
             try:
                 backup = await self._cluster.backup(path, local=local)
             except ReplikvError as exc:  # the nursery would wrap it in a group
@@ -336,7 +338,7 @@ class Operations:
             raise failure
         return dataclasses.asdict(backup) | {"created": backup.created.isoformat()}
 
-    async def _tell_size(self, path: Path) -> None:
+    async def _report_size(self, path: Path) -> None:
         """Tell the size of the temporary file, which is beside the path."""
 
         def size() -> int:
@@ -345,7 +347,7 @@ class Operations:
             )
 
         while True:
-            await trio.sleep(PROGRESS_S)
+            await trio.sleep(PROGRESS_INTERVAL_S)
             # The file was renamed just now, or the client has gone: then its whole connection ends.
             with contextlib.suppress(OSError, trio.BrokenResourceError, trio.ClosedResourceError):
                 await self._send(await run_in_thread(size))

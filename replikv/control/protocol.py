@@ -19,7 +19,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-__all__ = ["LINE_BYTES_MAX", "LOCAL", "STATE", "VERSION", "control_path", "default_data_dir", "short_path"]
+__all__ = ["LINE_BYTES_MAX", "LOCAL_NODE_DIR", "STATE_DIR", "VERSION", "control_path", "default_data_dir", "short_path"]
 
 VERSION: Final = 1
 
@@ -29,8 +29,8 @@ LINE_BYTES_MAX: Final = 8 * 1024 * 1024
 PATH_BYTES_MAX: Final = 107
 """Of the address of a Unix socket. Linux: 108 with the zero at its end. macOS has 104."""
 
-STATE: Final = ".replikv"
-LOCAL: Final = "local"
+STATE_DIR: Final = ".replikv"
+LOCAL_NODE_DIR: Final = "local"
 """The default ``data_dir`` of ``Cluster.from_env()`` is in STATE: the node id, or LOCAL without any address."""
 
 
@@ -43,7 +43,7 @@ def default_data_dir() -> Path | None:
         return Path(os.path.expanduser(named))
     with suppress(OSError):
         here, node = Path.cwd(), os.environ.get("REPLIKV_NODE")
-        for state in (directory / STATE for directory in (here, *here.parents)):
+        for state in (directory / STATE_DIR for directory in (here, *here.parents)):
             if state.is_dir() and (state.parent == here or state.stat().st_uid == here.stat().st_uid):
                 found = [path for path in sorted(state.iterdir()) if path.is_dir()]
                 return max(found, key=lambda path: (path.name == node, _started_at(path)), default=None)

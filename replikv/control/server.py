@@ -33,10 +33,10 @@ CLIENTS_MAX: Final = 64
 CALLS_MAX: Final = 32
 """Calls of one client at a time. It waits before its next one."""
 
-ACCEPT_AGAIN_S: Final = 1.0
+ACCEPT_RETRY_S: Final = 1.0
 """The pause after the system has refused a connection."""
 
-SEND_S: Final = 10.0
+SEND_TIMEOUT_S: Final = 10.0
 """How long a client may take to read an answer. Then its connection is closed."""
 
 LARGE_LINE_BYTES: Final = 64 * 1024
@@ -44,7 +44,7 @@ LARGE_LINE_BYTES: Final = 64 * 1024
 
 RECEIVE_BYTES: Final = 64 * 1024
 
-GONE: Final = (trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError)
+DISCONNECT_ERRORS: Final = (trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError)
 """The errors of a connection whose client has ended, or does not read."""
 
 
@@ -70,7 +70,7 @@ async def serve_control(
     async def serve(stream: trio.SocketStream) -> None:
         sockets.open.add(stream.socket)
         try:
-            await Client(cluster, stream).serve(refused=len(sockets.open) > CLIENTS_MAX + 1)
+            await ClientConnection(cluster, stream).serve(refused=len(sockets.open) > CLIENTS_MAX + 1)
         finally:
             sockets.open.remove(stream.socket)
 
@@ -82,7 +82,7 @@ async def serve_control(
                     nursery.start_soon(serve, await accepting.accept())
                 except OSError as exc:  # for example: too many open files
                     log.warning("no connection can be accepted", reason=exc.strerror or str(exc))
-                    await trio.sleep(ACCEPT_AGAIN_S)
+                    await trio.sleep(ACCEPT_RETRY_S)
     finally:
         accepting.socket.close()
         with contextlib.suppress(OSError):
@@ -126,7 +126,7 @@ class _Sockets:
             close_inherited(each)
 
 
-class _Lines:
+class _LineReader:
     """The lines that a client sends."""
 
     def __init__(self, stream: trio.SocketStream) -> None:
@@ -150,22 +150,22 @@ class _Lines:
         return line
 
 
-class Client:
+class ClientConnection:
     """One connection: reads requests, and runs each of them in a task."""
 
     def __init__(self, cluster: ServedCluster, stream: trio.SocketStream) -> None:
         self._cluster = cluster
         self._stream = NoSigpipeStream(stream)
-        self._requests = _Lines(stream)
+        self._requests = _LineReader(stream)
         self._sending = trio.Lock()
-        self._free = trio.Semaphore(CALLS_MAX)
+        self._call_limit = trio.Semaphore(CALLS_MAX)
         # Id -> the scope of the call.
         self._calls: dict[int, trio.CancelScope] = {}
 
     async def serve(self, *, refused: bool) -> None:
         """Serve the client until it ends the connection, or breaks a rule."""
         async with self._stream, trio.open_nursery() as nursery:
-            with contextlib.suppress(*GONE):
+            with contextlib.suppress(*DISCONNECT_ERRORS):
                 try:
                     await self._send({"replikv-control": VERSION, "node": self._cluster.status().node_id})
                     if refused:
@@ -179,32 +179,32 @@ class Client:
 
     async def _start(self, line: bytes, nursery: trio.Nursery) -> None:
         request = json.loads(line) if len(line) < LARGE_LINE_BYTES else await run_in_thread(json.loads, line)
-        number = request.get("id") if type(request) is dict else None
-        if type(number) is not int:
+        call_id = request.get("id") if type(request) is dict else None
+        if type(call_id) is not int:
             raise ConfigurationError('a request is an object with a number as its "id"')
         if request.get("cancel"):
-            if number in self._calls:
-                self._calls[number].cancel()
+            if call_id in self._calls:
+                self._calls[call_id].cancel()
             return
-        if number in self._calls:
-            raise ConfigurationError(f"the call {number} has not ended: give each call another id")
-        await self._free.acquire()
-        self._calls[number] = trio.CancelScope()
-        nursery.start_soon(self._run, number, request, nursery.cancel_scope)
+        if call_id in self._calls:
+            raise ConfigurationError(f"the call {call_id} has not ended: give each call another id")
+        await self._call_limit.acquire()
+        self._calls[call_id] = trio.CancelScope()
+        nursery.start_soon(self._run, call_id, request, nursery.cancel_scope)
 
     @trio.lowlevel.enable_ki_protection
-    async def _run(self, number: int, request: dict[str, Any], connection: trio.CancelScope) -> None:
+    async def _run(self, call_id: int, request: dict[str, Any], connection: trio.CancelScope) -> None:
         """Run a call and answer it. A client that does not read its answers loses its connection."""
 
         async def send(item: object) -> None:
-            await self._send({"id": number, "item": item})
+            await self._send({"id": call_id, "item": item})
 
         answer: dict[str, Any] = {"result": None}
         try:
-            with self._calls[number]:
+            with self._calls[call_id]:
                 operations = Operations(self._cluster, send)
                 answer["result"] = await call(operations, request.get("call"), request.get("arguments", {}))
-        except GONE:
+        except DISCONNECT_ERRORS:
             connection.cancel()
         except (ReplikvError, KeyError, trio.WouldBlock) as exc:
             answer = {"error": type(exc).__name__, "message": str(exc)}
@@ -214,15 +214,15 @@ class Client:
             get_logger("control").exception("a call has failed", exc_info=exc, call=request.get("call"))
             answer = {"error": type(exc).__name__, "message": str(exc)}
         finally:
-            del self._calls[number]
-            self._free.release()
+            del self._calls[call_id]
+            self._call_limit.release()
         try:
-            await self._send({"id": number} | answer)
-        except GONE:
+            await self._send({"id": call_id} | answer)
+        except DISCONNECT_ERRORS:
             connection.cancel()
 
     async def _send(self, answer: dict[str, Any]) -> None:
         data = json.dumps(answer, ensure_ascii=False).encode(errors="surrogatepass") + b"\n"
         async with self._sending:
-            with trio.fail_after(SEND_S):
+            with trio.fail_after(SEND_TIMEOUT_S):
                 await self._stream.send_all(data)

@@ -26,41 +26,51 @@ from replikv import (
     UnavailableError,
     ValueTooLargeError,
 )
-from replikv.etcd.grpc import Context, GrpcError, Method, Parts, Send, Status, bidirectional, server_streaming, unary
-from replikv.etcd.keys import AFTER_RESERVED, RESERVED, Keys, encode_key, encode_lease
+from replikv.etcd.grpc import (
+    Context,
+    EncodedChunks,
+    GrpcError,
+    Method,
+    Send,
+    Status,
+    bidirectional,
+    server_streaming,
+    unary,
+)
+from replikv.etcd.keys import RESERVED_END, RESERVED_PREFIX, KeyRange, encode_key, encode_lease
 from replikv.etcd.messages import Message
 from replikv.etcd.rpc import KeyValue, MemberListRequest, ResponseHeader, StatusRequest
-from replikv.etcd.time_slices import Turn
+from replikv.etcd.time_slices import TimeSlice
 from replikv.etcd.users import Users
-from replikv.etcd.values import Values
+from replikv.etcd.values import ValueCodec
 
-__all__ = ["COMPACTED", "FIRST_CHANGE", "FUTURE", "NO_LEADER", "NO_LEASE", "Backend", "number_of"]
+__all__ = ["COMPACTED", "FIRST_REVISION_KEY", "FUTURE_REVISION", "NO_LEADER", "NO_LEASE", "Backend", "etcd_id"]
 
 TERM_MAX_AGE_S: Final = 0.1
 """How old the term in a header may be. ``cluster.status()`` takes 20 µs, as much as a small response."""
 
-TURN_OPERATIONS: Final = 200
+OPERATIONS_PER_SLICE: Final = 200
 """A generous estimate of a turn with the calls that it begins, in operations of the peer (``peer/placement.py``)."""
 
 SLICE_KEYS: Final = 256
 """Keys that are read in one turn: less than a millisecond."""
 
-FIRST_CHANGE: Final = RESERVED + "first-change"
+FIRST_REVISION_KEY: Final = RESERVED_PREFIX + "first-change"
 """A key that brings a new map to revision 1, where etcd begins: to clients, 0 means no revision. To delete it would
 take another revision, so it goes with the first put of a client."""
 
-NO_LEADER_S: Final = 3.0
+NO_LEADER_TIMEOUT_S: Final = 3.0
 """A stream whose client requires a leader ends after this time without a leader. etcd: three election timeouts."""
 
 COMPACTED: Final = "etcdserver: mvcc: required revision has been compacted"
-FUTURE: Final = "etcdserver: mvcc: required revision is a future revision"
+FUTURE_REVISION: Final = "etcdserver: mvcc: required revision is a future revision"
 NO_LEASE: Final = "etcdserver: requested lease not found"
 NO_LEADER: Final = "etcdserver: no leader"
 
 # Clients identify errors by text (Go) or by code (Python, Java), so both are those of etcd. The first match counts.
 _ERRORS: Final[tuple[tuple[type[ReplikvError], Status, str], ...]] = (
     (LeaseExpiredError, Status.NOT_FOUND, NO_LEASE),
-    (FutureRevisionError, Status.OUT_OF_RANGE, FUTURE),
+    (FutureRevisionError, Status.OUT_OF_RANGE, FUTURE_REVISION),
     (DuplicateKeyError, Status.INVALID_ARGUMENT, "etcdserver: duplicate key given in txn request"),
     (CompactedError, Status.OUT_OF_RANGE, COMPACTED),
     (RangeTooLargeError, Status.INVALID_ARGUMENT, "etcdserver: request is too large"),
@@ -76,7 +86,7 @@ Response = TypeVar("Response", bound=Message)
 T = TypeVar("T")
 
 
-def number_of(name: str) -> int:
+def etcd_id(name: str) -> int:
     """The id, never 0, that a cluster or a member has for etcd's clients: the same on every peer."""
     return int.from_bytes(hashlib.sha256(name.encode()).digest()[:8]) or 1
 
@@ -103,18 +113,18 @@ class Backend:
         self.store = cluster.store.scoped(prefix)
         self.prefix = prefix
         self.read_only = read_only
-        self.values = Values(self.store, json)
-        self.turn = Turn(self.count_work)
+        self.values = ValueCodec(self.store, json)
+        self.time_slice = TimeSlice(self.count_work)
         """Held for each slice of a large read: see :meth:`slices`."""
         status = cluster.status()
-        self.member_id = number_of(status.node_id)
-        self._cluster_id = number_of(status.cluster_id)
+        self.member_id = etcd_id(status.node_id)
+        self._cluster_id = etcd_id(status.cluster_id)
         self._term = status.term
         self._term_expires = 0.0
 
     def count_work(self) -> None:
         """Count a turn as the peer's own work. As work of the application, it would make a leader hand over."""
-        self.peer.supervisor.driver.placement.operations += TURN_OPERATIONS
+        self.peer.supervisor.driver.placement.operations += OPERATIONS_PER_SLICE
 
     # -- responses -----------------------------------------------------------------------------------------------------
 
@@ -144,7 +154,7 @@ class Backend:
         left = iter(entries)
         is_complete = False
         while not is_complete:
-            async with self.turn:
+            async with self.time_slice:
                 part = list(itertools.islice(left, SLICE_KEYS))
             is_complete = len(part) < SLICE_KEYS
             yield part  # the caller's work belongs to the turn: no other task runs before it
@@ -178,21 +188,23 @@ class Backend:
         """Raise GrpcError if clients may not change this key."""
         self.check_writes()
         if self.hides(key):
-            raise GrpcError(Status.PERMISSION_DENIED, f"replikv: the keys below {RESERVED} belong to replikv itself")
+            raise GrpcError(
+                Status.PERMISSION_DENIED, f"replikv: the keys below {RESERVED_PREFIX} belong to replikv itself"
+            )
 
     def hides(self, key: str) -> bool:
         """Whether clients neither see nor change this key."""
-        return key.startswith(RESERVED)
+        return key.startswith(RESERVED_PREFIX)
 
-    def visible_parts(self, keys: Keys) -> list[Keys]:
+    def visible_ranges(self, keys: KeyRange) -> list[KeyRange]:
         """The ranges that are left of these keys without the hidden ones: two at most."""
-        if keys.start >= AFTER_RESERVED or (keys.stop is not None and keys.stop <= RESERVED):
+        if keys.start >= RESERVED_END or (keys.stop is not None and keys.stop <= RESERVED_PREFIX):
             return [keys]
-        if keys.one:
+        if keys.is_single:
             return [] if self.hides(keys.start) else [keys]
-        before = Keys(keys.start, RESERVED, one=False)
-        behind = Keys(AFTER_RESERVED, keys.stop, one=False)
-        return [part for part in (before, behind) if part.stop is None or part.start < part.stop]
+        before = KeyRange(keys.start, RESERVED_PREFIX, is_single=False)
+        after = KeyRange(RESERVED_END, keys.stop, is_single=False)
+        return [part for part in (before, after) if part.stop is None or part.start < part.stop]
 
     # -- methods -------------------------------------------------------------------------------------------------------
 
@@ -200,11 +212,11 @@ class Backend:
         self,
         request: type[Request],
         response: type[Response],
-        handler: Callable[[Request], Awaitable[Response | Parts]],
+        handler: Callable[[Request], Awaitable[Response | EncodedChunks]],
     ) -> Method:
         """A method with one request and one response, whose errors are etcd's."""
 
-        async def handle(message: Request, context: Context) -> Response | Parts:
+        async def handle(message: Request, context: Context) -> Response | EncodedChunks:
             return await self._call(context, handler, message)
 
         return unary(request, response, handle)
@@ -238,20 +250,20 @@ class Backend:
     async def _stream(self, context: Context, handler: Callable[..., Awaitable[None]], *arguments: Any) -> None:
         """As :meth:`_call`. If the client requires a leader, the call ends when that is lost."""
         async with trio.open_nursery() as nursery:
-            if wants_leader(context):
+            if requires_leader(context):
                 nursery.start_soon(self._require_leader)
             await self._call(context, handler, *arguments)
             nursery.cancel_scope.cancel()
 
     async def _require_leader(self) -> None:
-        """Raise GrpcError after ``NO_LEADER_S`` without a leader."""
+        """Raise GrpcError after ``NO_LEADER_TIMEOUT_S`` without a leader."""
         while True:
-            await trio.sleep(NO_LEADER_S / 10)
+            await trio.sleep(NO_LEADER_TIMEOUT_S / 10)
             try:
                 status = self.cluster.status()
             except ClusterClosedError as exc:
                 raise translate(exc) from exc
-            if status.leader is None and status.leader_for_s >= NO_LEADER_S:
+            if status.leader is None and status.leader_for_s >= NO_LEADER_TIMEOUT_S:
                 raise GrpcError(Status.UNAVAILABLE, NO_LEADER)
 
     def _has_leader(self) -> bool:
@@ -269,12 +281,12 @@ class Backend:
     async def _call(self, context: Context, handler: Callable[..., Awaitable[T]], request: Any, *arguments: Any) -> T:
         """Call the handler, if the user may. An error of replikv becomes one of etcd's."""
         try:
-            if wants_leader(context) and not self._has_leader():
+            if requires_leader(context) and not self._has_leader():
                 raise GrpcError(Status.UNAVAILABLE, NO_LEADER)
             if self.users.enabled and not isinstance(request, AsyncIterator):
                 await self.users.check(context, request, self.store)
             if not self.store.revision:
-                await self._make_revision(request)
+                await self._ensure_first_revision(request)
             return await handler(request, *arguments)
         except (ReplikvError, ExceptionGroup) as exc:
             error: Exception = exc
@@ -286,17 +298,17 @@ class Backend:
                 raise translate(error) from exc
             raise
 
-    async def _make_revision(self, request: object) -> None:
+    async def _ensure_first_revision(self, request: object) -> None:
         """Bring a new map to revision 1."""
         is_local = isinstance(request, StatusRequest | MemberListRequest) or getattr(request, "serializable", False)
         if is_local and self.cluster.status().leader is None:
             return  # these are answered without a quorum
         await self.store.barrier()
         if not self.store.revision:
-            await self.store.setdefault(FIRST_CHANGE, None)
+            await self.store.setdefault(FIRST_REVISION_KEY, None)
 
 
-def wants_leader(context: Context) -> bool:
+def requires_leader(context: Context) -> bool:
     """Whether the client asked for an error when there is no leader (``clientv3.WithRequireLeader``)."""
     return context.metadata.get("hasleader") == "true"
 

@@ -6,7 +6,7 @@ import zlib
 from collections.abc import Mapping
 from typing import Final, NoReturn
 
-from replikv.etcd.backend import NO_LEADER, Backend, number_of
+from replikv.etcd.backend import NO_LEADER, Backend, etcd_id
 from replikv.etcd.grpc import Context, GrpcError, Method, Status, unary
 from replikv.etcd.rpc import (
     AlarmRequest,
@@ -32,7 +32,7 @@ from replikv.etcd.rpc import (
 )
 from replikv.etcd.urls import urls_of
 
-__all__ = ["HEALTH", "VERSION", "Auth", "Maintenance", "Members"]
+__all__ = ["HEALTH", "VERSION", "AuthService", "ClusterService", "MaintenanceService"]
 
 VERSION: Final = "3.4.0"
 """The version of etcd whose API this is. Clients parse it."""
@@ -45,7 +45,7 @@ USER_METHODS: Final = (
 )
 
 
-def _refused(advice: str) -> Method:
+def _unimplemented(advice: str) -> Method:
     """A method that is left out, and says what to do instead."""
 
     async def refuse(_request: Unread, _context: Context) -> NoReturn:
@@ -64,7 +64,7 @@ HEALTH: Final = {"Check": unary(HealthCheckRequest, HealthCheckResponse, _check_
 """The service ``grpc.health.v1.Health``, for probes. As etcd's, it only tells that the server runs."""
 
 
-class Members:
+class ClusterService:
     """The service ``etcdserverpb.Cluster``."""
 
     def __init__(self, backend: Backend) -> None:
@@ -72,13 +72,13 @@ class Members:
 
     def methods(self) -> Mapping[str, Method]:
         """Name -> method."""
-        refused = _refused(
+        unimplemented = _unimplemented(
             "members are processes of the application: start one with join=, and remove one with"
             " cluster.remove_member()"
         )
         return {
             "MemberList": self._backend.unary(MemberListRequest, MemberListResponse, self._list),
-            **dict.fromkeys(("MemberAdd", "MemberRemove", "MemberUpdate", "MemberPromote"), refused),
+            **dict.fromkeys(("MemberAdd", "MemberRemove", "MemberUpdate", "MemberPromote"), unimplemented),
         }
 
     async def _list(self, request: MemberListRequest) -> MemberListResponse:
@@ -86,7 +86,7 @@ class Members:
             await self._backend.store.barrier()
         members = [
             Member(
-                id=number_of(node_id),
+                id=etcd_id(node_id),
                 name=node_id,
                 peer_urls=[f"http://{member.address}"] if member.address else [],
                 client_urls=urls_of(self._backend, node_id),
@@ -97,19 +97,21 @@ class Members:
         return MemberListResponse(header=self._backend.header(0), members=members)
 
 
-class Auth:
-    """The service ``etcdserverpb.Auth``."""
+class AuthService:
+    """The service ``etcdserverpb.AuthService``."""
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
 
     def methods(self) -> Mapping[str, Method]:
         """Name -> method."""
-        refused = _refused("users are set by the application: give EtcdGateway users=, or replikv run a --config file")
+        unimplemented = _unimplemented(
+            "users are set by the application: give EtcdGateway users=, or replikv run a --config file"
+        )
         return {
             "Authenticate": self._backend.unary(AuthenticateRequest, AuthenticateResponse, self._authenticate),
             "AuthStatus": self._backend.unary(AuthStatusRequest, AuthStatusResponse, self._status),
-            **dict.fromkeys(USER_METHODS, refused),
+            **dict.fromkeys(USER_METHODS, unimplemented),
         }
 
     async def _authenticate(self, request: AuthenticateRequest) -> AuthenticateResponse:
@@ -120,8 +122,8 @@ class Auth:
         return AuthStatusResponse(header=self._backend.header(), enabled=self._backend.users.enabled)
 
 
-class Maintenance:
-    """The service ``etcdserverpb.Maintenance``."""
+class MaintenanceService:
+    """The service ``etcdserverpb.MaintenanceService``."""
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
@@ -136,10 +138,10 @@ class Maintenance:
             "Defragment": unary(DefragmentRequest, DefragmentResponse, self._defragment),
             "HashKV": unary(HashKVRequest, HashKVResponse, self._hash_kv),
             "Hash": unary(HashRequest, HashResponse, self._hash),
-            "Snapshot": _refused(
+            "Snapshot": _unimplemented(
                 "etcd cannot read this cluster's state: the application writes a backup with cluster.backup()"
             ),
-            "MoveLeader": _refused("the application moves the leadership, with cluster.transfer_leadership()"),
+            "MoveLeader": _unimplemented("the application moves the leadership, with cluster.transfer_leadership()"),
         }
 
     async def _status(self, _: StatusRequest) -> StatusResponse:
@@ -151,7 +153,7 @@ class Maintenance:
             version=VERSION,
             db_size=size,
             db_size_in_use=size,
-            leader=0 if status.leader is None else number_of(status.leader),
+            leader=0 if status.leader is None else etcd_id(status.leader),
             raft_index=status.commit_index,
             raft_term=status.term,
             raft_applied_index=status.applied_index,

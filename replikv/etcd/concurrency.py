@@ -32,16 +32,16 @@ from replikv.etcd.rpc import (
     UnlockResponse,
 )
 
-__all__ = ["Elections", "Locks"]
+__all__ = ["ElectionService", "LockService"]
 
 ORPHAN_TTL_S: Final = 60.0
 """Time to live of the lease of a contender that came without one. Nobody keeps it alive. etcd: 60."""
 
-CLEANUP_S: Final = 2.0
+CLEANUP_TIMEOUT_S: Final = 2.0
 """To delete the key of a client that no longer waits. After that, the key goes with its lease."""
 
 
-class Locks:
+class LockService:
     """The service ``v3lockpb.Lock``."""
 
     def __init__(self, backend: Backend) -> None:
@@ -56,7 +56,7 @@ class Locks:
         }
 
     async def _lock(self, request: LockRequest) -> LockResponse:
-        entry = await _Line(self._backend, request.name).join(request.lease)
+        entry = await _WaitQueue(self._backend, request.name).join(request.lease)
         return LockResponse(header=self._backend.header(), key=encode_key(entry.key))
 
     async def _unlock(self, request: UnlockRequest) -> UnlockResponse:
@@ -66,7 +66,7 @@ class Locks:
         return UnlockResponse(header=self._backend.header())
 
 
-class Elections:
+class ElectionService:
     """The service ``v3electionpb.Election``."""
 
     def __init__(self, backend: Backend) -> None:
@@ -85,8 +85,8 @@ class Elections:
         }
 
     async def _campaign(self, request: CampaignRequest) -> CampaignResponse:
-        line = _Line(self._backend, request.name)
-        entry = await line.join(request.lease, request.value)
+        queue = _WaitQueue(self._backend, request.name)
+        entry = await queue.join(request.lease, request.value)
         leader = LeaderKey(
             name=request.name, key=encode_key(entry.key), rev=entry.create_revision, lease=encode_lease(entry.lease)
         )
@@ -115,22 +115,22 @@ class Elections:
         return leader, key
 
     async def _leader(self, request: LeaderRequest) -> LeaderResponse:
-        line = _Line(self._backend, request.name)
+        queue = _WaitQueue(self._backend, request.name)
         await self._store.barrier()
-        leader = line.first()
+        leader = queue.first()
         if leader is None:
             raise GrpcError(Status.UNKNOWN, "election: no leader")
         return LeaderResponse(header=self._backend.header(), kv=self._backend.key_value(leader))
 
     async def _observe(self, request: LeaderRequest, send: Send[LeaderResponse]) -> None:
         """Send each leader and what it proclaims. A slow client gets the newest."""
-        line = _Line(self._backend, request.name)
+        queue = _WaitQueue(self._backend, request.name)
         sent: Entry | None = None
         while True:
             with contextlib.suppress(LaggedError):
-                async with self._store.watch(line.prefix, previous=False, coalesce=True, snapshot=True) as changes:
+                async with self._store.watch(queue.prefix, previous=False, coalesce=True, snapshot=True) as changes:
                     async for _ in changes:
-                        leader = line.first()
+                        leader = queue.first()
                         if leader is not None and leader != sent:
                             sent = leader
                             await send(
@@ -142,7 +142,7 @@ def _is_leader(leader: LeaderKey, key: str) -> Compare:
     return Compare.create_revision(key, "==", max(leader.rev, 0))
 
 
-class _Line:
+class _WaitQueue:
     """The contenders for one lock or election."""
 
     def __init__(self, backend: Backend, name: bytes) -> None:
@@ -177,7 +177,10 @@ class _Line:
         return entry
 
     async def _leave(self, entry: Entry) -> None:
-        with trio.CancelScope(deadline=trio.current_time() + CLEANUP_S, shield=True), contextlib.suppress(ReplikvError):
+        with (
+            trio.CancelScope(deadline=trio.current_time() + CLEANUP_TIMEOUT_S, shield=True),
+            contextlib.suppress(ReplikvError),
+        ):
             await self._store.txn(
                 [Compare.create_revision(entry.key, "==", entry.create_revision)], [Delete(entry.key)]
             )

@@ -11,24 +11,24 @@ import trio
 
 from replikv import Change, LaggedError, ReplikvError, Watch
 from replikv.etcd.backend import Backend
-from replikv.etcd.grpc import Parts
-from replikv.etcd.keys import Keys, encode_key
+from replikv.etcd.grpc import EncodedChunks
+from replikv.etcd.keys import KeyRange, encode_key
 from replikv.etcd.rpc import Event, EventType, KeyValue, WatchResponse
 
-__all__ = ["Batch", "Feed", "Feeds", "Reader", "Selection"]
+__all__ = ["Batch", "BatchReader", "Feed", "Feeds", "WatchFilter"]
 
 BATCH_CHANGES: Final = 128
 BATCH_BYTES: Final = 128 * 1024
 """A batch ends with the revision that reaches one of these: about a millisecond."""
 
-FOLLOWERS_PER_TURN: Final = 1000
+SUBSCRIBERS_PER_SLICE: Final = 1000
 """Watches that get a batch before other tasks run."""
 
 
-class Selection(NamedTuple):
+class WatchFilter(NamedTuple):
     """All that the events of a watch depend on."""
 
-    keys: Keys
+    keys: KeyRange
     previous: bool
     puts: bool
     deletes: bool
@@ -39,21 +39,21 @@ class Batch:
     """All events since the batch before, up to a revision. There may be none."""
 
     revision: int = 0
-    events: Parts = dataclasses.field(default_factory=list)
+    events: EncodedChunks = dataclasses.field(default_factory=list)
     """Parts of a WatchResponse."""
     revisions: list[int] = dataclasses.field(default_factory=list)
     """That of each event."""
     size: int = 0
 
 
-class Reader:
+class BatchReader:
     """Reads batches: from the history, and then as they come."""
 
-    def __init__(self, backend: Backend, selection: Selection, revision: int) -> None:
+    def __init__(self, backend: Backend, watch_filter: WatchFilter, revision: int) -> None:
         self.revision = revision
         """That of the last batch."""
         self._backend = backend
-        self._selection = selection
+        self._filter = watch_filter
         self._changes: Watch | None = None
 
     def request_progress(self) -> None:
@@ -61,10 +61,13 @@ class Reader:
         if self._changes is not None:
             self._changes.request_progress()
 
-    async def read(self, take: Callable[[Batch], Awaitable[bool]]) -> None:
-        """Call ``take`` with each batch, until it returns False. Raises the errors of a watch, except LaggedError."""
-        keys, previous, store = self._selection.keys, self._selection.previous, self._backend.store
-        key, start, stop = (keys.start, None, None) if keys.one else (None, keys.start, keys.stop)
+    async def read(self, on_batch: Callable[[Batch], Awaitable[bool]]) -> None:
+        """Call ``on_batch`` with each batch, until it returns False.
+
+        Raises the errors of a watch, except LaggedError.
+        """
+        keys, previous, store = self._filter.keys, self._filter.previous, self._backend.store
+        key, start, stop = (keys.start, None, None) if keys.is_single else (None, keys.start, keys.stop)
         while True:
             with contextlib.suppress(LaggedError):
                 async with store.watch(
@@ -74,15 +77,15 @@ class Reader:
                     changes.request_progress()  # for those who asked while no watch was open
                     try:
                         async for change in changes:
-                            async with self._backend.turn:
-                                batch = self._gather(change, changes)
+                            async with self._backend.time_slice:
+                                batch = self._collect_batch(change, changes)
                             self.revision = batch.revision
-                            if not await take(batch):
+                            if not await on_batch(batch):
                                 return
                     finally:
                         self._changes = None
 
-    def _gather(self, change: Change, changes: Watch) -> Batch:
+    def _collect_batch(self, change: Change, changes: Watch) -> Batch:
         """This change, and those that wait behind it. Changes wait in whole revisions."""
         batch = Batch()
         count = 0
@@ -90,7 +93,7 @@ class Reader:
             while True:
                 count += 1
                 batch.revision = change.revision
-                if self._selects(change):
+                if self._matches(change):
                     batch.events.append(self._encode(change))
                     batch.revisions.append(change.revision)
                     batch.size += len(batch.events[-1])
@@ -99,10 +102,10 @@ class Reader:
                 change = changes.take_nowait()
         return batch
 
-    def _selects(self, change: Change) -> bool:
+    def _matches(self, change: Change) -> bool:
         if change.kind == "progress" or self._backend.hides(change.key):
             return False
-        return self._selection.puts if change.kind == "put" else self._selection.deletes
+        return self._filter.puts if change.kind == "put" else self._filter.deletes
 
     def _encode(self, change: Change) -> bytes:
         if change.entry is None:
@@ -114,32 +117,32 @@ class Reader:
         return WatchResponse(events=[event]).SerializeToString()
 
 
-class Follower(Protocol):
+class Subscriber(Protocol):
     """A watch, as a feed sees it."""
 
-    def take(self, batch: Batch) -> bool:
+    def on_batch(self, batch: Batch) -> bool:
         """Take a batch, and return whether there is room for another one."""
 
 
-class Feed(Reader):
+class Feed(BatchReader):
     """Gives each batch to its followers, and waits for none of them."""
 
-    def __init__(self, backend: Backend, selection: Selection) -> None:
-        super().__init__(backend, selection, backend.store.revision)
-        self.users = 0
+    def __init__(self, backend: Backend, watch_filter: WatchFilter) -> None:
+        super().__init__(backend, watch_filter, backend.store.revision)
+        self.ref_count = 0
         self.scope = trio.CancelScope()
         self.error: ReplikvError | None = None
         """What has ended the feed."""
-        self._followers: dict[Follower, trio.Event] = {}
+        self._subscribers: dict[Subscriber, trio.Event] = {}
 
-    async def follow(self, follower: Follower) -> None:
+    async def subscribe(self, subscriber: Subscriber) -> None:
         """Give it the batches after ``revision``, until it has no room. Raises what ends the feed."""
         if self.error is None:
-            dropped = self._followers[follower] = trio.Event()
+            dropped = self._subscribers[subscriber] = trio.Event()
             try:
                 await dropped.wait()
             finally:
-                del self._followers[follower]
+                del self._subscribers[subscriber]
         if self.error is not None:
             raise self.error
 
@@ -147,17 +150,17 @@ class Feed(Reader):
         """Read until the scope is cancelled."""
         with self.scope:
             try:
-                await self.read(self._spread)
+                await self.read(self._broadcast)
             except ReplikvError as exc:
                 self.error = exc
-                for dropped in self._followers.values():
+                for dropped in self._subscribers.values():
                     dropped.set()
 
-    async def _spread(self, batch: Batch) -> bool:
-        for count, (follower, dropped) in enumerate(list(self._followers.items()), 1):
-            if not dropped.is_set() and not follower.take(batch):
+    async def _broadcast(self, batch: Batch) -> bool:
+        for count, (subscriber, dropped) in enumerate(list(self._subscribers.items()), 1):
+            if not dropped.is_set() and not subscriber.on_batch(batch):
                 dropped.set()
-            if not count % FOLLOWERS_PER_TURN:
+            if not count % SUBSCRIBERS_PER_SLICE:
                 await trio.lowlevel.checkpoint()
         return True
 
@@ -167,25 +170,25 @@ class Feeds:
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
-        self._feeds: dict[Selection, Feed] = {}
-        self.users = 0
+        self._feeds: dict[WatchFilter, Feed] = {}
+        self.ref_count = 0
         """Of all feeds."""
 
     @contextlib.contextmanager
-    def using(self, selection: Selection) -> Iterator[Feed]:
+    def using(self, watch_filter: WatchFilter) -> Iterator[Feed]:
         """The feed of a selection."""
-        feed = self._feeds.get(selection)
+        feed = self._feeds.get(watch_filter)
         if feed is None or feed.error is not None:
-            feed = self._feeds[selection] = Feed(self._backend, selection)
+            feed = self._feeds[watch_filter] = Feed(self._backend, watch_filter)
             self._backend.nursery.start_soon(feed.run)
-        feed.users += 1
-        self.users += 1
+        feed.ref_count += 1
+        self.ref_count += 1
         try:
             yield feed
         finally:
-            feed.users -= 1
-            self.users -= 1
-            if not feed.users:
+            feed.ref_count -= 1
+            self.ref_count -= 1
+            if not feed.ref_count:
                 feed.scope.cancel()
-                if self._feeds.get(selection) is feed:
-                    del self._feeds[selection]
+                if self._feeds.get(watch_filter) is feed:
+                    del self._feeds[watch_filter]

@@ -22,23 +22,23 @@ from replikv import (
     ReplikvError,
 )
 from replikv.etcd.backend import Backend
-from replikv.etcd.cluster import HEALTH, Auth, Maintenance, Members
-from replikv.etcd.concurrency import Elections, Locks
+from replikv.etcd.cluster import HEALTH, AuthService, ClusterService, MaintenanceService
+from replikv.etcd.concurrency import ElectionService, LockService
 from replikv.etcd.grpc import Method, serve_grpc
 from replikv.etcd.json_api import JsonApi
-from replikv.etcd.kv import KV
-from replikv.etcd.leases import Leases
-from replikv.etcd.time_slices import Turn
+from replikv.etcd.kv import KVService
+from replikv.etcd.leases import LeaseService
+from replikv.etcd.time_slices import TimeSlice
 from replikv.etcd.urls import publish_url
 from replikv.etcd.users import Users, parse_users
-from replikv.etcd.watches import Watches
+from replikv.etcd.watches import WatchService
 from replikv.process.logs import get_logger
 
 __all__ = ["EtcdGateway", "services_of"]
 
 PORT_MAX: Final = 65535
 
-STALE_TEXTS_S: Final = 60.0
+STALE_TEXTS_INTERVAL_S: Final = 60.0
 """How often texts of JSON are deleted whose values have changed."""
 
 
@@ -111,7 +111,7 @@ class EtcdGateway:
         self._read_only = read_only
         self._json = tuple(json)
         self._address = ""
-        self._block: AbstractAsyncContextManager[None] | None = None
+        self._context_manager: AbstractAsyncContextManager[None] | None = None
 
     @property
     def address(self) -> str:
@@ -123,17 +123,17 @@ class EtcdGateway:
         await self._serve(await self._listen(), task_status=task_status)
 
     async def __aenter__(self) -> Self:
-        if self._block is not None:
+        if self._context_manager is not None:
             raise ConfigurationError("an EtcdGateway is entered once: make a new one to start again")
-        self._block = self._serving()
-        await self._block.__aenter__()
+        self._context_manager = self._serving()
+        await self._context_manager.__aenter__()
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool | None:
-        assert self._block is not None
-        return await self._block.__aexit__(kind, error, traceback)
+        assert self._context_manager is not None
+        return await self._context_manager.__aexit__(kind, error, traceback)
 
     @contextlib.asynccontextmanager
     async def _serving(self) -> AsyncGenerator[None]:
@@ -160,11 +160,16 @@ class EtcdGateway:
                 self._cluster, nursery, prefix=self._prefix, read_only=self._read_only, json=self._json, users=users
             )
             services = services_of(backend)
-            json_api = JsonApi(backend, services, self._names())
+            json_api = JsonApi(backend, services, self._allowed_hosts())
             await nursery.start(publish_url, backend, self._url())
             await nursery.start(
                 partial(
-                    serve_grpc, services, listeners, tls=self._tls, turn=Turn(backend.count_work), other=json_api.serve
+                    serve_grpc,
+                    services,
+                    listeners,
+                    tls=self._tls,
+                    time_slice=TimeSlice(backend.count_work),
+                    fallback=json_api.serve,
                 )
             )
             if self._json and not self._read_only:
@@ -210,7 +215,7 @@ class EtcdGateway:
             host = self._member_host() or host
         return f"{'http' if self._tls is None else 'https'}://{_join(host, port)}"
 
-    def _names(self) -> set[str] | None:
+    def _allowed_hosts(self) -> set[str] | None:
         """The host names by which clients of the JSON API may call this gateway. With TLS, the client checks."""
         if self._tls is not None:
             return None
@@ -225,7 +230,7 @@ class EtcdGateway:
 
 async def _delete_stale_texts(backend: Backend) -> None:
     while True:
-        await trio.sleep(STALE_TEXTS_S)
+        await trio.sleep(STALE_TEXTS_INTERVAL_S)
         with contextlib.suppress(ReplikvError):
             await backend.values.delete_stale_texts()
 
@@ -233,15 +238,15 @@ async def _delete_stale_texts(backend: Backend) -> None:
 def services_of(backend: Backend) -> dict[str, Mapping[str, Method]]:
     """Full name of a service -> name of a method -> method."""
     return {
-        "etcdserverpb.KV": KV(backend).methods(),
-        "etcdserverpb.Watch": Watches(backend).methods(),
-        "etcdserverpb.Lease": Leases(backend).methods(),
-        "etcdserverpb.Cluster": Members(backend).methods(),
-        "etcdserverpb.Maintenance": Maintenance(backend).methods(),
-        "etcdserverpb.Auth": Auth(backend).methods(),
+        "etcdserverpb.KV": KVService(backend).methods(),
+        "etcdserverpb.Watch": WatchService(backend).methods(),
+        "etcdserverpb.Lease": LeaseService(backend).methods(),
+        "etcdserverpb.Cluster": ClusterService(backend).methods(),
+        "etcdserverpb.Maintenance": MaintenanceService(backend).methods(),
+        "etcdserverpb.Auth": AuthService(backend).methods(),
         "grpc.health.v1.Health": HEALTH,
-        "v3lockpb.Lock": Locks(backend).methods(),
-        "v3electionpb.Election": Elections(backend).methods(),
+        "v3lockpb.Lock": LockService(backend).methods(),
+        "v3electionpb.Election": ElectionService(backend).methods(),
     }
 
 

@@ -26,15 +26,15 @@ import trio
 from replikv.etcd.http1 import Exchange
 from replikv.etcd.http2 import Http2Server, Http2Stream
 from replikv.etcd.messages import DecodeError, Message
-from replikv.etcd.time_slices import Turn
+from replikv.etcd.time_slices import TimeSlice
 from replikv.process.logs import get_logger
 
 __all__ = [
     "MESSAGE_BYTES_MAX",
     "Context",
+    "EncodedChunks",
     "GrpcError",
     "Method",
-    "Parts",
     "Send",
     "Status",
     "bidirectional",
@@ -50,7 +50,7 @@ MESSAGE_BYTES_MAX: Final = 2 * 1024 * 1024
 PREFIX_BYTES: Final = 5
 """Before each message: whether it is compressed, and its length."""
 
-QUICK_BYTES: Final = 16 * 1024
+INLINE_DECODE_BYTES: Final = 16 * 1024
 """A request of this size is decoded at once, in at most half a millisecond."""
 
 TIMEOUT_UNITS_S: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
@@ -103,7 +103,7 @@ Request = TypeVar("Request", bound=Message)
 Response = TypeVar("Response", bound=Message)
 Sent_contra = TypeVar("Sent_contra", bound=Message, contravariant=True)
 
-Parts: TypeAlias = list[bytes]
+EncodedChunks: TypeAlias = list[bytes]
 """A response that is encoded already. Each part is a message of the same type, with some of its fields or some items of
 a repeated field; joined, they are the whole. So a large response is encoded in turns, and responses share parts."""
 
@@ -111,7 +111,7 @@ a repeated field; joined, they are the whole. So a large response is encoded in 
 class Send(Protocol[Sent_contra]):
     """Sends responses, and waits while the client does not read."""
 
-    async def __call__(self, *responses: Sent_contra | Parts) -> None:
+    async def __call__(self, *responses: Sent_contra | EncodedChunks) -> None:
         """A cancelled call may have sent a part of them."""
 
 
@@ -127,7 +127,9 @@ class Method:
 
 
 def unary(
-    request: type[Request], response: type[Response], handler: Callable[[Request, Context], Awaitable[Response | Parts]]
+    request: type[Request],
+    response: type[Response],
+    handler: Callable[[Request, Context], Awaitable[Response | EncodedChunks]],
 ) -> Method:
     """A method with one request and one response: ``async def handler(request, context) -> response``."""
 
@@ -177,41 +179,41 @@ async def serve_grpc(
     listeners: list[Any],
     *,
     tls: ssl.SSLContext | None = None,
-    turn: Turn | None = None,
-    other: Callable[[Exchange], Awaitable[None]] | None = None,
+    time_slice: TimeSlice | None = None,
+    fallback: Callable[[Exchange], Awaitable[None]] | None = None,
     task_status: trio.TaskStatus[Any] = trio.TASK_STATUS_IGNORED,
 ) -> None:
     """Serve until cancelled. Calls that are open then end with UNAVAILABLE, and the listeners are closed.
 
     ``services``: full name of a service -> name of a method -> method. ``tls``: a context for servers; with
-    ``verify_mode = ssl.CERT_REQUIRED``, clients need a certificate. ``other`` handles the requests that are not gRPC,
-    of HTTP/2 and of HTTP/1.1.
+    ``verify_mode = ssl.CERT_REQUIRED``, clients need a certificate. ``fallback`` handles the requests that are not
+    gRPC, of HTTP/2 and of HTTP/1.1.
     """
     if tls is not None:
         tls.set_alpn_protocols(["h2", "http/1.1"])
-    await Http2Server(_Calls(services, other).serve, http1=other, tls=tls, turn=turn).serve(
+    await Http2Server(_Dispatcher(services, fallback).serve, http1=fallback, tls=tls, time_slice=time_slice).serve(
         listeners, task_status=task_status
     )
 
 
-class _Calls:
+class _Dispatcher:
     """Finds the method of a call, and ends the call with its status."""
 
     def __init__(
-        self, services: Mapping[str, Mapping[str, Method]], other: Callable[[Exchange], Awaitable[None]] | None
+        self, services: Mapping[str, Mapping[str, Method]], fallback: Callable[[Exchange], Awaitable[None]] | None
     ) -> None:
         self._services = services
-        self._other = other
+        self._fallback = fallback
 
     async def serve(self, stream: Http2Stream) -> None:
         """Handle one call."""
-        if self._other is not None and not stream.headers.get("content-type", "").startswith("application/grpc"):
-            await self._other(stream)
+        if self._fallback is not None and not stream.headers.get("content-type", "").startswith("application/grpc"):
+            await self._fallback(stream)
             return
-        call = _Call(stream)
+        call = _GrpcCall(stream)
         try:
             method = self._find(stream.headers)
-            await run_call(method, _Requests(stream, method.request), call.send, stream.headers, stream.peer)
+            await run_call(method, _GrpcRequests(stream, method.request), call.send, stream.headers, stream.peer)
         except trio.Cancelled:
             call.end(Status.UNAVAILABLE, "the server is stopping")
             raise
@@ -265,7 +267,7 @@ def _deadline(timeout: str | None) -> float:
     return trio.current_time() + int(number) * TIMEOUT_UNITS_S[unit]
 
 
-class _Call:
+class _GrpcCall:
     """The response of a call."""
 
     HEADERS: Final = ((":status", "200"), ("content-type", "application/grpc"))
@@ -274,13 +276,13 @@ class _Call:
         self._stream = stream
         self._has_headers = False
 
-    async def send(self, *responses: Message | Parts) -> None:
+    async def send(self, *responses: Message | EncodedChunks) -> None:
         """As :class:`Send`."""
         data: list[bytes] = []
         for response in responses:
-            parts = response if isinstance(response, list) else [response.SerializeToString()]
-            data.append(sum(map(len, parts)).to_bytes(PREFIX_BYTES))  # the first byte is 0: not compressed
-            data += parts
+            chunks = response if isinstance(response, list) else [response.SerializeToString()]
+            data.append(sum(map(len, chunks)).to_bytes(PREFIX_BYTES))  # the first byte is 0: not compressed
+            data += chunks
         if not self._has_headers:
             self._has_headers = True
             self._stream.send_headers(self.HEADERS)
@@ -295,7 +297,7 @@ class _Call:
         self._stream.send_headers(trailers, end=True)
 
 
-class _Requests:
+class _GrpcRequests:
     """The messages of a client, until it has sent its last one."""
 
     def __init__(self, stream: Http2Stream, kind: type[Message]) -> None:
@@ -323,9 +325,9 @@ class _Requests:
         data = await self._stream.receive_exactly(size)
         if len(prefix) < PREFIX_BYTES or len(data) < size:
             raise GrpcError(Status.INTERNAL, "the message is cut off")
-        if size <= QUICK_BYTES:
+        if size <= INLINE_DECODE_BYTES:
             return self._decode(data)
-        async with self._stream.limits.turn:
+        async with self._stream.limits.time_slice:
             return self._decode(data)
 
     def _decode(self, data: bytes) -> Message:

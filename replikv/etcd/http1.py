@@ -14,7 +14,7 @@ from typing import Final, Protocol
 
 import trio
 
-from replikv.etcd.time_slices import Turn
+from replikv.etcd.time_slices import TimeSlice
 
 try:
     import h11
@@ -27,10 +27,10 @@ HEADERS_BYTES_MAX: Final = 16 * 1024
 RECEIVE_BYTES_MAX: Final = 16 * 1024
 SEND_BYTES_MAX: Final = 256 * 1024
 
-HEADERS_S: Final = 10.0
+HEADERS_TIMEOUT_S: Final = 10.0
 """From the first byte of a request to the end of its headers."""
 
-IDLE_S: Final = 120.0
+IDLE_TIMEOUT_S: Final = 120.0
 """Between two requests, and while a client reads nothing of its response. Go's clients close a connection after 90."""
 
 LINGER_S: Final = 1.0
@@ -43,10 +43,10 @@ KEEPALIVE: Final = {"TCP_KEEPIDLE": 60, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 4}
 class Limits(Protocol):
     """What all connections of a server share."""
 
-    turn: Turn
+    time_slice: TimeSlice
     buffered_bytes: int
 
-    def lacks_room(self, size: int) -> bool:
+    def exceeds_buffer_limit(self, size: int) -> bool:
         """Whether a request or response of this size is refused for lack of memory."""
 
 
@@ -82,12 +82,12 @@ async def serve_http1(
     protocol = h11.Connection(h11.SERVER, max_incomplete_event_size=HEADERS_BYTES_MAX)
     protocol.receive_data(first)
     while True:
-        await _Exchange(limits, protocol, stream, peer).run(handle)
+        await _Http1Exchange(limits, protocol, stream, peer).run(handle)
         if protocol.states != {h11.CLIENT: h11.DONE, h11.SERVER: h11.DONE}:
             break
         protocol.start_next_cycle()
         if not any(protocol.trailing_data):
-            with trio.fail_after(IDLE_S):
+            with trio.fail_after(IDLE_TIMEOUT_S):
                 protocol.receive_data(bytes(await stream.receive_some(RECEIVE_BYTES_MAX)))
     if protocol.their_state in (h11.SEND_BODY, h11.ERROR):
         with trio.move_on_after(LINGER_S):
@@ -105,7 +105,7 @@ def _keep_alive(stream: trio.abc.Stream) -> None:
                     connected.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
 
-class _Exchange:
+class _Http1Exchange:
     """As :class:`Exchange`."""
 
     def __init__(self, limits: Limits, protocol: h11.Connection, stream: trio.abc.Stream, peer: str) -> None:
@@ -114,15 +114,15 @@ class _Exchange:
         self.limits = limits
         self._protocol = protocol
         self._stream = stream
-        self._arrived, self._body = trio.open_memory_channel[bytes](1)
+        self._body_sender, self._body = trio.open_memory_channel[bytes](1)
         self._outbox = b""
-        self._is_cut = False
+        self._is_aborted = False
         """Whether a write was interrupted: nothing may follow it."""
 
     async def run(self, handle: Callable[[Exchange], Awaitable[None]]) -> None:
         """Read a request, and have it answered."""
         try:
-            with trio.fail_after(HEADERS_S):
+            with trio.fail_after(HEADERS_TIMEOUT_S):
                 request = await self._next_event()
             if isinstance(request, h11.Request):
                 await self._answer(request, handle)
@@ -151,8 +151,8 @@ class _Exchange:
     async def _read(self, handling: trio.CancelScope) -> None:
         """Pass the body on. Then cancel the handler if the client goes."""
         while isinstance(event := await self._next_event(), h11.Data):
-            await self._arrived.send(bytes(event.data))
-        self._arrived.close()
+            await self._body_sender.send(bytes(event.data))
+        self._body_sender.close()
         while len(self._protocol.trailing_data[0]) < HEADERS_BYTES_MAX:  # further requests wait
             data = await self._stream.receive_some(RECEIVE_BYTES_MAX)
             self._protocol.receive_data(bytes(data))
@@ -162,7 +162,7 @@ class _Exchange:
 
     async def _next_event(self) -> object:
         while True:
-            async with self.limits.turn:
+            async with self.limits.time_slice:
                 event = self._protocol.next_event()
             if event is not h11.NEED_DATA:
                 return event
@@ -176,8 +176,8 @@ class _Exchange:
         self._queue(h11.Response(status_code=status, headers=list(headers[1:]), reason=status.phrase))
 
     async def send(self, data: bytes) -> None:
-        if self.limits.lacks_room(len(data)):
-            self._is_cut = True
+        if self.limits.exceeds_buffer_limit(len(data)):
+            self._is_aborted = True
         else:
             self._queue(h11.Data(data))
         await self._flush()
@@ -186,19 +186,19 @@ class _Exchange:
         self._queue(h11.EndOfMessage())
 
     def _queue(self, event: h11.Event) -> None:
-        if not self._is_cut:
+        if not self._is_aborted:
             self._outbox += self._protocol.send(event) or b""
 
     async def _flush(self) -> None:
-        if self._is_cut:
+        if self._is_aborted:
             raise trio.BrokenResourceError("the response was cut off")
         data, self._outbox = memoryview(self._outbox), b""
-        self._is_cut = True
+        self._is_aborted = True
         self.limits.buffered_bytes += len(data)
         try:
             for at in range(0, len(data), SEND_BYTES_MAX):
-                with trio.fail_after(IDLE_S):
+                with trio.fail_after(IDLE_TIMEOUT_S):
                     await self._stream.send_all(data[at : at + SEND_BYTES_MAX])
         finally:
             self.limits.buffered_bytes -= len(data)
-        self._is_cut = False
+        self._is_aborted = False

@@ -19,7 +19,7 @@ from typing import Any, Final
 import trio
 
 from replikv.etcd.http1 import Exchange, serve_http1
-from replikv.etcd.time_slices import Turn
+from replikv.etcd.time_slices import TimeSlice
 from replikv.process.logs import get_logger
 from replikv.transport.sending import NoSigpipeStream
 
@@ -67,18 +67,18 @@ OUTBOX_BYTES_MAX: Final = 128 * 1024
 UNREAD_BYTES_MAX: Final = 2 * OUTBOX_BYTES_MAX
 """Bytes that wait to be sent, before the server stops reading: then they are answers to pings and the like."""
 
-FRAMES_PER_TURN: Final = 48
+FRAMES_PER_SLICE: Final = 48
 """Frames that are handled before other tasks run. A request has two, and costs up to 0.1 ms. The requests of a turn
 share a round of consensus."""
 
-ALLOWANCE_FRAMES: Final = 1000
-ALLOWANCE_FRAMES_PER_S: Final = 100
+BUDGET_FRAMES: Final = 1000
+BUDGET_FRAMES_PER_S: Final = 100
 """Frames that serve no call: pings, settings, resets, priorities, window updates, empty data. Each frame of data that
-is sent permits ``ALLOWANCE_PER_SENT`` more, since clients answer those with pings and window updates."""
+is sent permits ``BUDGET_PER_SENT`` more, since clients answer those with pings and window updates."""
 
-ALLOWANCE_PER_SENT: Final = 4
+BUDGET_PER_SENT: Final = 4
 
-HANDSHAKE_S: Final = 10.0
+HANDSHAKE_TIMEOUT_S: Final = 10.0
 """For TLS, and again for the first frames."""
 
 PING_AFTER_S: Final = 60.0
@@ -87,18 +87,18 @@ PING_AFTER_S: Final = 60.0
 PING_TIMEOUT_S: Final = 20.0
 """As etcd's ``--grpc-keepalive-timeout``."""
 
-FAREWELL_S: Final = 0.5
+GOAWAY_TIMEOUT_S: Final = 0.5
 """To tell a client that the server stops."""
 
 TLS_HANDSHAKE: Final = b"\x16\x03"
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-TELLING_BYTES: Final = 3
+SNIFF_BYTES: Final = 3
 """The first bytes of a connection, which tell its protocol."""
 FRAME_HEADER_BYTES: Final = 9
 GOAWAY_FRAME: Final = 7
 CONTINUATION_FRAME: Final = 9
 
-_LOST: Final = trio.BrokenResourceError, trio.ClosedResourceError
+_DISCONNECT_ERRORS: Final = trio.BrokenResourceError, trio.ClosedResourceError
 
 
 class Http2Server:
@@ -110,12 +110,12 @@ class Http2Server:
         *,
         http1: Callable[[Exchange], Awaitable[None]] | None = None,
         tls: ssl.SSLContext | None = None,
-        turn: Turn | None = None,
+        time_slice: TimeSlice | None = None,
     ) -> None:
         """``http1`` handles the requests of clients that speak HTTP/1.1."""
         self.handle = handle
         self._http1 = http1
-        self.turn = turn or Turn()
+        self.time_slice = time_slice or TimeSlice()
         """Held for each turn of work."""
         self.buffered_bytes = 0
         """Received and not yet taken by a handler, or sent by a handler and not yet taken by the client."""
@@ -123,7 +123,7 @@ class Http2Server:
         self._connections = 0
         self.log = get_logger("etcd")
 
-    def lacks_room(self, size: int) -> bool:
+    def exceeds_buffer_limit(self, size: int) -> bool:
         """Whether a request or response of this size is refused for lack of memory."""
         return size > LARGE_BYTES and self.buffered_bytes > BUFFERED_BYTES_MAX
 
@@ -148,13 +148,13 @@ class Http2Server:
             stream = NoSigpipeStream(stream)
         try:
             if self._tls is not None:
-                stream = await _encrypt(stream, self._tls)
+                stream = await _tls_handshake(stream, self._tls)
             first = await _first_bytes(stream)
-            if self._http1 is not None and not first.startswith((PREFACE[:TELLING_BYTES], TLS_HANDSHAKE)):
+            if self._http1 is not None and not first.startswith((PREFACE[:SNIFF_BYTES], TLS_HANDSHAKE)):
                 await serve_http1(self, self._http1, stream, peer, first)
             else:
-                await _Connection(self, stream, peer).run(first)
-        except* (*_LOST, trio.TooSlowError) as group:
+                await _Http2Connection(self, stream, peer).run(first)
+        except* (*_DISCONNECT_ERRORS, trio.TooSlowError) as group:
             self.log.debug("connection to a client lost", reason=repr(group.exceptions[0]))
         except* ssl.SSLError as group:
             self.log.warning("TLS with a client failed", client=_host(peer), reason=str(group.exceptions[0]))
@@ -167,17 +167,17 @@ class Http2Server:
 
 async def _first_bytes(stream: trio.abc.Stream) -> bytes:
     first = b""
-    with trio.fail_after(HANDSHAKE_S):
-        while len(first) < TELLING_BYTES and (data := await stream.receive_some(RECEIVE_BYTES_MAX)):
+    with trio.fail_after(HANDSHAKE_TIMEOUT_S):
+        while len(first) < SNIFF_BYTES and (data := await stream.receive_some(RECEIVE_BYTES_MAX)):
             first += data
     return first
 
 
-async def _encrypt(stream: trio.abc.Stream, tls: ssl.SSLContext) -> trio.SSLStream[trio.abc.Stream]:
+async def _tls_handshake(stream: trio.abc.Stream, tls: ssl.SSLContext) -> trio.SSLStream[trio.abc.Stream]:
     """Shake hands. Raises ssl.SSLError when the two sides do not agree."""
     encrypted = trio.SSLStream(stream, tls, server_side=True, https_compatible=True)
     try:
-        with trio.fail_after(HANDSHAKE_S):
+        with trio.fail_after(HANDSHAKE_TIMEOUT_S):
             await encrypted.do_handshake()
     except trio.BrokenResourceError as exc:
         if isinstance(exc.__cause__, ssl.SSLError):
@@ -208,7 +208,7 @@ class Http2Stream:
     When the client cancels the request, the handler is cancelled. What is sent after that is dropped.
     """
 
-    def __init__(self, connection: _Connection, stream_id: int, headers: Iterable[tuple[Any, ...]]) -> None:
+    def __init__(self, connection: _Http2Connection, stream_id: int, headers: Iterable[tuple[Any, ...]]) -> None:
         self.headers: dict[str, str] = {name.decode("latin-1"): value.decode("latin-1") for name, value in headers}
         self.limits = connection.server
         self.peer = connection.peer
@@ -253,32 +253,32 @@ class Http2Stream:
         if end and not self._received_all:
             self._connection.reset(self._id, h2.errors.ErrorCodes.NO_ERROR)
 
-    async def send(self, *parts: bytes) -> None:
+    async def send(self, *chunks: bytes) -> None:
         """Send data, as fast as the client reads. Data of concurrent calls is not mixed. No checkpoint if it fits.
 
         The parts are joined frame by frame: to join megabytes at once would block the event loop.
         """
-        server, connection, size = self._connection.server, self._connection, sum(map(len, parts))
+        server, connection, size = self._connection.server, self._connection, sum(map(len, chunks))
         if self._sending is None or not self._sending.locked():
-            if not self._sent_all and size <= connection.room(self._id):
-                connection.send_data(self._id, b"".join(parts))
+            if not self._sent_all and size <= connection.send_capacity(self._id):
+                connection.send_data(self._id, b"".join(chunks))
                 return
             self._sending = self._sending or trio.Lock()
-        if server.lacks_room(size):
+        if server.exceeds_buffer_limit(size):
             self._refuse()
         server.buffered_bytes += size
         try:
             async with self._sending:
-                left, later, joined = size, iter(parts), bytearray()
+                left, later, joined = size, iter(chunks), bytearray()
                 while left and not self._sent_all:
-                    if (room := min(left, connection.room(self._id))) <= 0:
+                    if (send_capacity := min(left, connection.send_capacity(self._id))) <= 0:
                         await connection.progress.park()
                         continue
-                    while len(joined) < room:
+                    while len(joined) < send_capacity:
                         joined += next(later)
-                    connection.send_data(self._id, bytes(joined[:room]))
-                    del joined[:room]
-                    left -= room
+                    connection.send_data(self._id, bytes(joined[:send_capacity]))
+                    del joined[:send_capacity]
+                    left -= send_capacity
         finally:
             server.buffered_bytes -= size
 
@@ -304,7 +304,7 @@ class Http2Stream:
         self._received += data
         self._unacknowledged_bytes += flow_controlled_bytes
         server.buffered_bytes += len(data)
-        if server.lacks_room(len(self._received)):
+        if server.exceeds_buffer_limit(len(self._received)):
             self._refuse()
         if self._arrived:
             self._arrived.unpark_all()
@@ -332,7 +332,7 @@ class Http2Stream:
             self._unacknowledged_bytes = 0
 
 
-class _Connection:
+class _Http2Connection:
     """One client."""
 
     def __init__(self, server: Http2Server, stream: trio.abc.Stream, peer: str) -> None:
@@ -345,11 +345,11 @@ class _Connection:
         self._outbox = bytearray()
         self._queued = trio.lowlevel.ParkingLot()
         self._writing = trio.CancelScope(shield=True)
-        self._is_over = False
+        self._is_closed = False
         """Whether the connection has ended for h2: what is sent on its streams is dropped."""
-        self._heard_at = self._allowance_at = trio.current_time()
-        self._allowance = float(ALLOWANCE_FRAMES)
-        self._h2 = _Protocol()
+        self._last_received_at = self._budget_refilled_at = trio.current_time()
+        self._budget = float(BUDGET_FRAMES)
+        self._h2 = _H2State()
 
     async def run(self, first: bytes) -> None:
         """Serve the client, from its first bytes until one of the two sides ends the connection."""
@@ -361,13 +361,16 @@ class _Connection:
                 nursery.start_soon(self._write)
                 try:
                     async with trio.open_nursery() as calls:
-                        calls.start_soon(self._watch_silence, calls.cancel_scope)
+                        calls.start_soon(self._keepalive, calls.cancel_scope)
                         await self._read(calls, first)
                         calls.cancel_scope.cancel()
                 finally:
                     self._end()
         finally:
-            with trio.CancelScope(deadline=self._writing.deadline, shield=True), contextlib.suppress(*_LOST):
+            with (
+                trio.CancelScope(deadline=self._writing.deadline, shield=True),
+                contextlib.suppress(*_DISCONNECT_ERRORS),
+            ):
                 while await self._stream.receive_some(RECEIVE_BYTES_MAX):
                     pass  # closing with unread data would discard what was sent
 
@@ -377,12 +380,12 @@ class _Connection:
         """Handle what arrives, until the client ends the connection or breaks a rule."""
         try:
             await self._handle_frames(calls, first)
-            self._is_over = True
+            self._is_closed = True
         except h2.exceptions.ProtocolError as exc:
             self._flush()  # h2 has ended the connection
-            self._is_over = True
+            self._is_closed = True
             self._log_fault(f"not valid HTTP/2: {exc}")
-        except _RuleError as exc:
+        except _PolicyError as exc:
             self._end(h2.errors.ErrorCodes.ENHANCE_YOUR_CALM)
             self._log_fault(str(exc))
 
@@ -390,15 +393,15 @@ class _Connection:
         self.server.log.warning("connection closed", client=_host(self.peer), reason=reason)
 
     async def _handle_frames(self, calls: trio.Nursery, data: bytes | bytearray) -> None:
-        frames = _Frames()
-        with trio.fail_after(HANDSHAKE_S) as beginning:
+        frames = _FrameSplitter()
+        with trio.fail_after(HANDSHAKE_TIMEOUT_S) as handshake_scope:
             while data:
-                self._heard_at = trio.current_time()
-                for turn, count in frames.split(data):
-                    async with self.server.turn:
-                        self._handle(self._h2.receive_data(turn), count, calls)
+                self._last_received_at = trio.current_time()
+                for batch, count in frames.split(data):
+                    async with self.server.time_slice:
+                        self._handle(self._h2.receive_data(batch), count, calls)
                     if count:
-                        beginning.deadline = math.inf
+                        handshake_scope.deadline = math.inf
                 while len(self._outbox) > UNREAD_BYTES_MAX:
                     await self.progress.park()
                 data = await self._stream.receive_some(RECEIVE_BYTES_MAX)
@@ -430,27 +433,27 @@ class _Connection:
 
     def _charge(self, frames: int) -> None:
         """Take frames that served no call from the client's allowance. Raises _RuleError."""
-        self._allowance -= frames
-        if self._allowance < 0:
+        self._budget -= frames
+        if self._budget < 0:
             now = trio.current_time()
-            earned = (now - self._allowance_at) * ALLOWANCE_FRAMES_PER_S
-            self._allowance = min(self._allowance + earned, ALLOWANCE_FRAMES)
-            self._allowance_at = now
-            if self._allowance < 0:
-                raise _RuleError("too many pings, resets or other frames that serve no call")
+            earned = (now - self._budget_refilled_at) * BUDGET_FRAMES_PER_S
+            self._budget = min(self._budget + earned, BUDGET_FRAMES)
+            self._budget_refilled_at = now
+            if self._budget < 0:
+                raise _PolicyError("too many pings, resets or other frames that serve no call")
 
-    async def _watch_silence(self, scope: trio.CancelScope) -> None:
+    async def _keepalive(self, scope: trio.CancelScope) -> None:
         """End the connection to a client that has vanished, or that does not read."""
         while True:
-            await trio.sleep_until(self._heard_at + PING_AFTER_S)
-            asked_at = trio.current_time()
-            if asked_at < self._heard_at + PING_AFTER_S:
+            await trio.sleep_until(self._last_received_at + PING_AFTER_S)
+            pinged_at = trio.current_time()
+            if pinged_at < self._last_received_at + PING_AFTER_S:
                 continue
             self._h2.ping(b"replikv ")
             self._flush()
             await trio.sleep(PING_TIMEOUT_S)
-            if self._heard_at < asked_at:
-                self._is_over = True
+            if self._last_received_at < pinged_at:
+                self._is_closed = True
                 scope.cancel()
                 return
 
@@ -459,7 +462,7 @@ class _Connection:
     async def _write(self) -> None:
         """Send what h2 makes, to the end: a server that is cancelled still tells its clients."""
         with self._writing:
-            while self._outbox or not self._is_over:
+            while self._outbox or not self._is_closed:
                 if not self._outbox:
                     await self._queued.park()
                     continue
@@ -469,11 +472,11 @@ class _Connection:
 
     def _end(self, error: h2.errors.ErrorCodes = h2.errors.ErrorCodes.NO_ERROR) -> None:
         """Tell the client that no further request is served."""
-        if not self._is_over:
+        if not self._is_closed:
             self._h2.close_connection(error)
             self._flush()
-        self._is_over = True
-        self._writing.deadline = min(self._writing.deadline, trio.current_time() + FAREWELL_S)
+        self._is_closed = True
+        self._writing.deadline = min(self._writing.deadline, trio.current_time() + GOAWAY_TIMEOUT_S)
         self._queued.unpark_all()
 
     def _flush(self) -> None:
@@ -485,7 +488,7 @@ class _Connection:
 
     # -- for the streams --
 
-    def room(self, stream_id: int) -> int:
+    def send_capacity(self, stream_id: int) -> int:
         """How many bytes of data can be sent now. Not positive: wait for ``progress``."""
         return min(
             self._h2.local_flow_control_window(stream_id),
@@ -495,14 +498,14 @@ class _Connection:
 
     def send_data(self, stream_id: int, data: bytes) -> None:
         """Send one frame of data, for which there is room."""
-        if not self._is_over:
+        if not self._is_closed:
             self._h2.send_data(stream_id, data)
-            self._allowance = min(self._allowance + ALLOWANCE_PER_SENT, ALLOWANCE_FRAMES)
+            self._budget = min(self._budget + BUDGET_PER_SENT, BUDGET_FRAMES)
             self._flush()
 
     def send_headers(self, stream_id: int, headers: Sequence[tuple[str, str]], *, end: bool) -> None:
         """Send headers; with ``end``, the response is complete."""
-        if not self._is_over:
+        if not self._is_closed:
             if headers:
                 self._h2.send_headers(stream_id, headers, end_stream=end)
             else:
@@ -511,13 +514,13 @@ class _Connection:
 
     def reset(self, stream_id: int, error: h2.errors.ErrorCodes) -> None:
         """Close a stream in both directions."""
-        if not self._is_over:
+        if not self._is_closed:
             self._h2.reset_stream(stream_id, error)
             self._flush()
 
     def acknowledge(self, stream_id: int, size: int) -> None:
         """Let the client send as much again."""
-        if not self._is_over and size:
+        if not self._is_closed and size:
             self._h2.acknowledge_received_data(size, stream_id)
             self._flush()
 
@@ -526,7 +529,7 @@ class _Connection:
         del self._streams[stream_id]
 
 
-class _Protocol(h2.connection.H2Connection):
+class _H2State(h2.connection.H2Connection):
     """The state of one connection, with our limits in force from the start."""
 
     def __init__(self) -> None:
@@ -562,7 +565,7 @@ class _Protocol(h2.connection.H2Connection):
         return self._counted_streams
 
 
-class _Frames:
+class _FrameSplitter:
     """Cuts what arrives into turns of a few whole frames."""
 
     def __init__(self) -> None:
@@ -577,7 +580,7 @@ class _Frames:
         if self._preface_bytes_left:
             preface = bytes(buffer[: self._preface_bytes_left])
             if preface.startswith(TLS_HANDSHAKE):
-                raise _RuleError("the client uses TLS, and this server does not")
+                raise _PolicyError("the client uses TLS, and this server does not")
             del buffer[: len(preface)]
             self._preface_bytes_left -= len(preface)
             yield preface, 0
@@ -585,7 +588,7 @@ class _Frames:
         while len(buffer) - at >= FRAME_HEADER_BYTES:
             size, kind = int.from_bytes(buffer[at : at + 3]), buffer[at + 3]
             if size > FRAME_BYTES_MAX:
-                raise _RuleError(f"a frame of {size:,} bytes")
+                raise _PolicyError(f"a frame of {size:,} bytes")
             end = at + FRAME_HEADER_BYTES + size
             if end > len(buffer):
                 break
@@ -594,9 +597,9 @@ class _Frames:
                 continue
             self._headers_bytes = size + (self._headers_bytes if kind == CONTINUATION_FRAME else 0)
             if kind == CONTINUATION_FRAME and self._headers_bytes > HEADERS_BYTES_MAX:
-                raise _RuleError(f"headers of more than {HEADERS_BYTES_MAX:,} bytes")
+                raise _PolicyError(f"headers of more than {HEADERS_BYTES_MAX:,} bytes")
             at, count = end, count + 1
-            if count == FRAMES_PER_TURN:
+            if count == FRAMES_PER_SLICE:
                 yield bytes(buffer[:at]), count
                 del buffer[:at]
                 at = count = 0
@@ -605,5 +608,5 @@ class _Frames:
             del buffer[:at]
 
 
-class _RuleError(Exception):
+class _PolicyError(Exception):
     """The client has broken a rule of this server. Its connection ends."""

@@ -16,14 +16,14 @@ import trio
 from replikv import ReplikvError
 from replikv.etcd.backend import Backend
 from replikv.etcd.cluster import VERSION
-from replikv.etcd.grpc import GrpcError, Method, Parts, Status, run_call
+from replikv.etcd.grpc import EncodedChunks, GrpcError, Method, Status, run_call
 from replikv.etcd.http1 import Exchange
 from replikv.etcd.json_messages import JsonRequests, dump, to_text
 from replikv.etcd.messages import Message
 
 __all__ = ["JsonApi"]
 
-HEALTH_S: Final = 1.0
+HEALTH_TIMEOUT_S: Final = 1.0
 """For the read that ``/health`` makes. etcd: 1."""
 
 ROOTS: Final = ("/v3/", "/v3beta/", "/v3alpha/")
@@ -61,11 +61,13 @@ class JsonApi:
     """Answers the requests that are not gRPC."""
 
     def __init__(
-        self, backend: Backend, services: Mapping[str, Mapping[str, Method]], names: Iterable[str] | None
+        self, backend: Backend, services: Mapping[str, Mapping[str, Method]], allowed_hosts: Iterable[str] | None
     ) -> None:
-        """``names`` are the host names of this server; None for any."""
+        """``allowed_hosts`` are the host names of this server; None for any."""
         self._backend = backend
-        self._names = None if names is None else {"localhost", *(name.lower() for name in names)}
+        self._allowed_hosts = (
+            None if allowed_hosts is None else {"localhost", *(name.lower() for name in allowed_hosts)}
+        )
         self._methods = {
             root + path: method
             for service, methods in services.items()
@@ -80,15 +82,15 @@ class JsonApi:
         path = headers.get(":path", "").partition("?")[0]
         method = self._methods.get(path)
         allowed = ("GET", "HEAD") if method is None else ("POST",)
-        if (objection := self._objection(headers)) is not None:
-            await _respond(exchange, 403, _error(Status.PERMISSION_DENIED, objection))
+        if (reason := self._rejection_reason(headers)) is not None:
+            await _respond(exchange, 403, _error(Status.PERMISSION_DENIED, reason))
         elif method is None and path not in ("/version", "/health"):
             await _respond(exchange, 404, _error(Status.NOT_FOUND, "replikv: not found: this is etcd's API below /v3/"))
         elif headers.get(":method") not in allowed:
             text = _error(Status.UNIMPLEMENTED, f"replikv: {path} takes {allowed[0]}")
             await _respond(exchange, 405, text, ("allow", ", ".join(allowed)))
         elif method is not None:
-            await _Call(exchange, method).run()
+            await _JsonCall(exchange, method).run()
         elif path == "/version":
             await _respond(exchange, 200, dump({"etcdserver": VERSION, "etcdcluster": VERSION}))
         elif await self._is_healthy():
@@ -96,14 +98,14 @@ class JsonApi:
         else:
             await _respond(exchange, 503, dump({"health": "false"}))
 
-    def _objection(self, headers: Mapping[str, str]) -> str | None:
+    def _rejection_reason(self, headers: Mapping[str, str]) -> str | None:
         """Why the request may be from a page in a browser; None if it is not."""
         host = headers.get(":authority", headers.get("host", "localhost")).lower()
-        is_foreign = "origin" in headers and headers["origin"].lower() not in (f"http://{host}", f"https://{host}")
-        if is_foreign or headers.get("sec-fetch-site") in ("cross-site", "same-site"):
+        is_cross_origin = "origin" in headers and headers["origin"].lower() not in (f"http://{host}", f"https://{host}")
+        if is_cross_origin or headers.get("sec-fetch-site") in ("cross-site", "same-site"):
             return "replikv: pages in a browser cannot use this gateway"
         name = re.sub(r":\d*$", "", host).strip("[]").removesuffix(".")
-        if self._names is None or name in self._names:
+        if self._allowed_hosts is None or name in self._allowed_hosts:
             return None
         try:
             ipaddress.ip_address(name)
@@ -116,7 +118,7 @@ class JsonApi:
 
     async def _is_healthy(self) -> bool:
         try:
-            with trio.fail_after(HEALTH_S):
+            with trio.fail_after(HEALTH_TIMEOUT_S):
                 await self._backend.store.barrier()
         except (ReplikvError, trio.TooSlowError):
             return False
@@ -142,7 +144,7 @@ async def _respond(exchange: Exchange, status: int, text: str, *headers: tuple[s
     exchange.end()
 
 
-class _Call:
+class _JsonCall:
     """The call of a method. Each response of a stream is a line, and a chunk of its own: clients rely on either."""
 
     def __init__(self, exchange: Exchange, method: Method) -> None:
@@ -174,9 +176,9 @@ class _Call:
         else:
             await _respond(exchange, status, self._text)
 
-    async def _send(self, *responses: Message | Parts) -> None:
+    async def _send(self, *responses: Message | EncodedChunks) -> None:
         for response in responses:
-            text = await to_text(self._method.response, response, self._exchange.limits.turn)
+            text = await to_text(self._method.response, response, self._exchange.limits.time_slice)
             if not self._method.streams_responses:
                 self._text = text
                 continue

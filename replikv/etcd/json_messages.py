@@ -10,10 +10,10 @@ from typing import Any, Final, Self
 import trio
 from google.protobuf import json_format
 
-from replikv.etcd.grpc import MESSAGE_BYTES_MAX, GrpcError, Method, Parts, Status
+from replikv.etcd.grpc import MESSAGE_BYTES_MAX, EncodedChunks, GrpcError, Method, Status
 from replikv.etcd.http1 import Exchange
 from replikv.etcd.messages import Message
-from replikv.etcd.time_slices import Turn
+from replikv.etcd.time_slices import TimeSlice
 
 __all__ = ["JsonRequests", "dump", "to_text"]
 
@@ -23,10 +23,10 @@ TEXT_BYTES_MAX: Final = MESSAGE_BYTES_MAX * 3 // 2
 VALUES_MAX: Final = 5000
 """In one request. Each takes some microseconds. The largest flat transaction that etcd accepts has about 2,000."""
 
-REQUEST_S: Final = 60.0
+READ_TIMEOUT_S: Final = 60.0
 """Silence within a request."""
 
-TURN_BYTES: Final = 2048
+BYTES_PER_SLICE: Final = 2048
 """Encoded bytes that are written as JSON in one turn, unless they are a single part: up to 100 events."""
 
 _BASE64: Final = re.compile(r"[A-Za-z0-9+/_\r\n-]*+[=\r\n]*")
@@ -38,17 +38,17 @@ def dump(value: object) -> str:
     return json.dumps(value, separators=(",", ":"))
 
 
-async def to_text(kind: type[Message], response: Message | Parts, turn: Turn) -> str:
+async def to_text(kind: type[Message], response: Message | EncodedChunks, time_slice: TimeSlice) -> str:
     """A response as JSON. A large one takes many turns."""
-    parts = response if isinstance(response, list) else [response.SerializeToString()]
+    chunks = response if isinstance(response, list) else [response.SerializeToString()]
     single: dict[str, str] = {}
     repeated: dict[str, list[str]] = {}
     at = 0
-    while at < len(parts):
+    while at < len(chunks):
         data = b""
-        while at < len(parts) and len(data) < TURN_BYTES:
-            data, at = data + parts[at], at + 1
-        async with turn:
+        while at < len(chunks) and len(data) < BYTES_PER_SLICE:
+            data, at = data + chunks[at], at + 1
+        async with time_slice:
             for name, value in json_format.MessageToDict(kind.FromString(data)).items():
                 if isinstance(value, list):
                     repeated.setdefault(name, []).append(dump(value)[1:-1])
@@ -76,7 +76,7 @@ class JsonRequests:
             if self._method.streams_requests:
                 raise StopAsyncIteration
             return self._method.request()
-        async with self._exchange.limits.turn:
+        async with self._exchange.limits.time_slice:
             return _parse(self._method.request, text)
 
     async def _next_object(self) -> bytes:
@@ -109,14 +109,14 @@ class JsonRequests:
     async def _receive(self) -> bool:
         """Add to the text. Returns False at the end of the body."""
         limits, size = self._exchange.limits, len(self._text)
-        if size > TEXT_BYTES_MAX or limits.lacks_room(size):
+        if size > TEXT_BYTES_MAX or limits.exceeds_buffer_limit(size):
             raise _too_large(size)
         may_pause = self._method.streams_requests and (not size or self._text.isspace())
         limits.buffered_bytes += size
         try:
-            with trio.CancelScope() if may_pause else trio.move_on_after(REQUEST_S):
+            with trio.CancelScope() if may_pause else trio.move_on_after(READ_TIMEOUT_S):
                 data = await self._exchange.receive_some()
-                async with limits.turn:  # the search belongs to the turn: no other task runs before it
+                async with limits.time_slice:  # the search belongs to the turn: no other task runs before it
                     self._text += data
                     return bool(data)
         finally:
@@ -126,7 +126,7 @@ class JsonRequests:
 
 def _parse(kind: type[Message], text: bytes) -> Message:
     try:
-        message = json_format.ParseDict(_known(kind.DESCRIPTOR, json.loads(text)), kind())
+        message = json_format.ParseDict(_known_fields(kind.DESCRIPTOR, json.loads(text)), kind())
     except (json_format.ParseError, ValueError, TypeError, OverflowError, RecursionError) as exc:
         raise GrpcError(Status.INVALID_ARGUMENT, f"replikv: malformed {kind.__name__}: {exc!s:.200}") from exc
     if message.ByteSize() > MESSAGE_BYTES_MAX:
@@ -134,7 +134,7 @@ def _parse(kind: type[Message], text: bytes) -> Message:
     return message
 
 
-def _known(descriptor: Any, given: object) -> dict[str, Any]:
+def _known_fields(descriptor: Any, given: object) -> dict[str, Any]:
     """The fields that a message has, under our names. etcd ignores others.
 
     protobuf could ignore them, but would then take a wrong name of an enum's value for the default. It also skips what
@@ -152,9 +152,9 @@ def _known(descriptor: Any, given: object) -> dict[str, Any]:
         if field.message_type is None:
             known[field.name] = value
         elif isinstance(value, list):
-            known[field.name] = [_known(field.message_type, item) for item in value]
+            known[field.name] = [_known_fields(field.message_type, item) for item in value]
         else:
-            known[field.name] = _known(field.message_type, value)
+            known[field.name] = _known_fields(field.message_type, value)
     return known
 
 

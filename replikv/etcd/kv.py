@@ -7,10 +7,10 @@ from collections.abc import Mapping
 from typing import Final
 
 from replikv import Put, QuotaExceededError
-from replikv.etcd.backend import COMPACTED, FIRST_CHANGE, FUTURE, Backend
-from replikv.etcd.grpc import GrpcError, Method, Parts, Status
+from replikv.etcd.backend import COMPACTED, FIRST_REVISION_KEY, FUTURE_REVISION, Backend
+from replikv.etcd.grpc import EncodedChunks, GrpcError, Method, Status
 from replikv.etcd.keys import decode_key, decode_keys, decode_lease, encode_key
-from replikv.etcd.ranges import count_entries, encode_records, is_in_order, pick_entries, read_entries, read_records
+from replikv.etcd.ranges import count_entries, encode_records, is_key_ordered, pick_entries, read_entries, read_records
 from replikv.etcd.rpc import (
     CompactionRequest,
     CompactionResponse,
@@ -27,14 +27,14 @@ from replikv.etcd.rpc import (
 )
 from replikv.etcd.transactions import run_transaction
 
-__all__ = ["KV"]
+__all__ = ["KVService"]
 
-DELETED_KEYS: Final = 512
+DELETE_BATCH_KEYS: Final = 512
 """Keys that are deleted at once, where all of them are too many: half of what a transaction may delete by default."""
 
 
-class KV:
-    """The service ``etcdserverpb.KV``."""
+class KVService:
+    """The service ``etcdserverpb.KVService``."""
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
@@ -51,18 +51,18 @@ class KV:
             "Compact": unary(CompactionRequest, CompactionResponse, self._compact),
         }
 
-    async def _range(self, request: RangeRequest) -> RangeResponse | Parts:
+    async def _range(self, request: RangeRequest) -> RangeResponse | EncodedChunks:
         keys = decode_keys(request.key, request.range_end)
         if not request.serializable:
             await self._store.barrier()
-        if keys.one and request.revision <= 0 and is_in_order(request) and not request.count_only:
+        if keys.is_single and request.revision <= 0 and is_key_ordered(request) and not request.count_only:
             return self._get(keys.start, keys_only=request.keys_only)
         # No checkpoint until the entries are pinned: a watch from the header's revision on must miss nothing.
         response = RangeResponse(header=self._backend.header(), count=count_entries(self._backend, keys, request))
         if request.count_only:
             return response
         backend, keys_only = self._backend, request.keys_only
-        if is_in_order(request):
+        if is_key_ordered(request):
             response.more = 0 < request.limit < response.count
             records = read_records(backend, keys, request)
             parts = [encode_records(backend, part, keys_only=keys_only) async for part in backend.slices(records)]
@@ -84,18 +84,18 @@ class KV:
     async def _put(self, request: PutRequest) -> PutResponse:
         key = decode_key(request.key)
         self._backend.check_writable(key)
-        if not (request.prev_kv or request.ignore_value or request.ignore_lease or FIRST_CHANGE in self._store):
+        if not (request.prev_kv or request.ignore_value or request.ignore_lease or FIRST_REVISION_KEY in self._store):
             put, *text = self._backend.values.puts(Put(key, request.value, decode_lease(request.lease) or None))
             if not text:
                 return PutResponse(header=self._backend.header(await self._store.put(key, put.value, lease=put.lease)))
         done = await self._run(RequestOp(request_put=request))
         return done.response_put
 
-    async def _delete_range(self, request: DeleteRangeRequest) -> Parts:
+    async def _delete_range(self, request: DeleteRangeRequest) -> EncodedChunks:
         """Delete at one revision, as etcd does; or in steps where that is too much for a transaction."""
         keys = decode_keys(request.key, request.range_end)
         deleted = 0
-        previous: Parts = []
+        previous: EncodedChunks = []
         step = 0  # keys at once; 0 for all
         while True:
             page = list(self._store.keys(start=keys.start, stop=keys.stop, limit=step + 1)) if step else []
@@ -110,7 +110,7 @@ class KV:
             except QuotaExceededError:
                 if step == 1:
                     raise
-                step = step // 2 or DELETED_KEYS
+                step = step // 2 or DELETE_BATCH_KEYS
                 continue
             deleted += done.deleted
             previous.append(DeleteRangeResponse(prev_kvs=done.prev_kvs).SerializeToString())
@@ -135,7 +135,7 @@ class KV:
             raise GrpcError(Status.PERMISSION_DENIED, "replikv: the history is that of the whole map: compact it there")
         await self._store.barrier()
         if request.revision > self._store.revision:
-            raise GrpcError(Status.OUT_OF_RANGE, FUTURE)
+            raise GrpcError(Status.OUT_OF_RANGE, FUTURE_REVISION)
         if request.revision <= (self._backend.compacted or -1):
             raise GrpcError(Status.OUT_OF_RANGE, COMPACTED)
         await self._store.compact(max(request.revision - 1, 0))  # see Backend.compacted

@@ -8,7 +8,7 @@ from typing import Final
 from replikv import LeaseExistsError, LeaseExpiredError
 from replikv.etcd.backend import NO_LEASE, Backend
 from replikv.etcd.grpc import Context, GrpcError, Method, Send, Status
-from replikv.etcd.keys import GATEWAYS, decode_lease, encode_key, encode_lease
+from replikv.etcd.keys import GATEWAYS_PREFIX, decode_lease, encode_key, encode_lease
 from replikv.etcd.rpc import (
     LeaseGrantRequest,
     LeaseGrantResponse,
@@ -25,7 +25,7 @@ from replikv.etcd.rpc import (
 from replikv.machine import commands
 from replikv.peer.cluster_settings import NEEDS_COMMANDS
 
-__all__ = ["Leases"]
+__all__ = ["LeaseService"]
 
 NEGATIVE_IDS_VERSION: Final = 3
 """The version of the commands that has such ids."""
@@ -37,7 +37,7 @@ TTL_MAX_S: Final = 4_294_967
 """The longest that the map grants, 49 days. etcd: 9,000,000,000."""
 
 
-class Leases:
+class LeaseService:
     """The service ``etcdserverpb.Lease``."""
 
     def __init__(self, backend: Backend) -> None:
@@ -132,6 +132,6 @@ class Leases:
 
     async def _leases(self, _: LeaseLeasesRequest) -> LeaseLeasesResponse:
         await self._store.barrier()
-        of_gateways = {entry.lease for entry in self._store.entries(GATEWAYS)}
+        of_gateways = {entry.lease for entry in self._store.entries(GATEWAYS_PREFIX)}
         leases = [LeaseStatus(id=encode_lease(lease)) for lease in self._store.leases() if lease not in of_gateways]
         return LeaseLeasesResponse(header=self._backend.header(), leases=leases)

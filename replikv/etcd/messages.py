@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 else:
     _Base = object
 
-__all__ = ["EMPTY", "UINT32", "UNSIGNED", "DecodeError", "Message", "Named", "OneOf", "build_messages"]
+__all__ = ["EMPTY", "UINT32", "UNSIGNED", "DecodeError", "JsonName", "Message", "OneOf", "build_messages"]
 
 PACKAGE: Final = "replikv.etcd"
 
@@ -50,7 +50,7 @@ class OneOf(NamedTuple):
     name: str
 
 
-class Named(NamedTuple):
+class JsonName(NamedTuple):
     """The name of a field in JSON, where that is not its name in Python."""
 
     name: str
@@ -83,7 +83,7 @@ def build_messages(namespace: Mapping[str, Any]) -> dict[str, type[Any]]:
     return {name: make(pool.FindMessageTypeByName(f"{PACKAGE}.{name}")) for name in names}
 
 
-def _add_field(message: descriptor_pb2.DescriptorProto, name: str, kind: Any, number: int, *marks: Any) -> None:
+def _add_field(message: descriptor_pb2.DescriptorProto, name: str, kind: Any, number: int, *markers: Any) -> None:
     field = message.field.add(name=name, json_name=name, number=number, label=_Field.LABEL_OPTIONAL)
     if get_origin(kind) is Sequence:
         field.label, kind = _Field.LABEL_REPEATED, get_args(kind)[0]
@@ -91,14 +91,14 @@ def _add_field(message: descriptor_pb2.DescriptorProto, name: str, kind: Any, nu
         field.type = _SCALARS[kind]
     else:
         field.type, field.type_name = _Field.TYPE_MESSAGE, f".{PACKAGE}.{kind.__name__}"
-    for mark in marks:
-        if isinstance(mark, Named):
-            field.json_name = mark.name
-        elif isinstance(mark, OneOf):
+    for marker in markers:
+        if isinstance(marker, JsonName):
+            field.json_name = marker.name
+        elif isinstance(marker, OneOf):
             if not message.oneof_decl:
-                message.oneof_decl.add(name=mark.name)
+                message.oneof_decl.add(name=marker.name)
             field.oneof_index = 0
-        elif isinstance(mark, enum.EnumType):
-            field.type, field.type_name = _Field.TYPE_ENUM, f".{PACKAGE}.{mark.__name__}.Values"
+        elif isinstance(marker, enum.EnumType):
+            field.type, field.type_name = _Field.TYPE_ENUM, f".{PACKAGE}.{marker.__name__}.Values"
         else:
-            field.type = mark
+            field.type = marker

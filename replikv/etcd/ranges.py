@@ -8,12 +8,12 @@ from typing import Any, Final
 
 from replikv import Entry
 from replikv.etcd.backend import Backend
-from replikv.etcd.keys import Keys, encode_key, encode_lease
+from replikv.etcd.keys import KeyRange, encode_key, encode_lease
 from replikv.etcd.rpc import RangeRequest, RangeResponse, SortOrder, SortTarget
 from replikv.machine.record import RECORD_HEADER, Record
 from replikv.store.entry import entry_of
 
-__all__ = ["count_entries", "encode_records", "is_in_order", "pick_entries", "read_entries", "read_records"]
+__all__ = ["count_entries", "encode_records", "is_key_ordered", "pick_entries", "read_entries", "read_records"]
 
 _STRING_STARTS: Final = {
     major << 5 | info: RECORD_HEADER.size + 1 + (0 if info < 24 else 1 << info - 24)
@@ -30,21 +30,21 @@ _ORDERS: Final[dict[int, Callable[[Entry], Any]]] = {
 }
 
 
-def count_entries(backend: Backend, keys: Keys, request: RangeRequest) -> int:
+def count_entries(backend: Backend, keys: KeyRange, request: RangeRequest) -> int:
     """How many keys there are, whatever the limit and the filters of the request."""
     backend.check_retained(request.revision)
     return sum(
         backend.store.count(start=part.start, stop=part.stop, revision=_revision_of(request))
-        for part in backend.visible_parts(keys)
+        for part in backend.visible_ranges(keys)
     )
 
 
-def is_in_order(request: RangeRequest) -> bool:
+def is_key_ordered(request: RangeRequest) -> bool:
     """Whether the result is the first entries of the range by key, ascending or descending."""
     return request.sort_target == SortTarget.KEY and not _has_filters(request)
 
 
-def read_entries(backend: Backend, keys: Keys, request: RangeRequest) -> Iterator[Entry]:
+def read_entries(backend: Backend, keys: KeyRange, request: RangeRequest) -> Iterator[Entry]:
     """The entries as of this call, or of the request's revision. Each is read when its turn comes.
 
     They are the result if that is in order. Otherwise :func:`pick_entries` selects and sorts them.
@@ -53,11 +53,11 @@ def read_entries(backend: Backend, keys: Keys, request: RangeRequest) -> Iterato
     return (entry_of(key[scope:], record) for key, record in read_records(backend, keys, request))
 
 
-def read_records(backend: Backend, keys: Keys, request: RangeRequest) -> Iterator[tuple[str, Record]]:
+def read_records(backend: Backend, keys: KeyRange, request: RangeRequest) -> Iterator[tuple[str, Record]]:
     """As :func:`read_entries`, as they are stored, and with the keys of the whole map."""
-    limit = request.limit if is_in_order(request) and request.limit > 0 else None
-    reverse = is_in_order(request) and request.sort_order == SortOrder.DESCEND
-    parts = backend.visible_parts(keys)
+    limit = request.limit if is_key_ordered(request) and request.limit > 0 else None
+    reverse = is_key_ordered(request) and request.sort_order == SortOrder.DESCEND
+    parts = backend.visible_ranges(keys)
     entries = [  # all of them begin at the same revision
         backend.store._scan("", part.start, part.stop, reverse, None, _revision_of(request))
         for part in (reversed(parts) if reverse else parts)
@@ -77,7 +77,7 @@ def encode_records(backend: Backend, records: Iterable[tuple[str, Record]], *, k
             kv.lease = encode_lease(lease)
         if not keys_only:
             start = _STRING_STARTS.get(record[first])
-            is_as_stored = start and not (values.has_json and values.are_json(key))
+            is_as_stored = start and not (values.has_json and values.is_json(key))
             kv.value = record[start:] if is_as_stored else values.read(entry_of(key, record))
     return bytes(part.SerializeToString())
 
@@ -95,7 +95,7 @@ def pick_entries(
         found.sort(key=order, reverse=request.sort_order == SortOrder.DESCEND)
     if request.limit <= 0:
         return found, False
-    return found[: request.limit], request.limit < (count if is_in_order(request) else len(found))
+    return found[: request.limit], request.limit < (count if is_key_ordered(request) else len(found))
 
 
 def _revision_of(request: RangeRequest) -> int | None:

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from enum import IntEnum
 from typing import Annotated
 
-from replikv.etcd.messages import EMPTY, UINT32, UNSIGNED, Message, Named, OneOf, build_messages
+from replikv.etcd.messages import EMPTY, UINT32, UNSIGNED, JsonName, Message, OneOf, build_messages
 
 __all__ = [
     "AlarmAction",
@@ -367,23 +367,23 @@ class WatchResponse(Message):
 class LeaseGrantRequest(Message):
     """What ``LeaseGrant`` is called with."""
 
-    ttl: Annotated[int, 1, Named("TTL")] = 0
-    id: Annotated[int, 2, Named("ID")] = 0
+    ttl: Annotated[int, 1, JsonName("TTL")] = 0
+    id: Annotated[int, 2, JsonName("ID")] = 0
 
 
 class LeaseGrantResponse(Message):
     """What ``LeaseGrant`` answers."""
 
     header: Annotated[ResponseHeader, 1] = EMPTY
-    id: Annotated[int, 2, Named("ID")] = 0
-    ttl: Annotated[int, 3, Named("TTL")] = 0
+    id: Annotated[int, 2, JsonName("ID")] = 0
+    ttl: Annotated[int, 3, JsonName("TTL")] = 0
     error: Annotated[str, 4] = ""
 
 
 class LeaseRevokeRequest(Message):
     """What ``LeaseRevoke`` is called with."""
 
-    id: Annotated[int, 1, Named("ID")] = 0
+    id: Annotated[int, 1, JsonName("ID")] = 0
 
 
 class LeaseRevokeResponse(Message):
@@ -395,21 +395,21 @@ class LeaseRevokeResponse(Message):
 class LeaseKeepAliveRequest(Message):
     """What ``LeaseKeepAlive`` is called with."""
 
-    id: Annotated[int, 1, Named("ID")] = 0
+    id: Annotated[int, 1, JsonName("ID")] = 0
 
 
 class LeaseKeepAliveResponse(Message):
     """What ``LeaseKeepAlive`` answers."""
 
     header: Annotated[ResponseHeader, 1] = EMPTY
-    id: Annotated[int, 2, Named("ID")] = 0
-    ttl: Annotated[int, 3, Named("TTL")] = 0
+    id: Annotated[int, 2, JsonName("ID")] = 0
+    ttl: Annotated[int, 3, JsonName("TTL")] = 0
 
 
 class LeaseTimeToLiveRequest(Message):
     """What ``LeaseTimeToLive`` is called with."""
 
-    id: Annotated[int, 1, Named("ID")] = 0
+    id: Annotated[int, 1, JsonName("ID")] = 0
     keys: Annotated[bool, 2] = False
 
 
@@ -417,9 +417,9 @@ class LeaseTimeToLiveResponse(Message):
     """What ``LeaseTimeToLive`` answers."""
 
     header: Annotated[ResponseHeader, 1] = EMPTY
-    id: Annotated[int, 2, Named("ID")] = 0
-    ttl: Annotated[int, 3, Named("TTL")] = 0
-    granted_ttl: Annotated[int, 4, Named("grantedTTL")] = 0
+    id: Annotated[int, 2, JsonName("ID")] = 0
+    ttl: Annotated[int, 3, JsonName("TTL")] = 0
+    granted_ttl: Annotated[int, 4, JsonName("grantedTTL")] = 0
     keys: Annotated[Sequence[bytes], 5] = ()
 
 
@@ -430,7 +430,7 @@ class LeaseLeasesRequest(Message):
 class LeaseStatus(Message):
     """A lease that exists."""
 
-    id: Annotated[int, 1, Named("ID")] = 0
+    id: Annotated[int, 1, JsonName("ID")] = 0
 
 
 class LeaseLeasesResponse(Message):
@@ -446,11 +446,11 @@ class LeaseLeasesResponse(Message):
 class Member(Message):
     """A member of the cluster."""
 
-    id: Annotated[int, 1, UNSIGNED, Named("ID")] = 0
+    id: Annotated[int, 1, UNSIGNED, JsonName("ID")] = 0
     name: Annotated[str, 2] = ""
-    peer_urls: Annotated[Sequence[str], 3, Named("peerURLs")] = ()
-    client_urls: Annotated[Sequence[str], 4, Named("clientURLs")] = ()
-    is_learner: Annotated[bool, 5, Named("isLearner")] = False
+    peer_urls: Annotated[Sequence[str], 3, JsonName("peerURLs")] = ()
+    client_urls: Annotated[Sequence[str], 4, JsonName("clientURLs")] = ()
+    is_learner: Annotated[bool, 5, JsonName("isLearner")] = False
 
 
 class MemberListRequest(Message):
@@ -473,14 +473,14 @@ class AlarmRequest(Message):
     """What ``Alarm`` is called with."""
 
     action: Annotated[int, 1, AlarmAction] = 0
-    member_id: Annotated[int, 2, UNSIGNED, Named("memberID")] = 0
+    member_id: Annotated[int, 2, UNSIGNED, JsonName("memberID")] = 0
     alarm: Annotated[int, 3, AlarmType] = 0
 
 
 class AlarmMember(Message):
     """An alarm of one member."""
 
-    member_id: Annotated[int, 1, UNSIGNED, Named("memberID")] = 0
+    member_id: Annotated[int, 1, UNSIGNED, JsonName("memberID")] = 0
     alarm: Annotated[int, 2, AlarmType] = 0
 
 
@@ -500,16 +500,16 @@ class StatusResponse(Message):
 
     header: Annotated[ResponseHeader, 1] = EMPTY
     version: Annotated[str, 2] = ""
-    db_size: Annotated[int, 3, Named("dbSize")] = 0
+    db_size: Annotated[int, 3, JsonName("dbSize")] = 0
     leader: Annotated[int, 4, UNSIGNED] = 0
-    raft_index: Annotated[int, 5, UNSIGNED, Named("raftIndex")] = 0
-    raft_term: Annotated[int, 6, UNSIGNED, Named("raftTerm")] = 0
-    raft_applied_index: Annotated[int, 7, UNSIGNED, Named("raftAppliedIndex")] = 0
+    raft_index: Annotated[int, 5, UNSIGNED, JsonName("raftIndex")] = 0
+    raft_term: Annotated[int, 6, UNSIGNED, JsonName("raftTerm")] = 0
+    raft_applied_index: Annotated[int, 7, UNSIGNED, JsonName("raftAppliedIndex")] = 0
     errors: Annotated[Sequence[str], 8] = ()
-    db_size_in_use: Annotated[int, 9, Named("dbSizeInUse")] = 0
-    is_learner: Annotated[bool, 10, Named("isLearner")] = False
-    storage_version: Annotated[str, 11, Named("storageVersion")] = ""
-    db_size_quota: Annotated[int, 12, Named("dbSizeQuota")] = 0
+    db_size_in_use: Annotated[int, 9, JsonName("dbSizeInUse")] = 0
+    is_learner: Annotated[bool, 10, JsonName("isLearner")] = False
+    storage_version: Annotated[str, 11, JsonName("storageVersion")] = ""
+    db_size_quota: Annotated[int, 12, JsonName("dbSizeQuota")] = 0
 
 
 class DefragmentRequest(Message):

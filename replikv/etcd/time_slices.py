@@ -6,21 +6,24 @@ from collections.abc import Callable
 
 import trio
 
-__all__ = ["Turn"]
+__all__ = ["TimeSlice"]
 
 
-class Turn:
-    """Hold it for about a millisecond of work that a client can ask for more than once. ``taken`` counts the turns."""
+class TimeSlice:
+    """Hold it for about a millisecond of work that a client can ask for more than once.
 
-    def __init__(self, taken: Callable[[], None] = lambda: None) -> None:
+    ``on_acquire`` counts the turns.
+    """
+
+    def __init__(self, on_acquire: Callable[[], None] = lambda: None) -> None:
         self._lock = trio.Lock()
-        self._taken = taken
+        self._on_acquire = on_acquire
         self.locked = self._lock.locked
 
     @trio.lowlevel.enable_ki_protection
     async def __aenter__(self) -> None:
         await self._lock.acquire()
-        self._taken()
+        self._on_acquire()
 
     @trio.lowlevel.enable_ki_protection
     async def __aexit__(self, *_: object) -> None:

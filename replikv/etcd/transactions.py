@@ -29,9 +29,9 @@ from replikv import (
     TxnResult,
 )
 from replikv.etcd import rpc
-from replikv.etcd.backend import FIRST_CHANGE, Backend
+from replikv.etcd.backend import FIRST_REVISION_KEY, Backend
 from replikv.etcd.grpc import GrpcError, Status
-from replikv.etcd.keys import Keys, decode_key, decode_keys, decode_lease, encode_lease
+from replikv.etcd.keys import KeyRange, decode_key, decode_keys, decode_lease, encode_lease
 from replikv.etcd.ranges import count_entries, pick_entries, read_entries
 from replikv.etcd.sizes import check_size
 
@@ -90,7 +90,7 @@ async def run_transaction(backend: Backend, request: rpc.TxnRequest) -> rpc.TxnR
                     continue  # this replica has applied what came in between
                 result = guarded.results[0]
         except LeaseExpiredError:
-            if any(key not in backend.store for key in lowering.kept):
+            if any(key not in backend.store for key in lowering.required_keys):
                 raise _key_not_found() from None
             raise
         response = respond(result)
@@ -105,7 +105,7 @@ class _Lowering:
         self._backend = backend
         self._store = backend.store
         self.guards: list[Compare] = []
-        self.kept: list[str] = []
+        self.required_keys: list[str] = []
         """Keys that must be there if they are put: their value or their lease is kept."""
 
     def transaction(self, request: rpc.TxnRequest) -> tuple[Txn, Callable[[TxnResult], rpc.TxnResponse]]:
@@ -138,10 +138,10 @@ class _Lowering:
         holds = _HOLDS[operator]
         if target == rpc.CompareTarget.VALUE:
             operand = compare.value
-            if keys.one and not self._backend.hides(keys.start):
+            if keys.is_single and not self._backend.hides(keys.start):
                 return self._compare_value(keys.start, operator, operand)
             read = self._backend.values.read
-            return self._compare_here(keys, lambda entry: holds(read(entry), operand), False)
+            return self._compare_locally(keys, lambda entry: holds(read(entry), operand), False)
         make, attribute, number = {
             rpc.CompareTarget.VERSION: (Compare.version, "version", compare.version),
             rpc.CompareTarget.CREATE: (Compare.create_revision, "create_revision", compare.create_revision),
@@ -149,11 +149,11 @@ class _Lowering:
             rpc.CompareTarget.LEASE: (Compare.lease, "lease", compare.lease),
         }[target]
         is_signed = target == rpc.CompareTarget.LEASE and operator in ("<", ">")  # the map has no negative ids
-        if number < 0 or is_signed or self._backend.visible_parts(keys) != [keys]:
-            return self._compare_here(
+        if number < 0 or is_signed or self._backend.visible_ranges(keys) != [keys]:
+            return self._compare_locally(
                 keys, lambda entry: holds(encode_lease(getattr(entry, attribute)), number), holds(0, number)
             )
-        if keys.one:
+        if keys.is_single:
             return [make(keys.start, operator, number)]
         return [make(None, operator, number, start=keys.start, stop=keys.stop)]
 
@@ -162,7 +162,7 @@ class _Lowering:
             self.guards.append(Compare.version(key, "==", 0))
             return _NEVER  # not even with !=
         entry = self._store.entry(key)
-        if not self._backend.values.are_json(key):
+        if not self._backend.values.is_json(key):
             # The map compares a str with a str, and bytes with bytes, as etcd does. The guard is for the type.
             if type(entry.value) is str and entry.value < TEXT_END and (text := _text(operand)) is not None:
                 self.guards.append(Compare.value(key, "<", TEXT_END))
@@ -173,10 +173,12 @@ class _Lowering:
         self.guards.append(Compare.mod_revision(key, "==", entry.mod_revision))
         return [] if _HOLDS[operator](self._backend.values.read(entry), operand) else _NEVER
 
-    def _compare_here(self, keys: Keys, holds: Callable[[Entry], bool], holds_without_keys: bool) -> list[Compare]:
+    def _compare_locally(
+        self, keys: KeyRange, holds: Callable[[Entry], bool], holds_without_keys: bool
+    ) -> list[Compare]:
         """Compare each key on this replica. A single one proves that not all hold."""
         revision = self._store.revision
-        parts = self._backend.visible_parts(keys)
+        parts = self._backend.visible_ranges(keys)
         entries = self._read(keys, rpc.RangeRequest())
         for entry in entries:
             if not holds(entry):
@@ -191,7 +193,7 @@ class _Lowering:
         ]
         return []
 
-    def _read(self, keys: Keys, request: rpc.RangeRequest) -> list[Entry]:
+    def _read(self, keys: KeyRange, request: rpc.RangeRequest) -> list[Entry]:
         entries = list(itertools.islice(read_entries(self._backend, keys, request), LOCAL_KEYS_MAX + 1))
         if len(entries) > LOCAL_KEYS_MAX:
             raise GrpcError(
@@ -223,7 +225,7 @@ class _Lowering:
             past = self._read(keys, request)
             count = count_entries(self._backend, keys, request)
         else:
-            steps = [_get(part) for part in self._backend.visible_parts(keys)]
+            steps = [_get(part) for part in self._backend.visible_ranges(keys)]
 
         def respond(results: Iterator[Any], revision: int) -> rpc.ResponseOp:
             entries = [entry for _ in steps for entry in _entries(next(results))] or past
@@ -245,19 +247,19 @@ class _Lowering:
             raise GrpcError(Status.INVALID_ARGUMENT, "etcdserver: lease is provided")
         put = Put(key, request.value, KEEP if request.ignore_lease else decode_lease(request.lease) or None)
         if request.ignore_value or request.ignore_lease:
-            self.kept.append(key)
+            self.required_keys.append(key)
         if not request.ignore_value:
             puts = self._backend.values.puts(put)
         elif key in self._store:
             entry = self._store.entry(key)
             self.guards.append(Compare.mod_revision(key, "==", entry.mod_revision))
-            puts = self._backend.values.puts_again(entry, put)
+            puts = self._backend.values.puts_keeping_value(entry, put)
         else:
             self.guards.append(Compare.version(key, "==", 0))
             puts = [Put(key, None, KEEP)]  # an error, if it is done at all
         steps: list[Operation] = [Get(key), *puts] if request.prev_kv else [*puts]
-        if FIRST_CHANGE in self._store:
-            steps.append(Delete(FIRST_CHANGE))
+        if FIRST_REVISION_KEY in self._store:
+            steps.append(Delete(FIRST_REVISION_KEY))
 
         def respond(results: Iterator[Any], revision: int) -> rpc.ResponseOp:
             previous, *_ = [next(results) for _ in steps]
@@ -270,12 +272,12 @@ class _Lowering:
 
     def _delete_range(self, request: rpc.DeleteRangeRequest) -> tuple[Sequence[Operation], Respond]:
         self._backend.check_writes()
-        parts = self._backend.visible_parts(decode_keys(request.key, request.range_end))
+        parts = self._backend.visible_ranges(decode_keys(request.key, request.range_end))
         steps: list[Operation] = []
         for part in parts:
             if request.prev_kv:
                 steps.append(_get(part))
-            steps.append(Delete(part.start) if part.one else DeleteRange(start=part.start, stop=part.stop))
+            steps.append(Delete(part.start) if part.is_single else DeleteRange(start=part.start, stop=part.stop))
 
         def respond(results: Iterator[Any], revision: int) -> rpc.ResponseOp:
             previous: list[Entry] = []
@@ -298,8 +300,8 @@ def _steps(operations: Sequence[tuple[Sequence[Operation], Respond]]) -> list[Op
     return [step for steps, _ in operations for step in steps]
 
 
-def _get(keys: Keys) -> Operation:
-    return Get(keys.start) if keys.one else GetRange(start=keys.start, stop=keys.stop)
+def _get(keys: KeyRange) -> Operation:
+    return Get(keys.start) if keys.is_single else GetRange(start=keys.start, stop=keys.stop)
 
 
 def _entries(result: Entry | list[Entry] | None) -> list[Entry]:

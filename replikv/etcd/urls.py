@@ -15,15 +15,15 @@ from typing import Final
 import trio
 
 from replikv import ClusterClosedError, ReplikvError
-from replikv.etcd.backend import Backend, number_of
-from replikv.etcd.keys import GATEWAYS
+from replikv.etcd.backend import Backend, etcd_id
+from replikv.etcd.keys import GATEWAYS_PREFIX
 
 __all__ = ["publish_url", "urls_of"]
 
 URL_TTL_S: Final = 30.0
 """How long the map has the URL of a process that has died."""
 
-LOOK_S: Final = 1.0
+POLL_INTERVAL_S: Final = 1.0
 """Between two looks at the versions of the members."""
 
 
@@ -31,7 +31,7 @@ def urls_of(backend: Backend, node_id: str) -> list[str]:
     """The URLs of a member's gateways of this kind."""
     kind = _kind(backend)
     announced = {word.removeprefix(kind) for word in backend.peer.announcements.of(node_id) if word.startswith(kind)}
-    return sorted(announced.union(backend.store.values(_prefix(backend, number_of(node_id)))))
+    return sorted(announced.union(backend.store.values(_prefix(backend, etcd_id(node_id)))))
 
 
 async def publish_url(backend: Backend, url: str, *, task_status: trio.TaskStatus[None]) -> None:
@@ -44,14 +44,14 @@ async def publish_url(backend: Backend, url: str, *, task_status: trio.TaskStatu
             if not announcements.supported_by_all():
                 with contextlib.suppress(ReplikvError):
                     await _keep_in_map(backend, url)
-            await trio.sleep(LOOK_S)
+            await trio.sleep(POLL_INTERVAL_S)
 
 
 async def _keep_in_map(backend: Backend, url: str) -> None:
     async with backend.store.lease(URL_TTL_S) as lease:
         await backend.store.put(_prefix(backend, backend.member_id) + url, url, lease=lease)
         while not backend.peer.announcements.supported_by_all():  # noqa: ASYNC110  # there is no event
-            await trio.sleep(LOOK_S)
+            await trio.sleep(POLL_INTERVAL_S)
 
 
 def _mode(backend: Backend) -> str:
@@ -59,8 +59,8 @@ def _mode(backend: Backend) -> str:
 
 
 def _kind(backend: Backend) -> str:
-    return f"etcd {number_of(_mode(backend) + backend.prefix):016x} "
+    return f"etcd {etcd_id(_mode(backend) + backend.prefix):016x} "
 
 
 def _prefix(backend: Backend, member_id: int) -> str:
-    return f"{GATEWAYS}{_mode(backend)}{member_id:016x}/"
+    return f"{GATEWAYS_PREFIX}{_mode(backend)}{member_id:016x}/"

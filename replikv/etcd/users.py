@@ -28,10 +28,15 @@ __all__ = ["User", "Users", "parse_users"]
 KEY_ROUNDS: Final = 10_000
 """Of PBKDF2: some milliseconds, once for each user. It slows down guessing a password from a token."""
 
-USED_MAX: Final = 10_000
+TRACKED_TOKENS_MAX: Final = 10_000
 """Tokens whose last use is remembered."""
 
-_OPEN: Final = (rpc.AuthenticateRequest, rpc.AuthStatusRequest, rpc.MemberListRequest, rpc.StatusRequest)
+_UNAUTHENTICATED_REQUESTS: Final = (
+    rpc.AuthenticateRequest,
+    rpc.AuthStatusRequest,
+    rpc.MemberListRequest,
+    rpc.StatusRequest,
+)
 """Requests that need no user, as in etcd: clients look for an endpoint before they log in."""
 
 
@@ -135,7 +140,7 @@ class Users:
         if self._expiries.pop(token, first_expiry) <= now:
             return False
         self._expiries[token] = now + self._token_ttl_s
-        if len(self._expiries) > USED_MAX:
+        if len(self._expiries) > TRACKED_TOKENS_MAX:
             self._expiries.popitem(last=False)
         return True
 
@@ -148,7 +153,7 @@ class Users:
 
     async def check(self, context: Context, request: object, store: Store) -> None:
         """Raise GrpcError unless the user of the call may make this request."""
-        if isinstance(request, _OPEN):
+        if isinstance(request, _UNAUTHENTICATED_REQUESTS):
             return
         user = self.identify(context)
         if user.writes.has_all:

@@ -24,21 +24,21 @@ import trio
 
 from replikv import CompactedError, Compare, Delete, Entry, Put, Store
 from replikv.etcd.grpc import GrpcError, Status
-from replikv.etcd.keys import RESERVED
+from replikv.etcd.keys import RESERVED_PREFIX
 
-__all__ = ["Values", "to_json"]
+__all__ = ["ValueCodec", "to_json"]
 
-TEXTS: Final = RESERVED + "json/"
+JSON_TEXT_PREFIX: Final = RESERVED_PREFIX + "json/"
 """What the keys of texts begin with; the key of the value follows."""
 
-STALE_DELETED: Final = 100
+STALE_DELETE_BATCH: Final = 100
 """Stale texts that are deleted by one transaction."""
 
-SHOWN_BYTES: Final = 100
+PREVIEW_BYTES: Final = 100
 """Of a rejected value, in a message."""
 
 
-class Values:
+class ValueCodec:
     """The values of one gateway. Prefixes and keys are those of the store."""
 
     def __init__(self, store: Store, json_prefixes: tuple[str, ...] = ()) -> None:
@@ -46,13 +46,13 @@ class Values:
         self._json_prefixes = json_prefixes
         self.has_json = bool(json_prefixes)
 
-    def are_json(self, key: str) -> bool:
+    def is_json(self, key: str) -> bool:
         """Whether the values of this key are JSON for clients."""
         return key.startswith(self._json_prefixes)  # without prefixes: False
 
     def read(self, entry: Entry) -> bytes:
         """The value as a client reads it."""
-        if self.are_json(entry.key):
+        if self.is_json(entry.key):
             text = self._text_of(entry)
             return (to_json(entry.value) if text is None else text).encode()
         if type(entry.value) is str:
@@ -63,7 +63,7 @@ class Values:
 
     def puts(self, put: Put) -> list[Put]:
         """What a client's put of bytes is in the map. Raises GrpcError if it must be JSON, and is not."""
-        if self.are_json(put.key):
+        if self.is_json(put.key):
             value, text = _parse(put.key, put.value)
             return _with_text(dataclasses.replace(put, value=value), text)
         try:
@@ -71,16 +71,16 @@ class Values:
         except UnicodeDecodeError:
             return [put]
 
-    def puts_again(self, entry: Entry, put: Put) -> list[Put]:
+    def puts_keeping_value(self, entry: Entry, put: Put) -> list[Put]:
         """What a put is that keeps the value of its key."""
-        text = self._text_of(entry) if self.are_json(entry.key) else None
+        text = self._text_of(entry) if self.is_json(entry.key) else None
         return _with_text(dataclasses.replace(put, value=entry.value), text)
 
     # -- texts ---------------------------------------------------------------------------------------------------------
 
     def _text_of(self, entry: Entry) -> str | None:
         """The text that a client has written, unless it is that of :func:`to_json`."""
-        store, name = self._store, TEXTS + entry.key
+        store, name = self._store, JSON_TEXT_PREFIX + entry.key
         if name in store and (found := store.entry(name)).mod_revision == entry.mod_revision:
             return str(found.value)
         if entry.key in store and store.entry(entry.key).mod_revision == entry.mod_revision:
@@ -95,19 +95,19 @@ class Values:
         """Delete the texts whose values have changed since, or are gone."""
         store = self._store
         stale = []
-        for text in store.entries(TEXTS):
-            key = text.key.removeprefix(TEXTS)
+        for text in store.entries(JSON_TEXT_PREFIX):
+            key = text.key.removeprefix(JSON_TEXT_PREFIX)
             if key not in store or store.entry(key).mod_revision != text.mod_revision:
                 stale.append(text)
             await trio.lowlevel.checkpoint()
-        for start in range(0, len(stale), STALE_DELETED):
-            some = stale[start : start + STALE_DELETED]
-            unchanged = [Compare.mod_revision(text.key, "==", text.mod_revision) for text in some]
-            await store.txn(unchanged, [Delete(text.key) for text in some])  # or later, if one is in use again
+        for start in range(0, len(stale), STALE_DELETE_BATCH):
+            batch = stale[start : start + STALE_DELETE_BATCH]
+            unchanged = [Compare.mod_revision(text.key, "==", text.mod_revision) for text in batch]
+            await store.txn(unchanged, [Delete(text.key) for text in batch])  # or later, if one is in use again
 
 
 def _with_text(put: Put, text: str | None) -> list[Put]:
-    return [put] if text is None else [put, Put(TEXTS + put.key, text)]
+    return [put] if text is None else [put, Put(JSON_TEXT_PREFIX + put.key, text)]
 
 
 # -- JSON --------------------------------------------------------------------------------------------------------------
@@ -146,10 +146,10 @@ def _parse(key: str, data: bytes) -> tuple[Any, str | None]:
         value = json.loads(text, parse_constant=_reject_constant)
         return value, None if to_json(value) == text else text
     except (ValueError, RecursionError):
-        shown = data[:SHOWN_BYTES].decode(errors="replace")
+        shown = data[:PREVIEW_BYTES].decode(errors="replace")
         raise GrpcError(
             Status.INVALID_ARGUMENT,
-            f"replikv: the values of {key[:SHOWN_BYTES]!r} are JSON for clients, and {shown!r} is not JSON",
+            f"replikv: the values of {key[:PREVIEW_BYTES]!r} are JSON for clients, and {shown!r} is not JSON",
         ) from None
 
 

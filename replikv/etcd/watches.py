@@ -18,13 +18,13 @@ import trio
 
 from replikv import CompactedError, ConfigurationError
 from replikv.etcd.backend import COMPACTED, Backend
-from replikv.etcd.events import Batch, Feed, Feeds, Reader, Selection
-from replikv.etcd.grpc import Context, GrpcError, Method, Parts, Send
+from replikv.etcd.events import Batch, BatchReader, Feed, Feeds, WatchFilter
+from replikv.etcd.grpc import Context, EncodedChunks, GrpcError, Method, Send
 from replikv.etcd.keys import decode_keys
 from replikv.etcd.rpc import FilterType, WatchCreateRequest, WatchRequest, WatchResponse
 from replikv.etcd.users import User
 
-__all__ = ["Watches"]
+__all__ = ["WatchService"]
 
 FRAGMENT_BYTES: Final = 1536 * 1024
 """Events in one response, for clients that accept fragments. etcd: 1.5 MiB."""
@@ -32,18 +32,18 @@ FRAGMENT_BYTES: Final = 1536 * 1024
 WAITING_BYTES_MAX: Final = 512 * 1024
 """Events that wait for the client, before their watch leaves its feed."""
 
-TURN_RESPONSES: Final = 128
-TURN_BYTES: Final = 512 * 1024
+RESPONSES_PER_SLICE: Final = 128
+BYTES_PER_SLICE: Final = 512 * 1024
 """What a stream sends in one turn."""
 
 FILTERS_MAX: Final = 16
 """Those that are read. There are two kinds."""
 
-WITHOUT_ID: Final = -1
+NO_WATCH_ID: Final = -1
 """The watch id of a response that belongs to no single watch."""
 
 
-class Watches:
+class WatchService:
     """The service ``etcdserverpb.Watch``."""
 
     def __init__(self, backend: Backend) -> None:
@@ -56,20 +56,20 @@ class Watches:
 
     async def _watch(self, requests: AsyncIterator[WatchRequest], send: Send[WatchResponse], context: Context) -> None:
         async with trio.open_nursery() as nursery:
-            stream = _Stream(self._backend, self._feeds, nursery, context)
+            stream = _WatchStream(self._backend, self._feeds, nursery, context)
             nursery.start_soon(stream.outbox.run, send)  # also when the client has sent its last request
             async for request in requests:
                 stream.handle(request)
-                while stream.outbox.notices > TURN_RESPONSES:
+                while stream.outbox.notices > RESPONSES_PER_SLICE:
                     await stream.outbox.sent.park()
 
 
 @dataclasses.dataclass(slots=True)
-class _Events:
+class _PendingEvents:
     """A response with events that waits to be sent."""
 
     watch: _Watch
-    parts: Parts
+    parts: EncodedChunks
     revision: int = 0
     size: int = 0
 
@@ -82,25 +82,25 @@ class _Outbox:
         """The waiting responses without events."""
         self.sent = trio.lowlevel.ParkingLot()
         self._backend = backend
-        self._waiting: deque[WatchResponse | _Events] = deque()
-        self._growing: dict[_Watch, _Events] = {}
+        self._waiting: deque[WatchResponse | _PendingEvents] = deque()
+        self._appendable: dict[_Watch, _PendingEvents] = {}
         """The responses that take further events: no notice is behind them."""
         self._added = trio.lowlevel.ParkingLot()
 
     def add_notice(self, response: WatchResponse) -> None:
         """Send a response without events."""
         self.notices += 1
-        self._growing.clear()
+        self._appendable.clear()
         self._waiting.append(response)
         self._added.unpark_all()
 
-    def add_events(self, watch: _Watch, parts: Parts, revision: int, size: int) -> None:
+    def add_events(self, watch: _Watch, parts: EncodedChunks, revision: int, size: int) -> None:
         """Send the events of whole revisions."""
-        events = self._growing.get(watch)
+        events = self._appendable.get(watch)
         if events is None or events.size + size > WAITING_BYTES_MAX:
             if not self._waiting:
                 self._added.unpark_all()
-            events = self._growing[watch] = _Events(watch, [])
+            events = self._appendable[watch] = _PendingEvents(watch, [])
             self._waiting.append(events)
         events.parts += parts
         events.revision = revision
@@ -112,26 +112,26 @@ class _Outbox:
         while True:
             if not self._waiting:
                 await self._added.park()
-            async with self._backend.turn:
-                responses = self._take()
+            async with self._backend.time_slice:
+                responses = self._pop_responses()
             await send(*responses)
             self.sent.unpark_all()
 
-    def _take(self) -> list[WatchResponse | Parts]:
-        responses: list[WatchResponse | Parts] = []
+    def _pop_responses(self) -> list[WatchResponse | EncodedChunks]:
+        responses: list[WatchResponse | EncodedChunks] = []
         size = revision = 0
         header = b""
-        while self._waiting and len(responses) < TURN_RESPONSES and size < TURN_BYTES:
+        while self._waiting and len(responses) < RESPONSES_PER_SLICE and size < BYTES_PER_SLICE:
             first = self._waiting.popleft()
-            if not isinstance(first, _Events):
+            if not isinstance(first, _PendingEvents):
                 self.notices -= 1
                 responses.append(first)
                 continue
             watch = first.watch
-            if self._growing.get(watch) is first:
-                del self._growing[watch]
+            if self._appendable.get(watch) is first:
+                del self._appendable[watch]
             size += first.size
-            watch.taken(first.size)
+            watch.on_dequeued(first.size)
             if first.revision != revision:
                 revision = first.revision
                 header = WatchResponse(header=self._backend.header(revision)).SerializeToString()
@@ -142,14 +142,14 @@ class _Outbox:
         return responses
 
 
-class _Stream:
+class _WatchStream:
     """The watches of one stream."""
 
     def __init__(self, backend: Backend, feeds: Feeds, nursery: trio.Nursery, context: Context) -> None:
         self.backend = backend
         self.feeds = feeds
         self.outbox = _Outbox(backend)
-        self.awaited: dict[_Watch, int] = {}
+        self.progress_targets: dict[_Watch, int] = {}
         """Watch -> the revision that it must reach, before a progress request is answered."""
         self._nursery = nursery
         self._context = context
@@ -171,9 +171,9 @@ class _Stream:
     def _create(self, request: WatchCreateRequest) -> None:
         header = self.backend.header()
         request.key = request.key or b"\0"
-        if (reason := self._refusal(request)) is not None:
+        if (reason := self._rejection_reason(request)) is not None:
             self.outbox.add_notice(
-                WatchResponse(header=header, watch_id=WITHOUT_ID, created=True, canceled=True, cancel_reason=reason)
+                WatchResponse(header=header, watch_id=NO_WATCH_ID, created=True, canceled=True, cancel_reason=reason)
             )
             return
         watch_id = request.watch_id
@@ -183,15 +183,15 @@ class _Stream:
             watch_id = self._next_id
             self._next_id += 1
         watch = self._watches[watch_id] = _Watch(self, watch_id, request, header.revision)
-        if self.awaited and watch.revision < header.revision:
-            self.awaited[watch] = header.revision
+        if self.progress_targets and watch.revision < header.revision:
+            self.progress_targets[watch] = header.revision
         self.outbox.add_notice(WatchResponse(header=header, watch_id=watch_id, created=True))
         if watch.revision + 1 < self.backend.compacted:
             self.end(watch, COMPACTED, self.backend.compacted)
         else:
             self._nursery.start_soon(watch.run)
 
-    def _refusal(self, request: WatchCreateRequest) -> str | None:
+    def _rejection_reason(self, request: WatchCreateRequest) -> str | None:
         try:
             self._user = self._user or self.backend.users.identify(self._context)
             self._user.reads.check(request.key, request.range_end)
@@ -201,8 +201,8 @@ class _Stream:
             return "mvcc: watcher range is empty"
         if request.watch_id and request.watch_id in self._watches:
             return "mvcc: duplicate watch ID provided on the WatchStream"
-        if self.feeds.users >= self.backend.peer.settings.watches_max:
-            return f"replikv: this gateway has {self.feeds.users} watches (watches_max): cancel some, or raise it"
+        if self.feeds.ref_count >= self.backend.peer.settings.watches_max:
+            return f"replikv: this gateway has {self.feeds.ref_count} watches (watches_max): cancel some, or raise it"
         return None
 
     def end(self, watch: _Watch, reason: str = "", compact_revision: int = 0) -> None:
@@ -221,31 +221,31 @@ class _Stream:
                 cancel_reason=reason,
             )
         )
-        self.note_progress(watch)
+        self.on_progress(watch)
 
     def _request_progress(self) -> None:
         newest = self.backend.store.revision
-        self.awaited = {watch: newest for watch in self._watches.values() if watch.revision < newest}
-        for watch in self.awaited:
+        self.progress_targets = {watch: newest for watch in self._watches.values() if watch.revision < newest}
+        for watch in self.progress_targets:
             watch.request_progress()
         self._answer_progress()
 
-    def note_progress(self, watch: _Watch) -> None:
+    def on_progress(self, watch: _Watch) -> None:
         """A watch has advanced, or ended. The last one completes a progress request."""
-        if watch in self.awaited and (watch.has_ended or watch.revision >= self.awaited[watch]):
-            del self.awaited[watch]
+        if watch in self.progress_targets and (watch.has_ended or watch.revision >= self.progress_targets[watch]):
+            del self.progress_targets[watch]
             self._answer_progress()
 
     def _answer_progress(self) -> None:
-        if not self.awaited:
+        if not self.progress_targets:
             revision = min([self.backend.store.revision, *(watch.revision for watch in self._watches.values())])
-            self.outbox.add_notice(WatchResponse(header=self.backend.header(revision), watch_id=WITHOUT_ID))
+            self.outbox.add_notice(WatchResponse(header=self.backend.header(revision), watch_id=NO_WATCH_ID))
 
 
 class _Watch:
     """One watch of a stream."""
 
-    def __init__(self, stream: _Stream, watch_id: int, request: WatchCreateRequest, revision: int) -> None:
+    def __init__(self, stream: _WatchStream, watch_id: int, request: WatchCreateRequest, revision: int) -> None:
         self.id = watch_id
         self.encoded_id = WatchResponse(watch_id=watch_id).SerializeToString()
         self.accepts_fragments = request.fragment
@@ -258,15 +258,15 @@ class _Watch:
         self._backend = stream.backend
         filters = request.filters[:FILTERS_MAX]
         keys = decode_keys(request.key, request.range_end)
-        self._selection = Selection(
+        self._filter = WatchFilter(
             keys, request.prev_kv, FilterType.NOPUT not in filters, FilterType.NODELETE not in filters
         )
-        self._notifies = request.progress_notify
-        self._owes_progress = False
+        self._progress_notify = request.progress_notify
+        self._progress_due = False
         self._had_events = False
         """Since progress was due last."""
-        self._reader: Reader | None = None
-        self._emptied = trio.lowlevel.ParkingLot()
+        self._reader: BatchReader | None = None
+        self._drained = trio.lowlevel.ParkingLot()
 
     def request_progress(self) -> None:
         """Have ``revision`` reach the newest one."""
@@ -275,10 +275,10 @@ class _Watch:
 
     async def run(self) -> None:
         """Send the changes until the watch is cancelled."""
-        with self.scope, self._stream.feeds.using(self._selection) as feed:
+        with self.scope, self._stream.feeds.using(self._filter) as feed:
             async with trio.open_nursery() as nursery:
-                if self._notifies:
-                    nursery.start_soon(self._notify)
+                if self._progress_notify:
+                    nursery.start_soon(self._notify_progress)
                 try:
                     await self._follow(feed)
                 except CompactedError as exc:
@@ -288,22 +288,22 @@ class _Watch:
 
     async def _follow(self, feed: Feed) -> None:
         async def catch_up(batch: Batch) -> bool:
-            if not self.take(batch):
-                await self._wait_emptied()
+            if not self.on_batch(batch):
+                await self._wait_drained()
             self.request_progress()  # the feed may be ahead by revisions without events
             return self.revision < feed.revision
 
         while True:
             while self.revision < feed.revision:
-                self._reader = Reader(self._backend, self._selection, self.revision)
+                self._reader = BatchReader(self._backend, self._filter, self.revision)
                 await self._reader.read(catch_up)
             self._reader = feed
-            if self._owes_progress or self in self._stream.awaited:
+            if self._progress_due or self in self._stream.progress_targets:
                 feed.request_progress()
-            await feed.follow(self)
-            await self._wait_emptied()
+            await feed.subscribe(self)
+            await self._wait_drained()
 
-    def take(self, batch: Batch) -> bool:
+    def on_batch(self, batch: Batch) -> bool:
         """Send what is new of a batch, and return whether there is room for another one."""
         if self.has_ended or batch.revision < self.revision:
             return True
@@ -315,39 +315,39 @@ class _Watch:
         if events:
             self._had_events = True
             stream.outbox.add_events(self, events, batch.revision, size)
-        elif self._owes_progress:
+        elif self._progress_due:
             stream.outbox.add_notice(WatchResponse(header=self._backend.header(batch.revision), watch_id=self.id))
-        self._owes_progress = False
-        if stream.awaited:
-            stream.note_progress(self)
+        self._progress_due = False
+        if stream.progress_targets:
+            stream.on_progress(self)
         return self.waiting_bytes < WAITING_BYTES_MAX
 
-    def taken(self, size: int) -> None:
+    def on_dequeued(self, size: int) -> None:
         """Events have left the outbox."""
         self.waiting_bytes -= size
-        if self._emptied:
-            self._emptied.unpark_all()
+        if self._drained:
+            self._drained.unpark_all()
 
-    async def _wait_emptied(self) -> None:
+    async def _wait_drained(self) -> None:
         while self.waiting_bytes:
-            await self._emptied.park()
+            await self._drained.park()
 
-    async def _notify(self) -> None:
+    async def _notify_progress(self) -> None:
         """Send the revision at the beginning, and after each interval without events."""
         outbox = self._stream.outbox
         while True:
-            while outbox.notices > TURN_RESPONSES:
+            while outbox.notices > RESPONSES_PER_SLICE:
                 await outbox.sent.park()
             if not self._had_events:
-                self._owes_progress = True
+                self._progress_due = True
                 self.request_progress()
             self._had_events = False
             await trio.sleep(self._backend.peer.settings.watch_progress_interval_s)
 
 
-def _fragments(events: Parts) -> list[Parts]:
+def _fragments(events: EncodedChunks) -> list[EncodedChunks]:
     """The events in responses of about ``FRAGMENT_BYTES`` at most. All but the last are marked."""
-    fragments: list[Parts] = [[]]
+    fragments: list[EncodedChunks] = [[]]
     size = 0
     for event in events:
         if size and size + len(event) > FRAGMENT_BYTES:

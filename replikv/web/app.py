@@ -25,7 +25,7 @@ from starlette.types import ASGIApp
 from replikv.control.client import ControlClient, NoPeerError
 from replikv.control.protocol import LINE_BYTES_MAX
 from replikv.errors import ConfigurationError, ReplikvError, UnavailableError, ValueTooLargeError
-from replikv.web.guard import Guard, has_token
+from replikv.web.guard import OriginGuard, has_token
 
 __all__ = ["status_page"]
 
@@ -35,14 +35,14 @@ SOCKET_NAME: Final = "control.sock"
 
 TOKEN_CHARACTERS_MIN: Final = 16
 
-READ_S: Final = 5.0
+READ_TIMEOUT_S: Final = 5.0
 """How long the peer may take to answer a read. The page says then that it does not answer."""
 
-SHARED_S: Final = 0.5
+OVERVIEW_CACHE_S: Final = 0.5
 """How old an overview may be. So the load of the peer does not depend on the number of people who look."""
 
-CHANGES: Final = 25
-VERSIONS: Final = 50
+CHANGES_MAX: Final = 25
+VERSIONS_MAX: Final = 50
 KEYS_MAX: Final = 500
 """How many changes, versions of a key, and found keys the page gets at a time."""
 
@@ -76,9 +76,9 @@ def status_page(
         raise ConfigurationError(f"a token has at least {TOKEN_CHARACTERS_MIN} characters: secrets.token_urlsafe()")
     if private and token is None:
         raise ConfigurationError("a private page needs a token: token=secrets.token_urlsafe()")
-    calls = Calls(Path(data_dir), None if read_only else token)
+    endpoints = Endpoints(Path(data_dir), None if read_only else token)
 
-    def reading(read: Callable[[Request], Response]) -> Callable[[Request], Response]:
+    def read_endpoint(read: Callable[[Request], Response]) -> Callable[[Request], Response]:
         def checked(request: Request) -> Response:
             if private and not (token and has_token(request.headers, token)):
                 return JSONResponse({"message": "This page is private: open it by the link with its token"}, 401)
@@ -87,26 +87,26 @@ def status_page(
         return checked
 
     routes = [
-        Route("/api/overview", reading(calls.overview)),
-        Route("/api/keys", reading(calls.keys)),
-        Route("/api/key", reading(calls.key)),
-        Route("/api/put", calls.put, methods=["POST"]),
-        Route("/api/delete", calls.delete, methods=["POST"]),
-        Route("/api/job", calls.job, methods=["POST"]),
+        Route("/api/overview", read_endpoint(endpoints.overview)),
+        Route("/api/keys", read_endpoint(endpoints.keys)),
+        Route("/api/key", read_endpoint(endpoints.key)),
+        Route("/api/put", endpoints.put, methods=["POST"]),
+        Route("/api/delete", endpoints.delete, methods=["POST"]),
+        Route("/api/job", endpoints.job, methods=["POST"]),
         Mount("/", StaticFiles(directory=Path(__file__).parent / "static", html=True)),
     ]
-    return Guard(Starlette(routes=routes, exception_handlers={ReplikvError: _refused}), hosts)
+    return OriginGuard(Starlette(routes=routes, exception_handlers={ReplikvError: _error_response}), hosts)
 
 
-class Calls:
+class Endpoints:
     """What the page asks for. Starlette runs functions that are not async in threads."""
 
     def __init__(self, data_dir: Path, token: str | None) -> None:
         self._data_dir = data_dir
         self._token = token
-        self._looking = threading.Lock()
-        self._looked_at = -math.inf
-        self._seen = Response()
+        self._cache_lock = threading.Lock()
+        self._cached_at = -math.inf
+        self._cached = Response()
 
     def _connect(self, **options: float) -> ControlClient:
         path = self._data_dir
@@ -114,17 +114,17 @@ class Calls:
 
     def overview(self, request: Request) -> Response:
         """All that the page shows at first, and again every second. All who look at it share the answers."""
-        with self._looking:
-            if time.monotonic() - self._looked_at >= SHARED_S:
+        with self._cache_lock:
+            if time.monotonic() - self._cached_at >= OVERVIEW_CACHE_S:
                 try:
-                    self._seen = JSONResponse(self._look())
+                    self._cached = JSONResponse(self._fetch_overview())
                 except ReplikvError as exc:
-                    self._seen = _refused(request, exc)
-                self._looked_at = time.monotonic()
-            return Response(self._seen.body, self._seen.status_code, media_type=self._seen.media_type)
+                    self._cached = _error_response(request, exc)
+                self._cached_at = time.monotonic()
+            return Response(self._cached.body, self._cached.status_code, media_type=self._cached.media_type)
 
-    def _look(self) -> dict[str, Any]:
-        with self._connect(answer_s=READ_S) as peer:
+    def _fetch_overview(self) -> dict[str, Any]:
+        with self._connect(answer_s=READ_TIMEOUT_S) as peer:
             metrics = peer.call("metrics")
             try:
                 jobs = peer.call("jobs")
@@ -138,35 +138,35 @@ class Calls:
                 "latency": metrics["commit_latency_s"],
                 "doctor": peer.call("doctor"),
                 "holders": [
-                    each | {"holders": [_text(one, "owner") for one in each["holders"]]}
+                    each | {"holders": [_with_preview(one, "owner") for one in each["holders"]]}
                     for each in peer.call("holders")
                 ],
-                "changes": [_text(each) for each in peer.call("changes", limit=CHANGES)],
+                "changes": [_with_preview(each) for each in peer.call("changes", limit=CHANGES_MAX)],
                 "writable": self._token is not None,
             }
 
     def keys(self, request: Request) -> Response:
         """Some of the keys that contain a text."""
-        asked = request.query_params
-        limit = asked.get("limit", "50")
-        with self._connect(answer_s=READ_S) as peer:
+        params = request.query_params
+        limit = params.get("limit", "50")
+        with self._connect(answer_s=READ_TIMEOUT_S) as peer:
             found = peer.call(
                 "search",
-                text=asked.get("text", ""),
-                start=asked.get("start", ""),
+                text=params.get("text", ""),
+                start=params.get("start", ""),
                 limit=min(int(limit), KEYS_MAX) if limit.isdecimal() else KEYS_MAX,
             )
-        return JSONResponse(found | {"found": [_text(each) for each in found["found"]]})
+        return JSONResponse(found | {"found": [_with_preview(each) for each in found["found"]]})
 
     def key(self, request: Request) -> Response:
         """A key with its whole value, and its history. With a revision, only the value at that time."""
         key, revision = request.query_params.get("key", ""), request.query_params.get("revision", "")
-        with self._connect(answer_s=READ_S) as peer:
+        with self._connect(answer_s=READ_TIMEOUT_S) as peer:
             if revision.isdecimal():
                 entry, history = peer.call("get", key=key, revision=int(revision)), []
             else:
                 entry = peer.call("get", key=key, local=True)
-                history = [_text(each) for each in peer.call("history", key=key, limit=VERSIONS)]
+                history = [_with_preview(each) for each in peer.call("history", key=key, limit=VERSIONS_MAX)]
         if entry is not None:
             entry["value"] = json.dumps(entry["value"], ensure_ascii=False, indent=2)
         return JSONResponse({"entry": entry, "history": history})
@@ -217,13 +217,13 @@ class Calls:
         return JSONResponse({"message": "The key was changed meanwhile: nothing was done."}, 409)
 
 
-def _refused(_: Request, error: Exception) -> Response:
+def _error_response(_: Request, error: Exception) -> Response:
     """The answer to a request that the peer has refused, or could not answer."""
     status = 503 if isinstance(error, UnavailableError) else 400
     return JSONResponse({"message": str(error), "peer": not isinstance(error, NoPeerError)}, status)
 
 
-def _text(found: dict[str, Any], name: str = "value") -> dict[str, Any]:
+def _with_preview(found: dict[str, Any], name: str = "value") -> dict[str, Any]:
     """The same with the value as a text, which is cut if it is long."""
     if name not in found:
         return found

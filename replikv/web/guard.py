@@ -18,7 +18,7 @@ from starlette.datastructures import Headers, MutableHeaders
 from starlette.responses import PlainTextResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-__all__ = ["Guard", "has_token"]
+__all__ = ["OriginGuard", "has_token"]
 
 HEADERS: Final = {
     "Cache-Control": "no-cache",
@@ -31,7 +31,7 @@ HEADERS: Final = {
 }
 
 
-class Guard:
+class OriginGuard:
     """Passes requests of the page itself to an application, and refuses all others."""
 
     def __init__(self, app: ASGIApp, hosts: Collection[str]) -> None:
@@ -48,20 +48,20 @@ class Guard:
                 MutableHeaders(scope=message).update(HEADERS)
             await send(message)
 
-        refusal = self._refusal(scope["method"], Headers(scope=scope))
-        await (refusal or self._app)(scope, receive, send_guarded)
+        rejection = self._rejection(scope["method"], Headers(scope=scope))
+        await (rejection or self._app)(scope, receive, send_guarded)
 
-    def _refusal(self, method: str, headers: Headers) -> PlainTextResponse | None:
+    def _rejection(self, method: str, headers: Headers) -> PlainTextResponse | None:
         host = headers.get("host", "")
         if host_name(host) not in self._hosts:
             return PlainTextResponse(
                 f"This page answers at {', '.join(sorted(self._hosts))} only. status_page(hosts=...) adds names.\n", 421
             )
         origin = headers.get("origin")
-        foreign = origin is not None and origin.partition("://")[2].lower() != host.lower()
+        cross_origin = origin is not None and origin.partition("://")[2].lower() != host.lower()
         if headers.get("sec-fetch-site") in {"cross-site", "same-site"}:
-            foreign |= method != "GET" or headers.get("sec-fetch-mode") != "navigate"
-        return PlainTextResponse("This request comes from another site.\n", 403) if foreign else None
+            cross_origin |= method != "GET" or headers.get("sec-fetch-mode") != "navigate"
+        return PlainTextResponse("This request comes from another site.\n", 403) if cross_origin else None
 
 
 def host_name(host: str) -> str:

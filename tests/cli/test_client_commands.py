@@ -22,7 +22,7 @@ from replikv.cli import main
 from replikv.cli.client.command import Exit
 from replikv.cli.client.members import member_table
 from replikv.cli.client.output import console
-from replikv.cli.suggestions import SHELL
+from replikv.cli.suggestions import CLIENT_COMMANDS
 
 
 @pytest.fixture(scope="module")
@@ -288,7 +288,7 @@ def test_top_fits_80_columns(store, monkeypatch):
 # -- all commands ------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("name", SHELL)
+@pytest.mark.parametrize("name", CLIENT_COMMANDS)
 def test_every_command_explains_itself(name, asked):
     """The help has examples, or the names of further commands. It needs no peer."""
     code, written = asked(name, "--help")

@@ -15,7 +15,7 @@ import trio
 
 from replikv import Cluster, Settings
 from replikv.cli import main
-from replikv.cli.importing.files import Reading, read_file
+from replikv.cli.importing.files import ReadOptions, read_file
 from replikv.errors import EncodingError, ReplikvError
 from replikv.machine.values import decode_value
 
@@ -45,7 +45,7 @@ FILES = {
 def read(data: str | bytes, name: str = "-", **how: object) -> dict[str, object]:
     """The map that an import of this file makes."""
     file = io.BytesIO(data if isinstance(data, bytes) else data.encode())
-    items, _ = read_file(file, name, Reading(**({"key_bytes_max": 100, "value_bytes_max": MIB} | how)))
+    items, _ = read_file(file, name, ReadOptions(**({"key_bytes_max": 100, "value_bytes_max": MIB} | how)))
     return {key: decode_value(value) for key, value in items.items()}
 
 

@@ -36,7 +36,7 @@ async def connected(cluster, *, prefix="", read_only=False, json=(), users=None)
         backend = Backend(cluster, nursery, prefix=prefix, read_only=read_only, json=tuple(json), users=known)
         services = services_of(backend)
         async with (
-            serving(services, other=JsonApi(backend, services, ["test"]).serve) as listener,
+            serving(services, fallback=JsonApi(backend, services, ["test"]).serve) as listener,
             GrpcClient.connected(listener.connect()) as client,
         ):
             yield Client(client, backend, listener)

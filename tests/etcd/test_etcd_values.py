@@ -11,7 +11,7 @@ import pytest
 from gateways import connected
 
 from replikv import Cluster
-from replikv.etcd.backend import FIRST_CHANGE
+from replikv.etcd.backend import FIRST_REVISION_KEY
 from replikv.etcd.grpc import GrpcError
 from replikv.etcd.rpc import Compare, CompareResult, CompareTarget, DeleteRangeRequest, PutRequest, RequestOp
 from replikv.etcd.values import to_json
@@ -95,4 +95,4 @@ async def test_invalid_json_is_refused(text):
     async with Cluster("a") as cluster, connected(cluster, json=["j/"]) as client:
         with pytest.raises(GrpcError, match=r"are JSON for clients, and .+ is not JSON"):
             await client.put(b"j/a", text)
-        assert [FIRST_CHANGE] == list(cluster.store)
+        assert [FIRST_REVISION_KEY] == list(cluster.store)

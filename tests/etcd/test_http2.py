@@ -203,7 +203,7 @@ async def test_frames_are_handled_a_few_at_a_time():
             await client.send_raw(frame(0, 0, call.id, b"\0") * 4 + frame(0, 0, call.id, b"") * 800)
             assert await works(client)
             nursery.cancel_scope.cancel()
-    assert turns >= 800 / http2.FRAMES_PER_TURN
+    assert turns >= 800 / http2.FRAMES_PER_SLICE
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from support.clusters import running
 
 from replikv import Cluster
 from replikv.etcd.grpc import GrpcError, Status
-from replikv.etcd.keys import LAST, decode_key, encode_key
+from replikv.etcd.keys import MAX_CODE_POINT, decode_key, encode_key
 from replikv.etcd.rpc import (
     Compare,
     CompareResult,
@@ -69,7 +69,11 @@ async def test_bounds_need_not_be_text():
         assert [] == await keys_of(client, key=b"b", range_end=b"a")
 
 
-PIECES = [*(bytes([byte]) for byte in b"\0001a\x7f\x80\xa0\xbf\xc2\xed\xf4\x8f\xff"), LAST.encode(), 3 * LAST.encode()]
+PIECES = [
+    *(bytes([byte]) for byte in b"\0001a\x7f\x80\xa0\xbf\xc2\xed\xf4\x8f\xff"),
+    MAX_CODE_POINT.encode(),
+    3 * MAX_CODE_POINT.encode(),
+]
 
 
 def test_any_bytes_are_a_key_and_keep_their_order():
@@ -87,7 +91,7 @@ async def test_a_large_range_does_not_block_other_tasks():
     async def count_turns():
         nonlocal turns
         while True:
-            turns += client.backend.turn.locked()
+            turns += client.backend.time_slice.locked()
             await trio.lowlevel.checkpoint()
 
     async with Cluster("a") as cluster, connected(cluster) as client, trio.open_nursery() as nursery:

@@ -15,7 +15,7 @@ import trio.testing
 
 from replikv import Cluster, aio, blocking
 from replikv.control.client import ControlClient, NoPeerError
-from replikv.control.server import Client
+from replikv.control.server import ClientConnection
 from replikv.etcd.http2 import PREFACE, Http2Server
 from replikv.transport.connection import Connection, ConnectionLostError
 from replikv.transport.sending import NoSigpipeStream
@@ -60,7 +60,7 @@ async def test_a_closed_peer_connection_raises_no_sigpipe(signals: list[int]) ->
 async def test_a_closed_control_client_raises_no_sigpipe(signals: list[int]) -> None:
     """The greeting finds its connection closed."""
     async with Cluster("a") as cluster:
-        await Client(cluster, broken_stream()).serve(refused=False)
+        await ClientConnection(cluster, broken_stream()).serve(refused=False)
     assert [] == signals
 
 

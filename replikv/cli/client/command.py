@@ -25,7 +25,7 @@ from replikv.errors import (
     cli_message,
 )
 
-__all__ = ["Body", "Exit", "command", "run", "seconds"]
+__all__ = ["Exit", "Handler", "command", "run", "seconds"]
 
 
 class Exit(enum.IntEnum):
@@ -44,32 +44,32 @@ class Exit(enum.IntEnum):
     CLOSED_PIPE = 141
 
 
-Body: TypeAlias = Callable[..., Exit | int | None]
+Handler: TypeAlias = Callable[..., Exit | int | None]
 """What a command does: takes the connection to the peer and its options, and returns the exit code."""
 
 
 def seconds(text: str) -> float:
     """The type of an option that is a time, as in 10, 10s, 5m, 2h or 7d."""
-    found = re.fullmatch(r"(\d+(?:\.\d+)?)([smhd]?)", text)
-    if not found:
+    match = re.fullmatch(r"(\d+(?:\.\d+)?)([smhd]?)", text)
+    if not match:
         raise click.BadParameter(f"{text!r} is no time: write it as in 10s, 5m, 2h or 7d")
-    return float(found[1]) * {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400}[found[2]]
+    return float(match[1]) * {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400}[match[2]]
 
 
-def command(name: str, *examples: str, json: bool = True) -> Callable[[Body], click.Command]:
+def command(name: str, *examples: str, json: bool = True) -> Callable[[Handler], click.Command]:
     """Make a function a command. It is called with the connection to the peer, and with its options by name."""
 
-    def decorate(body: Body) -> click.Command:
-        @functools.wraps(body)
+    def decorate(handler: Handler) -> click.Command:
+        @functools.wraps(handler)
         def connected(data_dir: Path, **options: Any) -> int:
             with connect(data_dir) as peer:
-                return int(body(peer, **options) or Exit.DONE)
+                return int(handler(peer, **options) or Exit.DONE)
 
-        shown = "\b\nExamples:\n" + "\n".join(f"  replikv {example}" for example in examples)
-        made = click.command(name, epilog=shown)(connected)
+        epilog = "\b\nExamples:\n" + "\n".join(f"  replikv {example}" for example in examples)
+        cmd = click.command(name, epilog=epilog)(connected)
         if json:
-            made.params.append(click.Option(["--json", "as_json"], is_flag=True, help="Write JSON, for programs."))
-        made.params.append(
+            cmd.params.append(click.Option(["--json", "as_json"], is_flag=True, help="Write JSON, for programs."))
+        cmd.params.append(
             click.Option(
                 ["--data-dir"],
                 type=click.Path(path_type=Path, readable=False),
@@ -78,7 +78,7 @@ def command(name: str, *examples: str, json: bool = True) -> Callable[[Body], cl
                 help="The data_dir of the running peer, or its socket. Default: REPLIKV_DATA_DIR, or in .replikv.",
             )
         )
-        return made
+        return cmd
 
     return decorate
 
@@ -102,9 +102,9 @@ def connect(data_dir: Path) -> ControlClient:
         raise NoPeerError(f"{exc}. If it does not start, 'replikv verify {data_dir}' checks its files") from exc
 
 
-def run(commands: dict[str, click.Command], words: Sequence[str]) -> int:
+def run(commands: dict[str, click.Command], args: Sequence[str]) -> int:
     """Run a command, of which the first word is the name. Returns the exit code."""
-    name, *arguments = words
+    name, *arguments = args
     try:
         with commands[name].make_context(f"replikv {name}", arguments) as context:
             code = commands[name].invoke(context)

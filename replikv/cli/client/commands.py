@@ -9,7 +9,7 @@ from replikv.cli.client.command import run
 from replikv.cli.client.jobs import jobs
 from replikv.cli.client.top import top
 
-__all__ = ["run_shell"]
+__all__ = ["run_client_command"]
 
 COMMANDS = {
     each.name or "": each
@@ -34,6 +34,6 @@ COMMANDS = {
 }
 
 
-def run_shell(words: Sequence[str]) -> int:
+def run_client_command(args: Sequence[str]) -> int:
     """Run the command that the first word names. Returns the exit code."""
-    return run(COMMANDS, words)
+    return run(COMMANDS, args)

@@ -9,18 +9,18 @@ import click
 from rich.text import Text
 
 from replikv.cli.client.command import command
-from replikv.cli.client.output import console, printable, remark, styled, table, write_json
+from replikv.cli.client.output import console, print_if_tty, printable, styled, table, write_json
 from replikv.control.client import ControlClient
 
 __all__ = ["jobs"]
 
-_DONE: Final = {"run": "was asked to run", "pause": "is paused", "resume": "goes on"}
+_CONFIRMATIONS: Final = {"run": "was asked to run", "pause": "is paused", "resume": "goes on"}
 
 _STYLES: Final = {"done": "green", "failed": "red"}
 
 
 @command("jobs", "jobs", "jobs run refresh_rates", "jobs pause refresh_rates", "jobs resume refresh_rates")
-@click.argument("action", type=click.Choice(list(_DONE)), required=False)
+@click.argument("action", type=click.Choice(list(_CONFIRMATIONS)), required=False)
 @click.argument("name", required=False)
 def jobs(peer: ControlClient, action: str | None, name: str | None, as_json: bool) -> None:
     """List the scheduled jobs with their last and next runs, or have one run now, pause, or resume.
@@ -36,11 +36,11 @@ def jobs(peer: ControlClient, action: str | None, name: str | None, as_json: boo
         for job in found:
             write_json(job)
     elif action is not None:
-        remark(f"{name} {_DONE[action]}")
+        print_if_tty(f"{name} {_CONFIRMATIONS[action]}")
     elif found:
         _write_table(found)
     else:
-        remark("There are no jobs.")
+        print_if_tty("There are no jobs.")
 
 
 def _write_table(found: list[dict[str, Any]]) -> None:
@@ -48,8 +48,8 @@ def _write_table(found: list[dict[str, Any]]) -> None:
     for job in found:
         cells = [Text(printable(job["name"])), Text(printable(job["when"])), _next(job, now)]
         if last := job["last"]:
-            cells += [Text(f"{_span(now - last['started'])} ago"), Text(printable(last["node"]))]
-            cells.append(Text("" if last["duration_s"] is None else _span(last["duration_s"])))
+            cells += [Text(f"{_format_duration(now - last['started'])} ago"), Text(printable(last["node"]))]
+            cells.append(Text("" if last["duration_s"] is None else _format_duration(last["duration_s"])))
             cells.append(Text(printable(last["outcome"]), _STYLES.get(last["outcome"], "yellow")))
         rows.add_row(*cells)
     console().print(rows)
@@ -63,10 +63,10 @@ def _next(job: dict[str, Any], now: float) -> Text:
         return Text("no process", "red")
     if job["paused"] and not job["asked"]:
         return Text("paused", "yellow")
-    return Text("now" if job["asked"] or (job["next"] or now) <= now else f"in {_span(job['next'] - now)}")
+    return Text("now" if job["asked"] or (job["next"] or now) <= now else f"in {_format_duration(job['next'] - now)}")
 
 
-def _span(seconds: float) -> str:
+def _format_duration(seconds: float) -> str:
     for unit, length in (("d", 86_400), ("h", 3_600), ("min", 60)):
         if seconds >= 2 * length:
             return f"{seconds / length:.0f} {unit}"

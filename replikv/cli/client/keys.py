@@ -13,7 +13,7 @@ from typing import Any
 import click
 
 from replikv.cli.client.command import Exit, command, seconds
-from replikv.cli.client.output import as_text, printable, remark, styled, write_json
+from replikv.cli.client.output import as_text, print_if_tty, printable, styled, write_json
 from replikv.cli.client.values import read_value
 from replikv.control.client import ControlClient
 from replikv.errors import SchemaError
@@ -47,10 +47,10 @@ def get(peer: ControlClient, key: str, prefix: bool, revision: int | None, local
             found = found or bool(page)
             for entry in page:
                 _write_entry(entry, as_json)
-        return Exit.DONE if found else _absent(f"no key begins with {key}")
+        return Exit.DONE if found else _not_found(f"no key begins with {key}")
     entry = peer.call("get", key=key, revision=revision, local=local)
     if entry is None:
-        return _absent(f"there is no key {key}")
+        return _not_found(f"there is no key {key}")
     if as_json:
         write_json(entry)
     else:
@@ -80,8 +80,8 @@ def _write_value(value: Any) -> None:
     sys.stdout.buffer.flush()
 
 
-def _absent(reason: str) -> Exit:
-    remark(reason, sys.stderr)
+def _not_found(reason: str) -> Exit:
+    print_if_tty(reason, sys.stderr)
     return Exit.NOT_FOUND
 
 
@@ -117,24 +117,24 @@ def put(
     What is JSON is stored as such: true, 12, "12", [1, 2]. All else is text. A number that JSON writes in another way,
     such as 1.10, is text, too.
     """
-    parsed, word = read_value(value, text=text, binary=binary)
+    parsed, raw = read_value(value, text=text, binary=binary)
     send = partial(peer.call, "put", key=key, ttl_s=ttl, lease=lease, if_revision=if_revision)
     try:
         revision = send(value=parsed)
-    except SchemaError as refusal:
+    except SchemaError as schema_error:
         if binary or isinstance(parsed, str | int | float):
             raise
         try:
-            revision = send(value=word)  # the bound field may be one of text
+            revision = send(value=raw)  # the bound field may be one of text
         except SchemaError:
-            raise refusal from None
+            raise schema_error from None
     if as_json:
         write_json({"revision": revision})
     if revision is None:
-        remark(f"{key} was not put: it has another revision than {if_revision}", sys.stderr)
+        print_if_tty(f"{key} was not put: it has another revision than {if_revision}", sys.stderr)
         return Exit.COMPARE_FAILED
     if not as_json:
-        remark(f"{key} was put at revision {revision}")
+        print_if_tty(f"{key} was put at revision {revision}")
     return Exit.DONE
 
 
@@ -154,7 +154,7 @@ def delete(peer: ControlClient, keys: tuple[str, ...], prefix: bool, everything:
     if as_json:
         write_json({"deleted": count})
     else:
-        remark(f"{count} deleted")
+        print_if_tty(f"{count} deleted")
     return Exit.DONE if count else Exit.NOT_FOUND
 
 
@@ -186,7 +186,7 @@ def ls(
             else:
                 print(printable(entry["key"]))
     if not found:
-        remark(f"no key begins with {prefix}" if prefix else "there are no keys", sys.stderr)
+        print_if_tty(f"no key begins with {prefix}" if prefix else "there are no keys", sys.stderr)
 
 
 @command("watch", "watch", "watch flags/ --prefix", "watch config/app --snapshot --json | while read -r change; do ...")

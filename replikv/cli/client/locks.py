@@ -17,13 +17,13 @@ from typing import Any, Final
 import click
 
 from replikv.cli.client.command import Exit, command, seconds
-from replikv.cli.client.output import printable, remark, write_json
+from replikv.cli.client.output import print_if_tty, printable, write_json
 from replikv.control.client import ControlClient, HeldError
 from replikv.errors import ReplikvError
 
 __all__ = ["lead", "lock"]
 
-HEARTBEATS: Final = 5
+HEARTBEATS_PER_TTL: Final = 5
 """Within the time to live: so often the peer says that the lock is still held."""
 
 NOTICE_S: Final = 1.0
@@ -32,7 +32,7 @@ NOTICE_S: Final = 1.0
 GRACE_S: Final = 5.0
 """Between SIGTERM and SIGKILL, for a command that has lost its lock."""
 
-GUARD: Final = """
+WATCHDOG_SCRIPT: Final = """
 read -r whom || exit
 read -r end
 kill -s TERM -- "$whom" || exit
@@ -44,7 +44,7 @@ kill -s KILL -- "$whom"
 """
 """A script for ``sh``. Its standard input has the process or group to end, which it does when that input ends."""
 
-FORWARDED: Final = [
+FORWARDED_SIGNALS: Final = [
     getattr(signal, name)
     for name in ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2")
     if hasattr(signal, name)
@@ -81,7 +81,7 @@ def lock(peer: ControlClient, name: str, words: tuple[str, ...], no_wait: bool, 
     It is the lock of replikv.recipes.Lock with this name.
     """
     owner = f"{socket.gethostname()}:{os.getpid()}"
-    held = peer.items("lock", name=name, owner=owner, wait=not no_wait, ttl_s=ttl, heartbeat_s=ttl / HEARTBEATS)
+    held = peer.items("lock", name=name, owner=owner, wait=not no_wait, ttl_s=ttl, heartbeat_s=ttl / HEARTBEATS_PER_TTL)
     return _while_held(peer, held, f"the lock {name}", words, ttl, as_json)
 
 
@@ -97,7 +97,7 @@ def lead(peer: ControlClient, name: str, words: tuple[str, ...], no_wait: bool, 
 
     It is the leadership of cluster.leading() with this name.
     """
-    held = peer.items("lead", name=name, wait=not no_wait, ttl_s=ttl, heartbeat_s=ttl / HEARTBEATS)
+    held = peer.items("lead", name=name, wait=not no_wait, ttl_s=ttl, heartbeat_s=ttl / HEARTBEATS_PER_TTL)
     return _while_held(peer, held, f"the leadership {name}", words, ttl, as_json)
 
 
@@ -109,18 +109,18 @@ def _while_held(
     ttl_s: float,
     as_json: bool,
 ) -> int:
-    notice = threading.Timer(NOTICE_S, remark, [f"waiting for {what}", sys.stderr])
+    notice = threading.Timer(NOTICE_S, print_if_tty, [f"waiting for {what}", sys.stderr])
     notice.start()
     try:
         claim = next(items)
     except HeldError as exc:
-        remark(str(exc), sys.stderr)
+        print_if_tty(str(exc), sys.stderr)
         return Exit.NOT_HELD
     finally:
         notice.cancel()
-    holding = _Holding(peer, items, ttl_s)
+    held_lock = _HeldLock(peer, items, ttl_s)
     if words:
-        code = _Running(words, claim["token"], holding).code()
+        code = _ChildProcess(words, claim["token"], held_lock).run()
     else:
         if as_json:
             write_json(claim)
@@ -128,16 +128,16 @@ def _while_held(
             print(f"holding {printable(what)}, token {claim['token']}")
         sys.stdout.flush()
         code = 0
-        holding.wait_lost()
-    if holding.loss is None:
-        holding.release()
-    if holding.loss is None:
+        held_lock.wait_lost()
+    if held_lock.loss_reason is None:
+        held_lock.release()
+    if held_lock.loss_reason is None:
         return code
-    print(f"replikv: {printable(what)} was lost: {printable(holding.loss)}", file=sys.stderr)
+    print(f"replikv: {printable(what)} was lost: {printable(held_lock.loss_reason)}", file=sys.stderr)
     return Exit.NOT_HELD
 
 
-class _Holding:
+class _HeldLock:
     """A lock that the peer holds for this process."""
 
     def __init__(self, peer: ControlClient, items: Generator[Any, None, Any], ttl_s: float) -> None:
@@ -146,31 +146,31 @@ class _Holding:
         """The file descriptor of the connection. The peer holds the lock until all copies of it are closed."""
         self._remaining_s = ttl_s
         # For how long the lock is still held, whenever the peer says so. At the end the reason; None after a release.
-        self._told: queue.SimpleQueue[float | str | None] = queue.SimpleQueue()
+        self._updates: queue.SimpleQueue[float | str | None] = queue.SimpleQueue()
         self._listener = threading.Thread(target=self._listen, args=(items,), daemon=True)
         self._listener.start()
-        self.loss: str | None = None
+        self.loss_reason: str | None = None
         """Why the lock was lost."""
 
     def _listen(self, items: Generator[Any, None, Any]) -> None:
         try:
             for item in items:
-                self._told.put(float(item["remaining_s"]))
-            self._told.put(None)
+                self._updates.put(float(item["remaining_s"]))
+            self._updates.put(None)
         except ReplikvError as exc:
-            self._told.put(str(exc))
+            self._updates.put(str(exc))
 
     def wait_lost(self) -> None:
         """Return when another process may have the lock. One thread may call this."""
         while True:
             try:
-                told = self._told.get(timeout=self._remaining_s)
+                update = self._updates.get(timeout=self._remaining_s)
             except queue.Empty:
-                told = "the peer does not answer, or cannot reach the cluster"
-            if not isinstance(told, float):
-                self.loss = told
+                update = "the peer does not answer, or cannot reach the cluster"
+            if not isinstance(update, float):
+                self.loss_reason = update
                 return
-            self._remaining_s = told
+            self._remaining_s = update
 
     def release(self) -> None:
         """Return when others can have the lock, or the peer does not answer."""
@@ -178,91 +178,91 @@ class _Holding:
         self._listener.join(GRACE_S)
 
 
-class _Running:
+class _ChildProcess:
     """A command that runs until it ends, or until the lock is lost."""
 
-    def __init__(self, words: tuple[str, ...], token: int, holding: _Holding) -> None:
+    def __init__(self, words: tuple[str, ...], token: int, held_lock: _HeldLock) -> None:
         self._words = words
         self._environment = os.environ | {"REPLIKV_TOKEN": str(token)}
-        self._holding = holding
+        self._held_lock = held_lock
         self._process: subprocess.Popen[bytes] | None = None
         self._ended = threading.Event()
         # Signals that came before the command has started.
-        self._early: list[int] = []
+        self._pending_signals: list[int] = []
         # In a process group of its own, its children get the signals, too. In the foreground of a terminal it has to
         # stay in the group of this process, and gets the signals of the keys from the terminal.
-        self._apart = not _in_foreground()
-        self._from_keys = () if self._apart else (signal.SIGINT, signal.SIGQUIT)
+        self._new_process_group = not _in_foreground()
+        self._terminal_signals = () if self._new_process_group else (signal.SIGINT, signal.SIGQUIT)
 
-    def code(self) -> int:
+    def run(self) -> int:
         """Run it, and return its exit code as a shell does."""
-        former = {number: signal.signal(number, self._forward) for number in FORWARDED}
+        previous_handlers = {signum: signal.signal(signum, self._forward) for signum in FORWARDED_SIGNALS}
         try:
-            with self._guarded() as guard:
+            with self._watchdog() as watchdog:
                 process = subprocess.Popen(  # noqa: S603 - the user's own command
-                    self._words, env=self._environment, process_group=0 if self._apart else None
+                    self._words, env=self._environment, process_group=0 if self._new_process_group else None
                 )
-                guard(process.pid)
+                watchdog(process.pid)
                 self._process = process
-                for number in self._early:
-                    self._send(number)
-                threading.Thread(target=self._end_if_lost, daemon=True).start()
+                for signum in self._pending_signals:
+                    self._send(signum)
+                threading.Thread(target=self._terminate_if_lost, daemon=True).start()
                 code = process.wait()
                 self._ended.set()
         except OSError as exc:
             print(f"replikv: cannot run {printable(str(exc.filename))}: {exc.strerror}", file=sys.stderr)
             return 127 if isinstance(exc, FileNotFoundError) else 126
         finally:
-            for number, handler in former.items():
-                signal.signal(number, handler)
+            for signum, handler in previous_handlers.items():
+                signal.signal(signum, handler)
         return code if code >= 0 else 128 - code
 
     @contextlib.contextmanager
-    def _guarded(self) -> Iterator[Callable[[int], object]]:
+    def _watchdog(self) -> Iterator[Callable[[int], object]]:
         """Gives a function that takes the process id of the command.
 
         If this process is killed, another one ends the command. That one has a copy of the connection, so the peer
         holds the lock until then.
         """
-        guard = subprocess.Popen(  # noqa: S603 - nothing in the script comes from outside
-            ["/bin/sh", "-c", GUARD],
+        watchdog = subprocess.Popen(  # noqa: S603 - nothing in the script comes from outside
+            ["/bin/sh", "-c", WATCHDOG_SCRIPT],
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
-            pass_fds=[self._holding.connection],
+            pass_fds=[self._held_lock.connection],
             start_new_session=True,
         )
-        assert guard.stdin is not None
-        told = guard.stdin.fileno()
+        assert watchdog.stdin is not None
+        watchdog_fd = watchdog.stdin.fileno()
         try:
-            yield lambda pid: os.write(told, b"%d\n" % (-pid if self._apart else pid))
+            yield lambda pid: os.write(watchdog_fd, b"%d\n" % (-pid if self._new_process_group else pid))
         finally:
-            guard.kill()
-            guard.communicate()
+            watchdog.kill()
+            watchdog.communicate()
 
-    def _end_if_lost(self) -> None:
+    def _terminate_if_lost(self) -> None:
         """End the command when the lock is lost."""
-        self._holding.wait_lost()
-        if self._holding.loss is not None:
+        self._held_lock.wait_lost()
+        if self._held_lock.loss_reason is not None:
             self._send(signal.SIGTERM)
             self._ended.wait(GRACE_S)
             self._send(signal.SIGKILL)
 
-    def _forward(self, number: int, _: FrameType | None) -> None:
-        if number in self._from_keys:
+    def _forward(self, signum: int, _: FrameType | None) -> None:
+        if signum in self._terminal_signals:
             return
         if self._process is None:
-            self._early.append(number)
+            self._pending_signals.append(signum)
         else:
-            self._send(number)
+            self._send(signum)
 
-    def _send(self, number: int) -> None:
+    def _send(self, signum: int) -> None:
         assert self._process is not None
         with contextlib.suppress(ProcessLookupError):
-            if self._apart:
-                os.killpg(self._process.pid, number)
+            if self._new_process_group:
+                os.killpg(self._process.pid, signum)
             else:
-                self._process.send_signal(number)
+                self._process.send_signal(signum)
 
 
 def _in_foreground() -> bool:

@@ -10,7 +10,7 @@ from rich.progress import BarColumn, DownloadColumn, Progress
 from rich.text import Text
 
 from replikv.cli.client.command import Exit, command
-from replikv.cli.client.output import console, printable, remark, styled, table, write_json
+from replikv.cli.client.output import console, print_if_tty, printable, styled, table, write_json
 from replikv.control.client import ControlClient
 from replikv.transport.addresses import parse_address
 
@@ -20,45 +20,45 @@ __all__ = ["backup", "doctor", "member", "member_table", "members", "snapshot", 
 @command("status", "status", "status --json | jq .leader")
 def status(peer: ControlClient, as_json: bool) -> None:
     """Show the peer and its cluster, as the peer knows them. It works without a leader, too."""
-    found = peer.call("status")
+    info = peer.call("status")
     if as_json:
-        write_json(found)
+        write_json(info)
         return
-    leader = found["leader"] or "nobody"
+    leader = info["leader"] or "nobody"
     summary = table("", "")
     summary.show_header = False
     for name, text in {
-        "peer": f"{found['node_id']}, {found['role']}",
-        "leader": f"{leader}, term {found['term']}",
-        "map": f"{found['keys']:,} keys, revision {found['revision']:,}",
-        "log": f"entries {found['first_index']:,} to {found['last_index']:,}, applied {found['applied_index']:,}",
-        "cluster": found["cluster_id"],
+        "peer": f"{info['node_id']}, {info['role']}",
+        "leader": f"{leader}, term {info['term']}",
+        "map": f"{info['keys']:,} keys, revision {info['revision']:,}",
+        "log": f"entries {info['first_index']:,} to {info['last_index']:,}, applied {info['applied_index']:,}",
+        "cluster": info["cluster_id"],
     }.items():
         summary.add_row(Text(name, "dim"), Text(printable(text)))
     screen = console()
     screen.print(summary)
     screen.print()
-    screen.print(member_table(found))
+    screen.print(member_table(info))
     for reason in peer.call("doctor"):
         print(f"\n{styled(printable(reason), 'bad')}")
 
 
-def member_table(found: dict[str, Any]) -> Any:
+def member_table(info: dict[str, Any]) -> Any:
     """The members in a status. Only the leader knows how far the others are behind."""
     members = table("member", "role", "address", "lag>", "")
-    for name, each in found["members"].items():
-        progress = found["progress"].get(name)
+    for name, each in info["members"].items():
+        progress = info["progress"].get(name)
         lag, note = "", Text()
-        if name == found["node_id"]:
-            lag = f"{found['commit_index'] - found['applied_index']:,}"
+        if name == info["node_id"]:
+            lag = f"{info['commit_index'] - info['applied_index']:,}"
             note = Text("this peer", "dim")
         elif progress:
-            lag = f"{max(0, found['last_index'] - progress['match_index']):,}"
+            lag = f"{max(0, info['last_index'] - progress['match_index']):,}"
         if not each["reachable"]:
             note = Text("unreachable", "red")
         elif progress and progress["state"] == "snapshot":
             note = Text("receives a snapshot", "yellow")
-        role = Text("leader", "green") if name == found["leader"] else Text(each["role"])
+        role = Text("leader", "green") if name == info["leader"] else Text(each["role"])
         members.add_row(Text(printable(name)), role, Text(printable(each["address"])), Text(lag), note)
     return members
 
@@ -66,11 +66,11 @@ def member_table(found: dict[str, Any]) -> Any:
 @command("members", "members", "members --json | jq 'keys'")
 def members(peer: ControlClient, as_json: bool) -> None:
     """List the members: node id, role, address, and on the leader how many log entries each is behind."""
-    found = peer.call("status")
+    info = peer.call("status")
     if as_json:
-        write_json(found["members"])
+        write_json(info["members"])
     else:
-        console().print(member_table(found))
+        console().print(member_table(info))
 
 
 @command("doctor", "doctor", "doctor || alert-somebody")
@@ -80,7 +80,7 @@ def doctor(peer: ControlClient, as_json: bool) -> Exit:
     if as_json:
         write_json(reasons)
     elif not reasons:
-        remark("This peer knows of no problem.")
+        print_if_tty("This peer knows of no problem.")
     else:
         for reason in reasons:
             print(printable(reason))
@@ -104,7 +104,7 @@ def _add(peer: ControlClient, node_id: str, address: str, learner: bool, force: 
     """Add a member that will start at ADDRESS. A peer that is started with join= adds itself."""
     checked = str(parse_address(address))
     peer.call("add_member", node_id=node_id, address=checked, learner=learner, force=force)
-    remark(f"{node_id} is a member")
+    print_if_tty(f"{node_id} is a member")
 
 
 @command("remove", "member remove c", json=False)
@@ -113,7 +113,7 @@ def _add(peer: ControlClient, node_id: str, address: str, learner: bool, force: 
 def _remove(peer: ControlClient, node_id: str, force: bool) -> None:
     """Remove a member for good."""
     peer.call("remove_member", node_id=node_id, force=force)
-    remark(f"{node_id} is no member any more")
+    print_if_tty(f"{node_id} is no member any more")
 
 
 @command("promote", "member promote d", json=False)
@@ -122,7 +122,7 @@ def _remove(peer: ControlClient, node_id: str, force: bool) -> None:
 def _promote(peer: ControlClient, node_id: str, force: bool) -> None:
     """Make a learner a voter."""
     peer.call("promote", node_id=node_id, force=force)
-    remark(f"{node_id} is a voter")
+    print_if_tty(f"{node_id} is a voter")
 
 
 for _each in (_add, _remove, _promote):
@@ -134,14 +134,14 @@ for _each in (_add, _remove, _promote):
 def transfer_leader(peer: ControlClient, node_id: str | None) -> None:
     """Make another voter the leader: this one, or the one with the longest log."""
     peer.call("transfer_leadership", to=node_id)
-    remark(f"{peer.call('status')['leader']} leads")
+    print_if_tty(f"{peer.call('status')['leader']} leads")
 
 
 @command("snapshot", "snapshot", json=False)
 def snapshot(peer: ControlClient) -> None:
     """Take a snapshot of this peer's state now, so that its log gets shorter. For a file to keep, see 'backup'."""
     peer.call("snapshot")
-    remark("done")
+    print_if_tty("done")
 
 
 @command("backup", "backup /backups/monday.backup", "backup monday.backup --json | jq .keys")
@@ -163,9 +163,9 @@ def backup(peer: ControlClient, file: Path, local: bool, as_json: bool) -> None:
             try:
                 progress.update(task, completed=next(sizes))
             except StopIteration as stop:
-                found = stop.value
+                info = stop.value
                 break
     if as_json:
-        write_json(found)
+        write_json(info)
     else:
-        remark(f"{file}: {found['keys']:,} keys at revision {found['revision']:,}")
+        print_if_tty(f"{file}: {info['keys']:,} keys at revision {info['revision']:,}")

@@ -17,7 +17,7 @@ from rich.text import Text
 
 from replikv.cli.escapes import printable
 
-__all__ = ["as_text", "console", "printable", "remark", "styled", "table", "write_json"]
+__all__ = ["as_text", "console", "print_if_tty", "printable", "styled", "table", "write_json"]
 
 PIPE_COLUMNS: Final = 100_000
 """The width of tables that go into a file or a pipe: nothing is cut there."""
@@ -35,7 +35,7 @@ def write_json(data: Any) -> None:
     print(json.dumps(data))
 
 
-def remark(text: str, file: TextIO | None = None) -> None:
+def print_if_tty(text: str, file: TextIO | None = None) -> None:
     """Tell people what was done. Programs have the exit code and ``--json``."""
     file = file or sys.stdout
     if file.isatty():
@@ -57,7 +57,9 @@ def console() -> Console:
 
 def table(*columns: str) -> Table:
     """An empty table with these headings. One that ends with ``>`` is of numbers."""
-    made = Table(box=None, pad_edge=False, header_style="dim")
+    result = Table(box=None, pad_edge=False, header_style="dim")
     for column in columns:
-        made.add_column(Text(column.rstrip(">")), justify="right" if column.endswith(">") else "left", overflow="fold")
-    return made
+        result.add_column(
+            Text(column.rstrip(">")), justify="right" if column.endswith(">") else "left", overflow="fold"
+        )
+    return result

@@ -36,40 +36,40 @@ def top(peer: ControlClient, every: float) -> None:
     if not screen.is_terminal:
         raise click.UsageError("this needs a terminal: programs use 'replikv status --json'")
     before, then = peer.call("metrics"), time.monotonic()
-    with _keys(), Live(console=screen, screen=True, auto_refresh=False) as live:
+    with _cbreak_mode(), Live(console=screen, screen=True, auto_refresh=False) as live:
         rates = "measuring"
         while True:
             live.update(_view(peer.call("status"), rates, peer.call("doctor")), refresh=True)
             if _quit_within(every):
                 return
-            found, now = peer.call("metrics"), time.monotonic()
-            rates = _rates(before, found, now - then)
-            before, then = found, now
+            current, now = peer.call("metrics"), time.monotonic()
+            rates = _rates(before, current, now - then)
+            before, then = current, now
 
 
-def _rates(before: dict[str, Any], found: dict[str, Any], passed_s: float) -> str:
+def _rates(before: dict[str, Any], current: dict[str, Any], elapsed_s: float) -> str:
     """The commands per second of the whole cluster, and the mean times of this peer since the last look."""
-    words = [f"{(found['applied_commands'] - before['applied_commands']) / passed_s:,.0f} changes/s"]
+    texts = [f"{(current['applied_commands'] - before['applied_commands']) / elapsed_s:,.0f} changes/s"]
     for what, name in (("a put takes", "commit_latency_s"), ("a sync", "sync_s")):
-        count = sum(found[name]["counts"]) - sum(before[name]["counts"])
+        count = sum(current[name]["counts"]) - sum(before[name]["counts"])
         if count:
-            words.append(f"{what} {(found[name]['sum'] - before[name]['sum']) / count * 1000:,.1f} ms")
-    return ", ".join(words)
+            texts.append(f"{what} {(current[name]['sum'] - before[name]['sum']) / count * 1000:,.1f} ms")
+    return ", ".join(texts)
 
 
-def _view(found: dict[str, Any], rates: str, reasons: list[str]) -> RenderableType:
-    leader = f"{found['leader']} leads" if found["leader"] else "nobody leads"
-    head = Text.assemble(
-        (printable(f"{leader}, term {found['term']}"), "bold green" if found["leader"] else "bold red"),
-        f"   {found['keys']:,} keys, revision {found['revision']:,}\n{rates}\n",
+def _view(current: dict[str, Any], rates: str, reasons: list[str]) -> RenderableType:
+    leader = f"{current['leader']} leads" if current["leader"] else "nobody leads"
+    header = Text.assemble(
+        (printable(f"{leader}, term {current['term']}"), "bold green" if current["leader"] else "bold red"),
+        f"   {current['keys']:,} keys, revision {current['revision']:,}\n{rates}\n",
     )
-    words = [Text(f"\n{printable(reason)}", "red") for reason in reasons] or [Text("\nno problem", "green")]
-    seen = Text(f"\n{time.strftime('%H:%M:%S')}, seen by {printable(found['node_id'])}. q ends this.", "dim")
-    return Group(head, member_table(found), *words, seen)
+    texts = [Text(f"\n{printable(reason)}", "red") for reason in reasons] or [Text("\nno problem", "green")]
+    footer = Text(f"\n{time.strftime('%H:%M:%S')}, seen by {printable(current['node_id'])}. q ends this.", "dim")
+    return Group(header, member_table(current), *texts, footer)
 
 
 @contextlib.contextmanager
-def _keys() -> Iterator[None]:
+def _cbreak_mode() -> Iterator[None]:
     """Read single keys, without a line feed and without showing them."""
     if not sys.stdin.isatty():
         yield
@@ -77,12 +77,12 @@ def _keys() -> Iterator[None]:
     import termios  # noqa: PLC0415 - not on Windows, which has no control socket either
     import tty  # noqa: PLC0415
 
-    former = termios.tcgetattr(sys.stdin)
+    previous = termios.tcgetattr(sys.stdin)
     tty.setcbreak(sys.stdin)
     try:
         yield
     finally:
-        termios.tcsetattr(sys.stdin, termios.TCSADRAIN, former)
+        termios.tcsetattr(sys.stdin, termios.TCSADRAIN, previous)
 
 
 def _quit_within(seconds: float) -> bool:

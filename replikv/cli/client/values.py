@@ -23,34 +23,34 @@ STDIN: Final = "-"
 """Stands for standard input."""
 
 
-def read_value(word: str, *, text: bool, binary: bool) -> tuple[Any, str]:
+def read_value(raw: str, *, text: bool, binary: bool) -> tuple[Any, str]:
     """A value in the form of the control socket, and the text that was given. Raises click.UsageError."""
     if text and binary:
         raise click.UsageError("a value is either --text or --bytes")
-    if word == STDIN:
+    if raw == STDIN:
         data = sys.stdin.buffer.read(LINE_BYTES_MAX + 1)
         if len(data) > LINE_BYTES_MAX:
             raise click.UsageError(f"standard input has more than {LINE_BYTES_MAX} bytes")
     elif binary:
-        data = os.fsencode(word)
+        data = os.fsencode(raw)
     else:
-        return (word if text else _parse(word)), word
+        return (raw if text else _parse(raw)), raw
     if binary:
-        return {"$bytes": base64.b64encode(data).decode()}, word
+        return {"$bytes": base64.b64encode(data).decode()}, raw
     try:
-        word = data.decode()
+        raw = data.decode()
     except UnicodeDecodeError as exc:
         raise click.UsageError(f"byte {exc.start + 1} of standard input is not UTF-8: add --bytes") from exc
-    return (word if text else _parse(word)), word
+    return (raw if text else _parse(raw)), raw
 
 
-def _parse(word: str) -> Any:
+def _parse(raw: str) -> Any:
     try:
-        value = json.loads(word, parse_constant=_refuse)
-        same = not isinstance(value, int | float) or json.dumps(to_json(value)) == word.strip()
+        value = json.loads(raw, parse_constant=_refuse)
+        same = not isinstance(value, int | float) or json.dumps(to_json(value)) == raw.strip()
     except (ValueError, RecursionError):  # the map stores nothing that is so deep
-        return word
-    return value if same else word
+        return raw
+    return value if same else raw
 
 
 def _refuse(constant: str) -> NoReturn:

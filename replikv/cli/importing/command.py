@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 from replikv.cli.escapes import printable
-from replikv.cli.importing.files import FORMATS, Reading, read_file
+from replikv.cli.importing.files import FORMATS, ReadOptions, read_file
 from replikv.cli.importing.running import Difference, compare, fit_to_settings, write
-from replikv.cli.restore import checked_address, left_out, report
+from replikv.cli.restore import checked_address, leased_keys_note, report
 from replikv.cluster.config import check_node_id
 from replikv.control.client import ControlClient, socket_of
 from replikv.control.protocol import default_data_dir
@@ -42,7 +42,7 @@ The file is an export of replikv, JSON, YAML, TOML, a .env file, or what these c
 If a part of the file is wrong, nothing is imported.
 """
 
-SHOWN_MAX: Final = 100
+PREVIEW_CHARACTERS: Final = 100
 """Characters of a value that a dry run shows."""
 
 INTERRUPTED: Final = 130
@@ -115,7 +115,7 @@ def _import_new(options: argparse.Namespace) -> None:
         if options.dry_run:
             check_new(options.data_dir)
             found = dict(items.items())
-            _tell(Difference(new=list(found)), found, items.leased)
+            _print_dry_run(Difference(new=list(found)), found, items.leased)
             return
         restored = import_items(
             items, options.data_dir, options.node_id, address=address, listen=listen, settings=settings
@@ -138,11 +138,11 @@ def _import_running(options: argparse.Namespace) -> None:
             leased = items.leased
         difference = compare(peer, found)
         if options.dry_run:
-            _tell(difference, found, leased, secrets)
+            _print_dry_run(difference, found, leased, secrets)
             return
         changes = {key: value for key, value in found.items() if key not in difference.same}
         _write(peer, changes, limits)
-    print(f"imported: {_counted(difference, leased)}")
+    print(f"imported: {_format_counts(difference, leased)}")
 
 
 def _write(peer: ControlClient, changes: dict[str, bytes], limits: dict[str, int]) -> None:
@@ -161,7 +161,7 @@ def _write(peer: ControlClient, changes: dict[str, bytes], limits: dict[str, int
 @contextlib.contextmanager
 def _items(options: argparse.Namespace, key_bytes_max: int, value_bytes_max: int) -> Iterator[MapItems]:
     """The items of the file. Within the block, an EncodingError gets the name of the file."""
-    how = Reading(
+    read_options = ReadOptions(
         format=options.format,
         encoding=options.encoding,
         prefix=options.prefix,
@@ -171,7 +171,7 @@ def _items(options: argparse.Namespace, key_bytes_max: int, value_bytes_max: int
     )
     with _opened(options.file) as file:
         try:
-            items, notes = read_file(file, options.file, how)
+            items, notes = read_file(file, options.file, read_options)
             yield items
         except EncodingError as exc:
             raise EncodingError(f"{options.file}, {exc}; nothing was imported") from exc
@@ -192,25 +192,25 @@ def _opened(file: str) -> Iterator[BinaryIO]:
         yield opened
 
 
-def _tell(difference: Difference, found: dict[str, bytes], leased: int, secrets: Collection[str] = ()) -> None:
+def _print_dry_run(difference: Difference, found: dict[str, bytes], leased: int, secrets: Collection[str] = ()) -> None:
     """Print what an import would change."""
     for key, value in found.items():
         if key in difference.same:
             continue
-        name, after = printable(key), "(a secret)" if key in secrets else _shown(decode_value(value))
+        name, after = printable(key), "(a secret)" if key in secrets else _preview(decode_value(value))
         if key in difference.changed:
-            print(f"changed  {name}: {_shown(difference.changed[key])} -> {after}")
+            print(f"changed  {name}: {_preview(difference.changed[key])} -> {after}")
         else:
             print(f"new      {name}: {after}")
-    print(f"dry run, nothing was changed: {_counted(difference, leased)}")
+    print(f"dry run, nothing was changed: {_format_counts(difference, leased)}")
 
 
-def _shown(value: Any) -> str:
+def _preview(value: Any) -> str:
     """The beginning of a value, in the form of an export."""
     text = printable(json.dumps(to_json(value), ensure_ascii=False))
-    return text if len(text) <= SHOWN_MAX else f"{text[:SHOWN_MAX]}…"
+    return text if len(text) <= PREVIEW_CHARACTERS else f"{text[:PREVIEW_CHARACTERS]}…"
 
 
-def _counted(difference: Difference, leased: int) -> str:
+def _format_counts(difference: Difference, leased: int) -> str:
     counts = f"{len(difference.new)} new, {len(difference.changed)} changed, {len(difference.same)} the same"
-    return f"{counts}; {left_out(leased)}" if leased else counts
+    return f"{counts}; {leased_keys_note(leased)}" if leased else counts

@@ -11,7 +11,7 @@ from replikv.errors import EncodingError
 from replikv.machine.commands import encode_key
 from replikv.machine.values import encode_value
 
-__all__ = ["DEPTH_MAX", "SEPARATOR", "Document", "Entry", "Items", "flattened", "unparsable", "wrong"]
+__all__ = ["DEPTH_MAX", "SEPARATOR", "Document", "DocumentEntry", "DocumentItems", "at_line", "flattened", "unparsable"]
 
 SEPARATOR: Final = "/"
 """Between the names of nested objects in a key."""
@@ -21,12 +21,12 @@ DEPTH_MAX: Final = 1000
 """Nested names in a key. libyaml has the same limit. A mapping of YAML that contains itself reaches it."""
 
 
-class Entry(NamedTuple):
+class DocumentEntry(NamedTuple):
     """A key and its value."""
 
     key: str
     value: Any
-    place: Any
+    location: Any
     """What ``Document.line_of`` takes."""
 
 
@@ -34,7 +34,7 @@ class Entry(NamedTuple):
 class Document:
     """The content of a file."""
 
-    entries: Iterable[Entry]
+    entries: Iterable[DocumentEntry]
     line_of: Callable[[Any], int | None]
     """The line of a place, for messages. It may search the file."""
     revision: int = 0
@@ -44,7 +44,7 @@ class Document:
     """What the user should know about the file."""
 
 
-class Items:
+class DocumentItems:
     """The checked entries of a document, in the form that ``replikv.offline.restore.import_items`` takes."""
 
     def __init__(self, document: Document, *, key_bytes_max: int, value_bytes_max: int) -> None:
@@ -57,19 +57,19 @@ class Items:
     def items(self) -> Iterator[tuple[str, bytes]]:
         """The keys, and their encoded values. Raises EncodingError with the line."""
         seen: set[str] = set()
-        for key, value, place in self._document.entries:
+        for key, value, location in self._document.entries:
             try:
                 encode_key(key, self._key_bytes_max)
                 if key in seen:
                     raise EncodingError("it occurs twice")
                 data = encode_value(value, self._value_bytes_max)
             except EncodingError as exc:
-                raise type(exc)(wrong(self._document.line_of(place), f"the key {key!r:.100}: {exc}")) from exc
+                raise type(exc)(at_line(self._document.line_of(location), f"the key {key!r:.100}: {exc}")) from exc
             seen.add(key)
             yield key, data
 
 
-def wrong(line: int | None, what: str) -> str:
+def at_line(line: int | None, what: str) -> str:
     """The text of an error, with the line if it is known."""
     return what if line is None else f"line {line}: {what}"
 
@@ -87,10 +87,10 @@ def unparsable(language: str, text: str, line: int | None, reason: object) -> En
     # YAML often notices at the beginning of a line what is wrong in the one before.
     near = text.split("\n", line)[max(line - 2, 0) : line] if line else []
     hint = next((f"; {hint}" for pattern, hint in _HINTS if any(map(pattern.match, near))), "")
-    return EncodingError(wrong(line, f"no {language}: {reason}{hint}"))
+    return EncodingError(at_line(line, f"no {language}: {reason}{hint}"))
 
 
-def flattened(tree: dict[str, Any], *, flatten: bool) -> Iterator[Entry]:
+def flattened(tree: dict[str, Any], *, flatten: bool) -> Iterator[DocumentEntry]:
     """The entries of nested dicts. The place of an entry is the tuple of the names that lead to it.
 
     With ``flatten``, the names are joined to keys, and only an empty dict is a value. Without it, the names of the
@@ -107,6 +107,6 @@ def flattened(tree: dict[str, Any], *, flatten: bool) -> Iterator[Entry]:
                     raise EncodingError("the data is too deep")
                 pending.append((here, iter(value.items())))
                 break
-            yield Entry(SEPARATOR.join(here), value, here)
+            yield DocumentEntry(SEPARATOR.join(here), value, here)
         else:
             pending.pop()

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from dotenv.parser import parse_stream
 
-from replikv.cli.importing.document import Document, Entry
+from replikv.cli.importing.document import Document, DocumentEntry
 from replikv.errors import EncodingError
 
 __all__ = ["read_env"]
@@ -18,7 +18,7 @@ def read_env(text: str) -> Document:
     return Document(_entries(text), lambda line: line)
 
 
-def _entries(text: str) -> Iterator[Entry]:
+def _entries(text: str) -> Iterator[DocumentEntry]:
     for found in parse_stream(io.StringIO(text)):
         written = found.original.string
         blank = written[: len(written) - len(written.lstrip())]
@@ -31,4 +31,4 @@ def _entries(text: str) -> Iterator[Entry]:
             raise EncodingError(
                 f"line {line}: {found.key!r:.100} has no value: write {found.key:.100}= for an empty one"
             )
-        yield Entry(found.key, found.value, line)
+        yield DocumentEntry(found.key, found.value, line)

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from pathlib import PurePath
 from typing import BinaryIO, Final
 
-from replikv.cli.importing.document import Document, Items
+from replikv.cli.importing.document import Document, DocumentItems
 from replikv.cli.importing.json_files import read_json
 from replikv.cli.importing.text import decode
 from replikv.cli.importing.toml_files import read_toml
@@ -20,18 +20,18 @@ from replikv.machine.commands import encode_key
 from replikv.machine.jsonlines import FORMAT, ExportReader
 from replikv.offline.restore import MapItems
 
-__all__ = ["FORMATS", "Reading", "read_file"]
+__all__ = ["FORMATS", "ReadOptions", "read_file"]
 
 MIB: Final = 1 << 20
 
-OWN: Final = "replikv"
+NATIVE: Final = "replikv"
 """The format of an export."""
 
-FORMATS: Final = (OWN, "json", "yaml", "toml", "env", "etcd", "consul")
+FORMATS: Final = (NATIVE, "json", "yaml", "toml", "env", "etcd", "consul")
 
 _SUFFIXES: Final = {
-    ".jsonl": OWN,
-    ".ndjson": OWN,
+    ".jsonl": NATIVE,
+    ".ndjson": NATIVE,
     ".json": "json",
     ".yaml": "yaml",
     ".yml": "yaml",
@@ -49,7 +49,7 @@ _HEAD_BYTES: Final = 4096
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class Reading:
+class ReadOptions:
     """How to read a file."""
 
     format: str | None = None
@@ -63,28 +63,28 @@ class Reading:
     value_bytes_max: int
 
 
-def read_file(file: BinaryIO, name: str, how: Reading) -> tuple[MapItems, list[str]]:
+def read_file(file: BinaryIO, name: str, options: ReadOptions) -> tuple[MapItems, list[str]]:
     """The items of a file, and what the user should know about it.
 
     Raises EncodingError, and ConfigurationError if an option is wrong or missing.
     """
-    if how.prefix:
-        left = how.key_bytes_max - len(encode_key(how.prefix, how.key_bytes_max))
-        items, notes = read_file(file, name, dataclasses.replace(how, prefix="", key_bytes_max=left))
-        return _Prefixed(items, how.prefix), notes
+    if options.prefix:
+        left = options.key_bytes_max - len(encode_key(options.prefix, options.key_bytes_max))
+        items, notes = read_file(file, name, dataclasses.replace(options, prefix="", key_bytes_max=left))
+        return _Prefixed(items, options.prefix), notes
     head = file.read(_HEAD_BYTES)
-    kind = how.format or _recognise(head, name, how.encoding)
-    if kind == OWN:
+    kind = options.format or _detect_format(head, name, options.encoding)
+    if kind == NATIVE:
         lines: Iterator[bytes] = itertools.chain(io.BytesIO(head + file.readline()), file)
-        if how.encoding:
-            lines = iter(io.BytesIO(decode(b"".join(lines), how.encoding).encode()))
-        return ExportReader(lines, key_bytes_max=how.key_bytes_max, value_bytes_max=how.value_bytes_max), []
+        if options.encoding:
+            lines = iter(io.BytesIO(decode(b"".join(lines), options.encoding).encode()))
+        return ExportReader(lines, key_bytes_max=options.key_bytes_max, value_bytes_max=options.value_bytes_max), []
     bytes_max = _BYTES_MAX.get(kind, _JSON_BYTES_MAX)
     data = head + file.read(bytes_max + 1 - len(head))
     if len(data) > bytes_max:
         raise EncodingError(f"this is larger than {bytes_max // MIB} MiB, the limit for this format: split it")
-    document = _read(kind, decode(data, how.encoding), how)
-    items = Items(document, key_bytes_max=how.key_bytes_max, value_bytes_max=how.value_bytes_max)
+    document = _read(kind, decode(data, options.encoding), options)
+    items = DocumentItems(document, key_bytes_max=options.key_bytes_max, value_bytes_max=options.value_bytes_max)
     return items, document.notes
 
 
@@ -107,16 +107,16 @@ class _Prefixed:
         return ((self._prefix + key, value) for key, value in self._items.items())
 
 
-def _read(kind: str, text: str, how: Reading) -> Document:
+def _read(kind: str, text: str, options: ReadOptions) -> Document:
     if kind == "toml":
-        return read_toml(text, flatten=how.flatten)
+        return read_toml(text, flatten=options.flatten)
     if kind not in {"yaml", "env"}:
-        return read_json(text, flatten=how.flatten, kind=how.format)
+        return read_json(text, flatten=options.flatten, kind=options.format)
     try:
         if kind == "yaml":
             from replikv.cli.importing.yaml_files import read_yaml  # noqa: PLC0415 - PyYAML is optional
 
-            return read_yaml(text, flatten=how.flatten)
+            return read_yaml(text, flatten=options.flatten)
         from replikv.cli.importing.env_files import read_env  # noqa: PLC0415 - python-dotenv is optional
 
         return read_env(text)
@@ -125,18 +125,18 @@ def _read(kind: str, text: str, how: Reading) -> Document:
         raise ConfigurationError(f"this format needs the package {package}: pip install 'replikv[cli]'") from exc
 
 
-def _recognise(head: bytes, name: str, encoding: str | None) -> str:
+def _detect_format(head: bytes, name: str, encoding: str | None) -> str:
     """The format. JSON also stands for what etcdctl and consul write."""
     if not head:
         raise EncodingError("the file is empty")
     if head.startswith(b"replikvB"):
-        return OWN  # a backup: the reader of exports explains it
+        return NATIVE  # a backup: the reader of exports explains it
     try:
         text = head.decode(encoding or json.detect_encoding(head), "ignore").lstrip("\ufeff \t\r\n")
     except LookupError:
         text = ""  # the reader explains it
-    if _is_line(re.split(r"[\r\n]", text, maxsplit=1)[0]):
-        return OWN
+    if _is_export_line(re.split(r"[\r\n]", text, maxsplit=1)[0]):
+        return NATIVE
     path = PurePath(name)
     if kind := _SUFFIXES.get(path.suffix.lower()):
         return kind
@@ -149,7 +149,7 @@ def _recognise(head: bytes, name: str, encoding: str | None) -> str:
     raise ConfigurationError(f"neither its name nor its beginning shows the format: add --format {'|'.join(FORMATS)}")
 
 
-def _is_line(line: str) -> bool:
+def _is_export_line(line: str) -> bool:
     """Whether this is a line of an export, with or without a header before it."""
     try:
         found = json.loads(line)

@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterator
 from typing import Any, Final, NoReturn
 
-from replikv.cli.importing.document import Document, Entry, flattened, unparsable, wrong
+from replikv.cli.importing.document import Document, DocumentEntry, at_line, flattened, unparsable
 from replikv.errors import EncodingError
 
 __all__ = ["read_consul", "read_etcd", "read_json"]
@@ -30,7 +30,7 @@ def read_json(text: str, *, flatten: bool, kind: str | None = None) -> Document:
     """
     data = _parse(text)
     if kind == "etcd" or (kind is None and _is_etcd(data)):
-        return read_etcd(text, data, sure=kind is not None)
+        return read_etcd(text, data, explicit=kind is not None)
     if kind == "consul" or (kind is None and _is_consul(data)):
         return read_consul(text, data)
     if type(data) is dict:
@@ -58,21 +58,23 @@ def _objects(data: list[Any]) -> bool:
     return all(type(each) is dict for each in data)
 
 
-def read_etcd(text: str, data: Any, *, sure: bool) -> Document:
-    """What ``etcdctl get --prefix "" -w json`` writes. With ``sure``, all values may be empty."""
+def read_etcd(text: str, data: Any, *, explicit: bool) -> Document:
+    """What ``etcdctl get --prefix "" -w json`` writes. With ``explicit``, all values may be empty."""
     if not _is_etcd(data):
         raise EncodingError('this is not from "etcdctl get -w json": it has no header with a cluster_id')
     found, revision = data.get("kvs", []), data["header"].get("revision")  # there are no "kvs" without keys
     if type(found) is not list or not _objects(found) or type(revision) is not int:
         raise EncodingError('line 1: another program has changed this: its "kvs" or its "revision" are of a wrong type')
-    if found and not sure and not any("value" in each for each in found):
+    if found and not explicit and not any("value" in each for each in found):
         raise EncodingError(
             "no key has a value, as after --keys-only: write the file without it, or add --format etcd if all values"
             " are empty"
         )
     kept = [(index, each) for index, each in enumerate(found) if not each.get("lease")]
     entries = [
-        Entry(_key(text, each.get("key"), ("kvs", index)), _value(text, each.get("value"), ("kvs", index)), index)
+        DocumentEntry(
+            _key(text, each.get("key"), ("kvs", index)), _value(text, each.get("value"), ("kvs", index)), index
+        )
         for index, each in kept
     ]
     document = Document(entries, lambda index: _line_of(text, ("kvs", index)))
@@ -89,7 +91,7 @@ def read_consul(text: str, data: Any) -> Document:
         raise EncodingError('this is not from "consul kv export": each element has a "key", "flags" and a "value"')
     found = [{name.lower(): value for name, value in each.items()} for each in data]
     entries = [
-        Entry(_text(text, each["key"], (index,)), _value(text, each["value"], (index,)), index)
+        DocumentEntry(_text(text, each["key"], (index,)), _value(text, each["value"], (index,)), index)
         for index, each in enumerate(found)
     ]
     document = Document(entries, lambda index: _line_of(text, (index,)))
@@ -98,33 +100,33 @@ def read_consul(text: str, data: Any) -> Document:
     return document
 
 
-def _pairs(text: str, data: list[Any]) -> Iterator[Entry]:
+def _pairs(text: str, data: list[Any]) -> Iterator[DocumentEntry]:
     for index, each in enumerate(data):
         if type(each) is not dict or each.keys() != {"key", "value"}:
             line = _line_of(text, (index,))
-            raise EncodingError(wrong(line, 'each element of the array must be as in {"key": "a", "value": 1}'))
-        yield Entry(_text(text, each["key"], (index,)), each["value"], (index,))
+            raise EncodingError(at_line(line, 'each element of the array must be as in {"key": "a", "value": 1}'))
+        yield DocumentEntry(_text(text, each["key"], (index,)), each["value"], (index,))
 
 
 def _text(text: str, key: Any, path: Path) -> str:
     if type(key) is not str:
-        raise EncodingError(wrong(_line_of(text, path), f"a key is text, not {json.dumps(key):.100}"))
+        raise EncodingError(at_line(_line_of(text, path), f"a key is text, not {json.dumps(key):.100}"))
     return key
 
 
-def _key(text: str, written: Any, path: Path) -> str:
-    key = _value(text, written, path)
+def _key(text: str, encoded: Any, path: Path) -> str:
+    key = _value(text, encoded, path)
     if type(key) is not str:
-        raise EncodingError(wrong(_line_of(text, path), f"the key {key!r:.100} is not UTF-8: keys are text"))
+        raise EncodingError(at_line(_line_of(text, path), f"the key {key!r:.100} is not UTF-8: keys are text"))
     return key
 
 
-def _value(text: str, written: Any, path: Path) -> str | bytes:
+def _value(text: str, encoded: Any, path: Path) -> str | bytes:
     """A value in base64; empty ones are left out or null. It is text if it is UTF-8, as in the gateway for etcd."""
     try:
-        data = base64.b64decode(written or "", validate=True)
+        data = base64.b64decode(encoded or "", validate=True)
     except (TypeError, ValueError) as exc:
-        raise EncodingError(wrong(_line_of(text, path), f"this is not base64: {json.dumps(written):.100}")) from exc
+        raise EncodingError(at_line(_line_of(text, path), f"this is not base64: {json.dumps(encoded):.100}")) from exc
     try:
         return data.decode()
     except UnicodeDecodeError:
@@ -142,7 +144,7 @@ class _LiteralError(ValueError):
         self.literal = literal
 
 
-class _TwiceError(ValueError):
+class _DuplicateNameError(ValueError):
     """An object has a name twice."""
 
 
@@ -157,9 +159,9 @@ def _parse(text: str) -> Any:
     except _LiteralError as exc:
         offset = next(found.start() for found in _TOKEN.finditer(text) if found[0] == exc.literal)
         raise EncodingError(f"line {_line_at(text, offset)}: {exc}") from exc
-    except _TwiceError as exc:
+    except _DuplicateNameError as exc:
         seen: set[Path] = set()
-        for path, offset in _parts(text):
+        for path, offset in _locations(text):
             if path in seen:
                 raise EncodingError(f"line {_line_at(text, offset)}: the name {path[-1]!r:.100} occurs twice") from exc
             seen.add(path)
@@ -198,20 +200,20 @@ def _readable(literal: str) -> int:
 def _distinct(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     found = dict(pairs)
     if len(found) < len(pairs):
-        raise _TwiceError
+        raise _DuplicateNameError
     return found
 
 
 def _line_of(text: str, path: Path) -> int | None:
     """The line of a part of the data."""
-    return next((_line_at(text, offset) for found, offset in _parts(text) if found == path), None)
+    return next((_line_at(text, offset) for found, offset in _locations(text) if found == path), None)
 
 
 def _line_at(text: str, offset: int) -> int:
     return text.count("\n", 0, offset) + 1
 
 
-def _parts(text: str) -> Iterator[tuple[Path, int]]:
+def _locations(text: str) -> Iterator[tuple[Path, int]]:
     """The path and the offset of each name in an object, and of each element of an array.
 
     For messages only: the text is JSON at least as far as it is read here.

@@ -11,7 +11,7 @@ from replikv.errors import EncodingError
 
 __all__ = ["read_toml"]
 
-_PLACE: Final = re.compile(r" \(at (?:line (\d+), column \d+|end of document)\)$")
+_LOCATION: Final = re.compile(r" \(at (?:line (\d+), column \d+|end of document)\)$")
 
 
 def read_toml(text: str, *, flatten: bool) -> Document:
@@ -19,9 +19,9 @@ def read_toml(text: str, *, flatten: bool) -> Document:
     try:
         data = tomllib.loads(text)
     except tomllib.TOMLDecodeError as exc:
-        place = _PLACE.search(str(exc))
-        line = int(place[1] or text.count("\n") + 1) if place else None
-        raise unparsable("TOML", text, line, _PLACE.sub("", str(exc))) from exc
+        location = _LOCATION.search(str(exc))
+        line = int(location[1] or text.count("\n") + 1) if location else None
+        raise unparsable("TOML", text, line, _LOCATION.sub("", str(exc))) from exc
     except ValueError as exc:  # of an int with thousands of digits
         raise unparsable("TOML", text, None, exc) from exc
     except RecursionError as exc:

@@ -8,7 +8,7 @@ from typing import Any, Final
 from yaml import MappingNode, MarkedYAMLError, Node, ScalarNode, SequenceNode
 from yaml.reader import ReaderError
 
-from replikv.cli.importing.document import DEPTH_MAX, SEPARATOR, Document, Entry, unparsable
+from replikv.cli.importing.document import DEPTH_MAX, SEPARATOR, Document, DocumentEntry, unparsable
 from replikv.errors import EncodingError
 
 try:
@@ -30,7 +30,7 @@ def read_yaml(text: str, *, flatten: bool) -> Document:
     return Document(_entries(text, flatten), lambda line: line)
 
 
-def _entries(text: str, flatten: bool) -> Iterator[Entry]:
+def _entries(text: str, flatten: bool) -> Iterator[DocumentEntry]:
     line: int | None = None
     try:
         loader = SafeLoader(text)
@@ -56,7 +56,7 @@ def _entries(text: str, flatten: bool) -> Iterator[Entry]:
                 count += 1
                 if count > _KEYS_MAX + len(text):
                     raise EncodingError(f"line {line}: the aliases lead to more than {count - 1} keys")
-                yield Entry(SEPARATOR.join(here), loader.construct_object(value, deep=True), line)
+                yield DocumentEntry(SEPARATOR.join(here), loader.construct_object(value, deep=True), line)
             else:
                 pending.pop()
     except MarkedYAMLError as exc:

@@ -15,7 +15,7 @@ from replikv import ABSENT, KEEP, Cluster, Delete, Put, SchemaError, Txn, aio, b
 from replikv.blocking.recipes import Schedule
 from replikv.cli import main
 from replikv.control.client import ControlClient, socket_of
-from replikv.etcd.values import TEXTS
+from replikv.etcd.values import JSON_TEXT_PREFIX
 
 
 class Mail(BaseModel):
@@ -258,7 +258,9 @@ def test_no_call_of_the_shell_or_the_page_shows_a_secret(shop, tmp_path):
     """Neither does the message of a validator. What is shown instead cannot be put back by mistake."""
     key = "s/mail/password"
     with ControlClient(socket_of(tmp_path / "a")) as peer:
-        peer.call("update", values={key: "hunter1", "s/mail": {"password": "hunter0"}, TEXTS + key: '"hunter1"'})
+        peer.call(
+            "update", values={key: "hunter1", "s/mail": {"password": "hunter0"}, JSON_TEXT_PREFIX + key: '"hunter1"'}
+        )
         revision = peer.call("put", key=key, value="hunter2")
         answers = [peer.call(name, key=key) for name in ("get", "history")]
         answers += [peer.call("search"), peer.call("changes"), list(peer.items("list"))]
