@@ -106,14 +106,14 @@ def _tails(directory: Path, given: argparse.Namespace) -> Sequence[Section]:
     return [measure_tails(directory, seconds=5, keys=10_000) if given.quick else measure_tails(directory)]
 
 
-_FACES: Final = ("replikv", "replikv on asyncio", "replikv on threads")
+_APIS: Final = ("replikv", "replikv on asyncio", "replikv on threads")
 _PYSYNCOBJ: Final = ("PySyncObj", "PySyncObj, no batches")
 _ALL: Final = ("put", "get", "read")
 
 BENCHMARKS: Final[Mapping[str, Benchmark]] = {
     "compare": Benchmark(
         "puts, gets and reads: replikv on trio, asyncio and threads, a bare pipeline, etcd, PySyncObj",
-        functools.partial(_compare, (*_FACES, "pipeline", "etcd", *_PYSYNCOBJ), _ALL),
+        functools.partial(_compare, (*_APIS, "pipeline", "etcd", *_PYSYNCOBJ), _ALL),
         by_default=True,
     ),
     "reads": Benchmark("local reads, beside a dict", _reads, by_default=True),
@@ -126,7 +126,7 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
         "as compare, for replikv and the pipeline", functools.partial(_compare, ("replikv", "pipeline"), _ALL)
     ),
     "faces": Benchmark(
-        "as compare, for replikv on trio, asyncio and threads", functools.partial(_compare, _FACES, _ALL)
+        "as compare, for replikv on trio, asyncio and threads", functools.partial(_compare, _APIS, _ALL)
     ),
     "others": Benchmark(
         "puts to replikv, etcd, Redis and PySyncObj",
@@ -194,7 +194,7 @@ def main() -> None:
     out = sys.stderr if given.json == "-" else sys.stdout
     sections = []
     with tempfile.TemporaryDirectory(prefix="replikv-benchmark-", dir=given.directory) as directory:
-        host = Host.look(Path(directory))
+        host = Host.probe(Path(directory))
         print(f"replikv {version}\n{host}\n", file=out)
         try:
             for section in _sections(given, Path(directory)):

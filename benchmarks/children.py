@@ -82,7 +82,7 @@ class Child:
         if self._process.is_alive():
             _kill(self._process)
 
-    def ask(self, command: str, *arguments: object, within_s: float = ANSWER_TIMEOUT_S) -> Any:
+    def call(self, command: str, *arguments: object, within_s: float = ANSWER_TIMEOUT_S) -> Any:
         """Run a command in the child, and return its result. Raises ChildFailedError."""
         try:
             with contextlib.suppress(BrokenPipeError):  # a child that has failed has left its reason in the pipe

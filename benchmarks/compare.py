@@ -19,7 +19,7 @@ from benchmarks.load import KEYS, VALUE, Window
 from benchmarks.results import Bars, Section
 from benchmarks.systems import SYSTEMS, RunningSystem
 
-__all__ = ["IN_FLIGHT", "Comparison", "Kind", "compare"]
+__all__ = ["IN_FLIGHT", "Comparison", "Workload", "compare"]
 
 IN_FLIGHT: Final = (1, 64, 512)
 
@@ -27,7 +27,7 @@ LATE_S: Final = 30.0
 """How long after the end of a window its last operation may end. PySyncObj sometimes never answers one of 512 puts."""
 
 
-class Kind(NamedTuple):
+class Workload(NamedTuple):
     """What a window measures."""
 
     operation: str
@@ -50,41 +50,41 @@ class Comparison:
 
     seconds: float
     rounds: int
-    found: dict[Kind, list[Measurement]] = dataclasses.field(default_factory=dict)
+    found: dict[Workload, list[Measurement]] = dataclasses.field(default_factory=dict)
     notes: list[str] = dataclasses.field(default_factory=list)
     """The systems that are not in the comparison, and why."""
 
-    def per_s(self, kind: Kind) -> float | None:
+    def per_s(self, workload: Workload) -> float | None:
         """Operations per second. The median of the rounds, as all other values."""
-        return self._median(kind, lambda one: one.window.per_s)
+        return self._median(workload, lambda one: one.window.per_s)
 
-    def ratio(self, kind: Kind, other: Kind) -> float | None:
+    def ratio(self, workload: Workload, other: Workload) -> float | None:
         """The rate of one kind relative to another one in the same round."""
-        if not (kind in self.found and other in self.found):
+        if not (workload in self.found and other in self.found):
             return None
-        pairs = zip(self.found[kind], self.found[other], strict=True)
+        pairs = zip(self.found[workload], self.found[other], strict=True)
         return statistics.median(one.window.per_s / two.window.per_s for one, two in pairs)
 
-    def to_pipeline(self, kind: Kind) -> float | None:
+    def to_pipeline(self, workload: Workload) -> float | None:
         """The rate of a kind relative to that of the bare pipeline."""
-        return self.ratio(kind, kind._replace(system="pipeline", role="leader"))
+        return self.ratio(workload, workload._replace(system="pipeline", role="leader"))
 
-    def _median(self, kind: Kind, value: Callable[[Measurement], float | None]) -> float | None:
-        values = [found for one in self.found.get(kind, ()) if (found := value(one)) is not None]
+    def _median(self, workload: Workload, value: Callable[[Measurement], float | None]) -> float | None:
+        values = [found for one in self.found.get(workload, ()) if (found := value(one)) is not None]
         return statistics.median(values) if values else None
 
     def leave_out(self, system: str, reason: str) -> None:
         """Forget all windows of a system that failed."""
-        self.found = {kind: windows for kind, windows in self.found.items() if kind.system != system}
+        self.found = {workload: windows for workload, windows in self.found.items() if workload.system != system}
         self.notes.append(f"{system} is left out, because it failed. {reason}")
 
     def sections(self) -> list[Section]:
         """Tables of the same form: a row for each system and role, and a column for each operation."""
         first = next(iter(self.found)).system
 
-        def relative(kind: Kind) -> float | None:
-            mine = kind._replace(system=first)
-            return None if kind.system == first else self.ratio(mine, kind)
+        def relative(workload: Workload) -> float | None:
+            mine = workload._replace(system=first)
+            return None if workload.system == first else self.ratio(mine, workload)
 
         keys = f"{len(KEYS)} keys of {len(KEYS[0])} bytes, values of {len(VALUE)} bytes"
         method = (
@@ -98,37 +98,41 @@ class Comparison:
                 "Relative to the bare pipeline", "Operations per second; 1 is the speed limit.", self.to_pipeline
             ),
             self._section(f"{first}, relative to each other system", f"2 means: {first} is twice as fast.", relative),
-            self._section("Median latency in ms", "", lambda kind: self._median(kind, _p50_ms)),
-            self._section("99th percentile of the latency in ms", "", lambda kind: self._median(kind, _p99_ms)),
+            self._section("Median latency in ms", "", lambda workload: self._median(workload, _p50_ms)),
+            self._section("99th percentile of the latency in ms", "", lambda workload: self._median(workload, _p99_ms)),
             self._section(
                 "Processor time in µs",
                 "Of all processes of the system, for each operation.",
-                lambda kind: self._median(kind, _cpu_us),
+                lambda workload: self._median(workload, _cpu_us),
             ),
         ]
         sections[0] = dataclasses.replace(sections[0], notes=self.notes, bars=self._bars())
         return [section for section in sections if section.rows]
 
-    def _section(self, title: str, method: str, value: Callable[[Kind], float | None]) -> Section:
-        values = {kind: found for kind in self.found if (found := value(kind)) is not None}
-        columns = list(dict.fromkeys((kind.operation, kind.in_flight) for kind in values))
+    def _section(self, title: str, method: str, value: Callable[[Workload], float | None]) -> Section:
+        values = {workload: found for workload in self.found if (found := value(workload)) is not None}
+        columns = list(dict.fromkeys((workload.operation, workload.in_flight) for workload in values))
         rows = [
-            [system, role, *(values.get(Kind(*column, system, role)) for column in columns)]
-            for system, role in dict.fromkeys((kind.system, kind.role) for kind in values)
+            [system, role, *(values.get(Workload(*column, system, role)) for column in columns)]
+            for system, role in dict.fromkeys((workload.system, workload.role) for workload in values)
         ]
         names = [operation if operation == "read" else f"{operation} {in_flight}" for operation, in_flight in columns]
         return Section(title, method, ("system", "called on", *names), rows)
 
     def _bars(self) -> list[Bars]:
         """Puts per second on the leader, for each number of them in flight."""
-        puts = [kind for kind in self.found if kind.operation == "put" and kind.role == "leader"]
+        puts = [workload for workload in self.found if workload.operation == "put" and workload.role == "leader"]
         return [
             Bars(
                 f"{in_flight} at a time",
                 "puts/s",
-                [(kind.system, self.per_s(kind) or 0.0) for kind in puts if kind.in_flight == in_flight],
+                [
+                    (workload.system, self.per_s(workload) or 0.0)
+                    for workload in puts
+                    if workload.in_flight == in_flight
+                ],
             )
-            for in_flight in dict.fromkeys(kind.in_flight for kind in puts)
+            for in_flight in dict.fromkeys(workload.in_flight for workload in puts)
         ]
 
 
@@ -188,7 +192,7 @@ def compare(
 
 
 def _fill(system: RunningSystem) -> None:
-    system.roles()["leader"].ask("fill")
+    system.roles()["leader"].call("fill")
 
 
 def _measure(system: RunningSystem, comparison: Comparison, operation: str, in_flight: int) -> None:
@@ -196,8 +200,8 @@ def _measure(system: RunningSystem, comparison: Comparison, operation: str, in_f
         if operation == "read" and role != "leader":
             continue  # all members read alike
         before = system.cpu_s()
-        window = member.ask(operation, in_flight, comparison.seconds, within_s=comparison.seconds + LATE_S)
+        window = member.call(operation, in_flight, comparison.seconds, within_s=comparison.seconds + LATE_S)
         after = system.cpu_s()
         cpu_s = None if before is None or after is None else after - before
-        kind = Kind(operation, in_flight, system.name, role)
-        comparison.found.setdefault(kind, []).append(Measurement(window, cpu_s))
+        workload = Workload(operation, in_flight, system.name, role)
+        comparison.found.setdefault(workload, []).append(Measurement(window, cpu_s))

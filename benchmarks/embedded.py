@@ -44,8 +44,8 @@ class Processes(contextlib.ExitStack):
     def roles(self) -> list[Child]:
         """Wait until all are ready. The leader comes first."""
         for child in self.children.values():
-            child.ask("ready")
-        return sorted(self.children.values(), key=lambda child: not child.ask("leads"))
+            child.call("ready")
+        return sorted(self.children.values(), key=lambda child: not child.call("leads"))
 
 
 def _systems() -> dict[str, Callable[..., None]]:
@@ -53,9 +53,9 @@ def _systems() -> dict[str, Callable[..., None]]:
 
 
 def _puts(child: Child, seconds: float, pause_s: float = 0.0) -> list[float]:
-    child.ask("begin_puts", pause_s)
+    child.call("begin_puts", pause_s)
     time.sleep(seconds)
-    return list(child.ask("end_puts"))
+    return list(child.call("end_puts"))
 
 
 def measure_failover(directory: Path, *, kills: int = 50, stops: int = 20) -> Section:
@@ -84,14 +84,14 @@ def _row(system: str, end: str, gaps_s: Sequence[float]) -> tuple[Cell, ...]:
 
 def _gap(processes: Processes, *, kill: bool) -> float:
     leader, client, _ = processes.roles()
-    client.ask("begin_puts")
+    client.call("begin_puts")
     time.sleep(0.2)
     if kill:
         with contextlib.suppress(ChildFailedError):
-            leader.ask("kill")
+            leader.call("kill")
     leader.__exit__(None, None, None)
     time.sleep(0.2)
-    gap_s: float = max(client.ask("end_puts"))
+    gap_s: float = max(client.call("end_puts"))
     processes.start(leader.name)
     return gap_s
 
@@ -100,14 +100,14 @@ def _replacements(processes: Processes, times: int) -> list[float]:
     gaps_s = []
     for name, address in free_addresses(f"new-{number}" for number in range(times)).items():
         leader, client, _ = processes.roles()
-        client.ask("begin_puts")
-        processes.start(name, address=address).ask("ready")
-        client.ask("remove", leader.name)
+        client.call("begin_puts")
+        processes.start(name, address=address).call("ready")
+        client.call("remove", leader.name)
         time.sleep(0.3)
         processes.children.pop(leader.name).__exit__(None, None, None)
         processes.members[name] = address
         del processes.members[leader.name]
-        gaps_s.append(max(client.ask("end_puts")))
+        gaps_s.append(max(client.call("end_puts")))
     return gaps_s
 
 
@@ -117,19 +117,19 @@ def measure_embedded(directory: Path, *, seconds: float = 5.0, learners: int = 2
     for system, serve in _systems().items():
         with Processes(directory / system, serve) as processes:
             _, putting, listening = processes.roles()
-            listening.ask("listen")
+            listening.call("listen")
             _puts(putting, seconds / 2, 0.01)
-            rows.append((system, "from a put to the callback, ms", 1e3 * statistics.median(listening.ask("delays"))))
+            rows.append((system, "from a put to the callback, ms", 1e3 * statistics.median(listening.call("delays"))))
             rows.append((system, "3 quiet processes, % of a core", _idle(processes, seconds)))
             if system == "replikv":
                 for name, address in free_addresses(f"learner-{number}" for number in range(learners)).items():
-                    processes.start(name, address=address, learner=True).ask("ready")
+                    processes.start(name, address=address, learner=True).call("ready")
                 rows.append((system, f"{3 + learners} quiet processes, % of a core", _idle(processes, seconds)))
     for threads in (1, 4):
         with Processes(directory / f"busy-{threads}") as processes:
             leader, client, _ = processes.roles()
             quiet_s = statistics.mean(_puts(client, seconds / 2))
-            leader.ask("compute", threads)
+            leader.call("compute", threads)
             _puts(client, 5.0)
             slowdown = statistics.mean(_puts(client, seconds / 2)) / quiet_s
             rows.append(("replikv", f"a put while {threads} threads compute, times as slow", slowdown))
@@ -144,6 +144,6 @@ def measure_embedded(directory: Path, *, seconds: float = 5.0, learners: int = 2
 
 def _idle(processes: Processes, seconds: float) -> float:
     time.sleep(2 * seconds)  # new processes collect garbage and end threads at first
-    before_s = sum(child.ask("cpu") for child in processes.children.values())
+    before_s = sum(child.call("cpu") for child in processes.children.values())
     time.sleep(2 * seconds)
-    return float(100 * (sum(child.ask("cpu") for child in processes.children.values()) - before_s) / (2 * seconds))
+    return float(100 * (sum(child.call("cpu") for child in processes.children.values()) - before_s) / (2 * seconds))

@@ -126,24 +126,24 @@ def _measure(directory: Path, left_out: Sequence[str], secured: Sequence[str], r
     taken = collections.defaultdict[str, list[float]](list)
     with contextlib.ExitStack() as stack:
         system = stack.enter_context(SYSTEMS["replikv"].run("replikv", directory / "cluster"))
-        system.roles()["leader"].ask("fill")
+        system.roles()["leader"].call("fill")
         replicas = {
             name: stack.enter_context(Child(f"replica, {name}", _serve_replica, name))
             for name in ("all features", *left_out)
         }
         for replica in replicas.values():
-            replica.ask("apply", HISTORY)  # the history is full from here on
+            replica.call("apply", HISTORY)  # the history is full from here on
         transports = stack.enter_context(Child("transports", _serve_transports, directory))
         for number in range(rounds):
             roles = system.roles()
-            before = {role: member.ask("cpu") for role, member in roles.items()}
-            puts = roles["leader"].ask("put", IN_FLIGHT, CLUSTER_WINDOW_S).operations
+            before = {role: member.call("cpu") for role, member in roles.items()}
+            puts = roles["leader"].call("put", IN_FLIGHT, CLUSTER_WINDOW_S).operations
             for role, member in roles.items():
-                taken[role].append((member.ask("cpu") - before[role]) / puts * 1e6)
+                taken[role].append((member.call("cpu") - before[role]) / puts * 1e6)
             for name in _rotated(list(replicas), number):
-                taken[name].append(replicas[name].ask("apply", PUTS) * 1e6)
+                taken[name].append(replicas[name].call("apply", PUTS) * 1e6)
             for kind in _rotated(["plain", *secured], number):
-                taken[kind].append(transports.ask("exchange", kind) * 1e6)
+                taken[kind].append(transports.call("exchange", kind) * 1e6)
     return taken
 
 

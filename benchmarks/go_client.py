@@ -97,7 +97,7 @@ def main() -> None:
     if not (shutil.which("go") and shutil.which("etcd") and (PACKAGES / "src/go.etcd.io/etcd").exists()):
         parser.error("install Debian's packages etcd-server, golang-go and golang-etcd-server-dev")
     with tempfile.TemporaryDirectory(prefix="replikv-benchmark-") as directory:
-        print(Host.look(Path(directory)), end="\n\n")
+        print(Host.probe(Path(directory)), end="\n\n")
         print(measure(Path(directory), given.loads, seconds=given.seconds, rounds=given.rounds))
 
 

@@ -100,7 +100,7 @@ def measure_growth(
 
 
 def _by_value_size(leader: Child, seconds: float) -> Curve:
-    found = [(size, leader.ask("put", seconds, size, 100).ms) for size in VALUE_BYTES]
+    found = [(size, leader.call("put", seconds, size, 100).ms) for size in VALUE_BYTES]
     return Curve(
         "Put by value size", "bytes", "ms", "a constant, plus a time for each byte", linear(found, len(found) - 1)
     )
@@ -109,12 +109,12 @@ def _by_value_size(leader: Child, seconds: float) -> Curve:
 def _by_watchers(leader: Child, watchers: Sequence[int], seconds: float) -> Iterator[Curve]:
     others, matching = [], []
     for count in watchers:
-        leader.ask("watch", count, "other/")
-        others.append((count, leader.ask("put", seconds, len(VALUE), 100).ms))
+        leader.call("watch", count, "other/")
+        others.append((count, leader.call("put", seconds, len(VALUE), 100).ms))
     yield Curve("Put by watchers of other keys", "watchers", "ms", "constant", constant(others, 2))
     for count in watchers:
-        leader.ask("watch", count, "watched/")
-        matching.append((count, leader.ask("notify", seconds)))
+        leader.call("watch", count, "watched/")
+        matching.append((count, leader.call("notify", seconds)))
     yield Curve(
         "Put until all watchers have it",
         "watchers",
@@ -122,20 +122,20 @@ def _by_watchers(leader: Child, watchers: Sequence[int], seconds: float) -> Iter
         "a constant, plus a time for each watcher",
         linear(matching, len(watchers) - 1),
     )
-    leader.ask("watch", 0, "")
+    leader.call("watch", 0, "")
 
 
 def _by_keys(peers: Sequence[Child], keys: Sequence[int], seconds: float) -> list[Curve]:
     leader, *followers = peers
     puts, reads, memory, snapshots = [], [], [], []
     for count in keys:
-        leader.ask("fill", count)
+        leader.call("fill", count)
         for follower in followers:
-            follower.ask("snapshot")  # so that none is due, or under way, while the leader is measured
-        snapshots.append((count, leader.ask("snapshot")))
-        puts.append((count, leader.ask("put", seconds, len(VALUE), count).ms))
-        reads.append((count, leader.ask("read", count)))
-        memory.append((count, leader.ask("memory")))
+            follower.call("snapshot")  # so that none is due, or under way, while the leader is measured
+        snapshots.append((count, leader.call("snapshot")))
+        puts.append((count, leader.call("put", seconds, len(VALUE), count).ms))
+        reads.append((count, leader.call("read", count)))
+        memory.append((count, leader.call("memory")))
     known = len(keys) - 1
     return [
         Curve("Put by keys in the map", "keys", "ms", "constant", constant(puts, 2)),
@@ -157,7 +157,7 @@ def _by_members(directory: Path, members: Sequence[int], seconds: float) -> Curv
     found = []
     for count in members:
         with _cluster(directory / f"members-{count}", count) as (leader, *_):
-            found.append((count, leader.ask("put", seconds, len(VALUE), 100).leader_us))
+            found.append((count, leader.call("put", seconds, len(VALUE), 100).leader_us))
     return Curve(
         "Processor time of the leader for a put", "voters", "µs", "at most the same for each follower", linear(found, 2)
     )
@@ -167,8 +167,8 @@ def _by_learners(directory: Path, learners: Sequence[int], seconds: float) -> Cu
     found = []
     with _cluster(directory / "learners", 3) as (leader, *_), Child("learners", _serve_learners) as host:
         for count in learners:
-            host.ask("join", leader.ask("address"), count)
-            found.append((count, leader.ask("put", seconds, len(VALUE), 100).leader_us))
+            host.call("join", leader.call("address"), count)
+            found.append((count, leader.call("put", seconds, len(VALUE), 100).leader_us))
     return Curve(
         "Processor time of the leader for a put",
         "learners",
@@ -190,8 +190,8 @@ def _cluster(directory: Path, voters: int) -> Iterator[list[Child]]:
             node_id: stack.enter_context(Child(node_id, _serve_peer, node_id, members, directory / node_id))
             for node_id in members
         }
-        leader = children.pop(children["peer-0"].ask("leader"))
-        leader.ask("put", 0.2, len(VALUE), 100)  # not counted, because connections may still be made
+        leader = children.pop(children["peer-0"].call("leader"))
+        leader.call("put", 0.2, len(VALUE), 100)  # not counted, because connections may still be made
         yield [leader, *children.values()]
 
 

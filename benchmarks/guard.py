@@ -8,7 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from benchmarks.compare import Kind, compare
+from benchmarks.compare import Workload, compare
 from benchmarks.results import Section
 
 __all__ = ["ATTEMPTS", "RATIO_MIN", "best_ratio", "guard"]
@@ -20,7 +20,7 @@ as much as it did, which no other load explains."""
 ATTEMPTS: Final = 3
 """The guard fails only if each attempt stays below the bound. One takes 5 seconds."""
 
-_PUT: Final = Kind("put", 64, "replikv", "leader")
+_PUT: Final = Workload("put", 64, "replikv", "leader")
 
 
 def guard(directory: Path, *, seconds: float, rounds: int, ratio_min: float = RATIO_MIN) -> Section:
@@ -28,10 +28,12 @@ def guard(directory: Path, *, seconds: float, rounds: int, ratio_min: float = RA
     numbers = itertools.count(1)
 
     def measure() -> float:
-        place = directory / str(next(numbers))
-        place.mkdir()
+        attempt_directory = directory / str(next(numbers))
+        attempt_directory.mkdir()
         systems = (_PUT.system, "pipeline")
-        found = compare(systems, [_PUT.operation], place, seconds=seconds, rounds=rounds, in_flight=[_PUT.in_flight])
+        found = compare(
+            systems, [_PUT.operation], attempt_directory, seconds=seconds, rounds=rounds, in_flight=[_PUT.in_flight]
+        )
         ratio = found.to_pipeline(_PUT)
         return sys.exit(" ".join(found.notes)) if ratio is None else ratio
 

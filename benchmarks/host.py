@@ -30,7 +30,7 @@ class Host:
     fdatasync_p99_ms: float
 
     @classmethod
-    def look(cls, directory: Path) -> Host:
+    def probe(cls, directory: Path) -> Host:
         """Measure this machine, and the disk of the directory."""
         latencies_ms = _sync_latencies_ms(directory)
         return cls(

@@ -159,7 +159,7 @@ class Leader:
             self._uncommitted.append(proposals)
             for outbox in self._outboxes:
                 outbox.put(_BATCH.pack(len(body), number, 0) + body)
-            self._disk.submit(body, partial(self._note, -1, number))
+            self._disk.submit(body, partial(self._on_synced, -1, number))
 
     async def _receive(self, stream: trio.SocketStream, follower: int) -> None:
         data = bytearray()
@@ -175,9 +175,9 @@ class Leader:
                     key, value = cbor2.loads(bytes(data[_ANSWER.size : end]))
                     self._proposed.put(Proposal(key, value, follower))
                 del data[:end]
-            self._note(follower, number)
+            self._on_synced(follower, number)
 
-    def _note(self, disk: int, number: int) -> None:
+    def _on_synced(self, disk: int, number: int) -> None:
         """Record that a disk has synced all batches up to this number."""
         self._synced[disk] = number
         replica = self._replica

@@ -28,9 +28,9 @@ def measure_restart(directory: Path, *, puts: Sequence[int] = PUTS) -> Curve:
     found = []
     for count in puts:
         with Child(f"peer with {count} puts", _serve, directory / str(count)) as child:
-            child.ask("fill", count)
+            child.call("fill", count)
         with Child(f"peer after {count} puts", _serve, directory / str(count)) as child:
-            found.append((count, child.ask("open")))
+            found.append((count, child.call("open")))
     return Curve(
         "Start of a peer by the length of its log",
         "puts in the log",

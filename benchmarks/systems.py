@@ -65,7 +65,7 @@ class RunningSystem:
         """The current leader, and a follower if it can be called. Waits for a leader. Raises ChildFailedError."""
         deadline = time.monotonic() + LEADER_TIMEOUT_S
         while time.monotonic() < deadline:
-            leading = [member.ask("leads") for member in self.members]
+            leading = [member.call("leads") for member in self.members]
             if leading.count(True) == 1:
                 roles = {"leader": self.members[leading.index(True)]}
                 if self.system.followers:
@@ -76,7 +76,7 @@ class RunningSystem:
 
     def cpu_s(self) -> float | None:
         """The processor time of all processes. None if the operating system does not tell."""
-        times: list[float | None] = [member.ask("cpu") for member in self.members]
+        times: list[float | None] = [member.call("cpu") for member in self.members]
         known = [one for one in times if one is not None]
         return sum(known) if len(known) == len(times) else None
 

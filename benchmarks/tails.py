@@ -31,7 +31,7 @@ _NODE_IDS: Final = ("a", "b", "c")
 _KEYS_PER_UPDATE: Final = 1000
 _PUT_BYTES: Final = 350
 """A put with its share of the entry and of the frame, roughly."""
-_LOOK_EVERY_S: Final = 0.1
+_POLL_INTERVAL_S: Final = 0.1
 _SYNC_EVERY_S: Final = 0.1
 _TIMER_S: Final = 0.002
 """The timers of trio are up to a millisecond late. Only longer delays count as part of a put."""
@@ -42,7 +42,7 @@ class Tails(NamedTuple):
 
     puts_s: Sequence[float]
     """The time of each put, from when it was due."""
-    turns_s: Sequence[float]
+    time_slices_s: Sequence[float]
     """The length of each turn of the event loop. During a turn it takes no notice of messages and timers."""
     collections_s: Sequence[float]
     """The length of each full garbage collection."""
@@ -65,10 +65,10 @@ def measure_tails(directory: Path, *, seconds: float = 60.0, rate: int = 500, ke
             )
             for node_id in _NODE_IDS
         }
-        leader = children[children["a"].ask("leader")]
-        leader.ask("fill", keys)
+        leader = children[children["a"].call("leader")]
+        leader.call("fill", keys)
         with ThreadPoolExecutor(max_workers=1) as executor:
-            load = executor.submit(leader.ask, "load", seconds, rate, keys)
+            load = executor.submit(leader.call, "load", seconds, rate, keys)
             syncs_s = _sync_until(load.done, directory / "another file")
             found: Tails = load.result()
     return Section(
@@ -79,7 +79,7 @@ def measure_tails(directory: Path, *, seconds: float = 60.0, rate: int = 500, ke
         ("", "p50 ms", "p99 ms", "p99.9 ms", "max ms"),
         [
             ("puts", *_percentiles_ms(found.puts_s)),
-            ("turns of the event loop", *_percentiles_ms(found.turns_s)),
+            ("turns of the event loop", *_percentiles_ms(found.time_slices_s)),
             ("syncs of another file", *_percentiles_ms(syncs_s)),
         ],
         notes=[
@@ -138,7 +138,7 @@ async def _load(cluster: Cluster, directory: Path, seconds: float, rate: int, ke
     clock = time.perf_counter
     puts_s: list[float] = []
     collections = _Collections()
-    turns = _Turns()
+    time_slices = _TimeSlices()
     files = _files(directory)
     new_files: set[str] = set()
 
@@ -147,9 +147,9 @@ async def _load(cluster: Cluster, directory: Path, seconds: float, rate: int, ke
         await cluster.store.put(_key(number % keys), VALUE)
         puts_s.append(clock() - (begun if begun < due + _TIMER_S else due))
 
-    async def look() -> None:
+    async def poll_files() -> None:
         while True:
-            await trio.sleep(_LOOK_EVERY_S)
+            await trio.sleep(_POLL_INTERVAL_S)
             new_files.update(_files(directory) - files)
 
     async def disturb() -> None:
@@ -157,11 +157,11 @@ async def _load(cluster: Cluster, directory: Path, seconds: float, rate: int, ke
         await cluster.snapshot()
         gc.collect()
 
-    trio.lowlevel.add_instrument(turns)
+    trio.lowlevel.add_instrument(time_slices)
     gc.callbacks.append(collections)
     try:
         async with trio.open_nursery() as background:
-            background.start_soon(look)
+            background.start_soon(poll_files)
             async with trio.open_nursery() as clients:
                 clients.start_soon(disturb)
                 start = clock()
@@ -170,13 +170,13 @@ async def _load(cluster: Cluster, directory: Path, seconds: float, rate: int, ke
                     if (early_s := due - clock()) > 0:
                         await trio.sleep(early_s)
                     clients.start_soon(put, number, due)
-            await trio.sleep(2 * _LOOK_EVERY_S)
+            await trio.sleep(2 * _POLL_INTERVAL_S)
             background.cancel_scope.cancel()
     finally:
         gc.callbacks.remove(collections)
-        trio.lowlevel.remove_instrument(turns)
+        trio.lowlevel.remove_instrument(time_slices)
     snapshots = sum(name.endswith(".snap") for name in new_files)
-    return Tails(puts_s, turns.lengths_s, collections.lengths_s, snapshots, len(new_files) - snapshots)
+    return Tails(puts_s, time_slices.lengths_s, collections.lengths_s, snapshots, len(new_files) - snapshots)
 
 
 def _files(directory: Path) -> set[str]:
@@ -184,7 +184,7 @@ def _files(directory: Path) -> set[str]:
     return {path.name for pattern in ("snapshots/*.snap", "wal/*.wal") for path in directory.glob(pattern)}
 
 
-class _Turns(trio.abc.Instrument):
+class _TimeSlices(trio.abc.Instrument):
     """Measures how long the event loop runs tasks between two looks at its sockets and timers."""
 
     def __init__(self) -> None:

@@ -13,7 +13,7 @@ MEMBERS = {"a": "a", "b": "b", "c": "c"}  # in memory, any string is an address
 SETTINGS = Settings(heartbeat_interval_s=0.05, election_timeout_s=0.5)  # short, so that the example ends soon
 
 
-async def be_present(cluster: Cluster, name: str, stop: trio.CancelScope) -> None:
+async def announce_presence(cluster: Cluster, name: str, stop: trio.CancelScope) -> None:
     with stop:
         try:
             async with cluster.store.lease(ttl_s=2) as lease:  # kept alive until the block ends
@@ -37,8 +37,8 @@ async def main() -> None:
         trio.open_nursery() as nursery,
     ):
         stop_b = trio.CancelScope()
-        nursery.start_soon(be_present, b, "b", stop_b)
-        nursery.start_soon(be_present, c, "c", trio.CancelScope())
+        nursery.start_soon(announce_presence, b, "b", stop_b)
+        nursery.start_soon(announce_presence, c, "c", trio.CancelScope())
         for _ in range(2):
             change = await anext(changes)
             print(f"a sees {change.key}: {change.value}")

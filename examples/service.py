@@ -34,7 +34,7 @@ def changed(change: Change) -> None:
     print(f"{change.key} is now {change.value!r}", flush=True)
 
 
-def tell_ready() -> None:
+def notify_ready() -> None:
     """Report that this process is ready, so that the next one may be restarted."""
     if "READY_FILE" in os.environ:
         Path(os.environ["READY_FILE"]).touch()
@@ -44,7 +44,7 @@ def tell_ready() -> None:
             systemd.sendto(b"READY=1", "\0" + path[1:] if path.startswith("@") else path)
 
 
-def tell_unready() -> None:
+def notify_unready() -> None:
     """Remove the file that this process, or the one before it, has made for the supervisor."""
     if "READY_FILE" in os.environ:
         Path(os.environ["READY_FILE"]).unlink(missing_ok=True)
@@ -63,7 +63,7 @@ async def serve(node: str, members: dict[str, str], directory: str) -> None:
             nursery.start_soon(trio.sleep_forever)  # your server runs here
             print(f"{node} serves, and says {greeting}", flush=True)
             await cluster.wait_ready()  # while the server runs: this waits as long as another member is down
-            tell_ready()
+            notify_ready()
             print(f"{node} is ready: the next one may be restarted", flush=True)
 
 
@@ -72,7 +72,7 @@ async def main(node: str, members: str, directory: str) -> None:
         try:
             await serve(node, dict(member.split("=") for member in members.split(",")), directory)
         except RemovedError:
-            tell_unready()
+            notify_unready()
             print(f"{node} was removed from the cluster: end it, or restart it to join again", flush=True)
             await trio.sleep_forever()
     print(f"{node} has stopped", flush=True)
@@ -83,5 +83,5 @@ if __name__ == "__main__":
         arguments = os.environ["NODE"], os.environ["MEMBERS"], os.environ["DATA_DIR"]
     except KeyError:
         sys.exit(__doc__)
-    tell_unready()
+    notify_unready()
     trio.run(main, *arguments)

@@ -55,7 +55,7 @@ async def _run() -> int:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(end_by_signal, nursery.cancel_scope)
                 with trio.move_on_after(TIME_MAX_S) as time:
-                    await story.tell()
+                    await story.run()
                 nursery.cancel_scope.cancel()
         except* (DemoError, OSError) as group:
             failures += _leaves(group)

@@ -26,7 +26,7 @@ from replikv.demo.pipes import Line, encode_line, read_lines, read_standard_inpu
 __all__ = ["main"]
 
 KEYS: Final = "demo/"
-LOOK_S: Final = 0.01
+POLL_INTERVAL_S: Final = 0.01
 """The time between two looks at the leader: the precision of the times that the demo shows."""
 
 
@@ -42,10 +42,10 @@ def main() -> int:
     try:
         trio.run(member.run)
     except (ReplikvError, OSError) as exc:
-        say({"news": "failed", "reason": f"{type(exc).__name__}: {exc}"})
+        send_line({"news": "failed", "reason": f"{type(exc).__name__}: {exc}"})
         return 1
     finally:
-        if member.has_to_end:
+        if member.stopping:
             # Each process does this after it has closed its own files: so the last one removes everything.
             shutil.rmtree(member.root, ignore_errors=True)
     return 0
@@ -56,7 +56,7 @@ class Member:
 
     def __init__(self, root: str, node_id: str, members: dict[str, str] | None, since: int) -> None:
         self.root = root
-        self.has_to_end = False
+        self.stopping = False
         self._since = since
         directory = os.path.join(root, node_id)
         if members is None:
@@ -68,34 +68,34 @@ class Member:
         """Run until standard input ends."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._run_peer)
-            await self._obey(nursery)
-            self.has_to_end = True
+            await self._serve_requests(nursery)
+            self.stopping = True
             nursery.cancel_scope.cancel()
 
     async def _run_peer(self) -> None:
         async with self._cluster as cluster, trio.open_nursery() as nursery:
-            await nursery.start(self._tell_changes)
-            say({"news": "open"})
-            nursery.start_soon(self._tell_leader, cluster)
+            await nursery.start(self._report_changes)
+            send_line({"news": "open"})
+            nursery.start_soon(self._report_leader, cluster)
 
-    async def _tell_changes(self, *, task_status: trio.TaskStatus[None]) -> None:
+    async def _report_changes(self, *, task_status: trio.TaskStatus[None]) -> None:
         async with self._cluster.store.watch(KEYS, since=self._since) as changes:
             task_status.started()
             async for change in changes:
-                say({"news": "change", "revision": change.revision, "key": change.key, "value": change.value})
+                send_line({"news": "change", "revision": change.revision, "key": change.key, "value": change.value})
 
-    async def _tell_leader(self, cluster: Cluster) -> None:
+    async def _report_leader(self, cluster: Cluster) -> None:
         reported: tuple[int, str | None] | None = None
         while True:
             status = cluster.status()
             if (status.term, status.leader) != reported:
                 reported = status.term, status.leader
-                say({"news": "leader", "term": status.term, "leader": status.leader})
-            await trio.sleep(LOOK_S)
+                send_line({"news": "leader", "term": status.term, "leader": status.leader})
+            await trio.sleep(POLL_INTERVAL_S)
 
     # -- requests ------------------------------------------------------------------------------------------------------
 
-    async def _obey(self, nursery: trio.Nursery) -> None:
+    async def _serve_requests(self, nursery: trio.Nursery) -> None:
         async for request in read_lines(read_standard_input()):
             nursery.start_soon(self._answer, request)
 
@@ -103,9 +103,9 @@ class Member:
         try:
             result = await self._do(**{name: value for name, value in request.items() if name != "id"})
         except ReplikvError as exc:
-            say({"id": request["id"], "error": f"{type(exc).__name__}: {exc}"})
+            send_line({"id": request["id"], "error": f"{type(exc).__name__}: {exc}"})
         else:
-            say({"id": request["id"], "result": result})
+            send_line({"id": request["id"], "result": result})
 
     async def _do(self, do: str, key: str = "", value: Any = None) -> Any:
         store = self._cluster.store
@@ -122,7 +122,7 @@ class Member:
                 raise AssertionError(do)
 
 
-def say(line: Line) -> None:
+def send_line(line: Line) -> None:
     """Send a line to the parent. The parent always reads, so this never blocks; but the parent may have ended."""
     try:
         sys.stdout.buffer.write(encode_line(line))

@@ -23,7 +23,7 @@ class Narrator:
         """Write the title of the demo."""
         self._write(text, "")
 
-    def tell(self, text: str, *details: str) -> None:
+    def report(self, text: str, *details: str) -> None:
         """Write an event that has happened just now."""
         elapsed_s = trio.current_time() - self._began
         self._write(f"{elapsed_s:6.2f} s   {text}", *(INDENT + detail for detail in details))

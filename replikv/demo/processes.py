@@ -17,9 +17,9 @@ import trio
 
 from replikv.demo.pipes import Line, encode_line, read_lines
 
-__all__ = ["DemoError", "MemberProcess", "News", "Seen"]
+__all__ = ["DemoError", "MemberProcess", "Notifier", "ObservedChange"]
 
-END_S: Final = 2.0
+EXIT_TIMEOUT_S: Final = 2.0
 """The time that a process has to end by itself after its standard input was closed."""
 
 KILLED: Final = -signal.SIGKILL if hasattr(signal, "SIGKILL") else 1
@@ -40,13 +40,13 @@ class DemoError(Exception):
     """A check of the demo has failed; the message has the reason."""
 
 
-class News:
+class Notifier:
     """Wakes tasks that wait for reports of the processes."""
 
     def __init__(self) -> None:
         self._arrival = trio.Event()
 
-    def post(self) -> None:
+    def notify(self) -> None:
         """A report has arrived."""
         arrival, self._arrival = self._arrival, trio.Event()
         arrival.set()
@@ -57,7 +57,7 @@ class News:
             await self._arrival.wait()
 
 
-class Seen(NamedTuple):
+class ObservedChange(NamedTuple):
     """A change that the watch of a process has received."""
 
     revision: int
@@ -75,7 +75,12 @@ class MemberProcess:
     """One process of the demo."""
 
     def __init__(
-        self, root: Path, node_id: str, members: dict[str, str] | None, history: list[Seen], news: News
+        self,
+        root: Path,
+        node_id: str,
+        members: dict[str, str] | None,
+        history: list[ObservedChange],
+        notifier: Notifier,
     ) -> None:
         self.node_id = node_id
         self.is_open = False
@@ -89,12 +94,12 @@ class MemberProcess:
         """When the last change was reported, by trio's clock."""
         self._options = {"root": str(root), "node_id": node_id, "members": members, "since": self.position}
         self._log = root / f"{node_id}.log"
-        self._news = news
+        self._notifier = notifier
         self._requests: dict[int, _Request] = {}
         self._ids = itertools.count(1)
         self._ending = False
         """Whether its end is wanted."""
-        self._silent = trio.Event()
+        self._output_closed = trio.Event()
         """Set when everything it has said was read."""
         self._process: trio.Process
 
@@ -122,11 +127,11 @@ class MemberProcess:
             task_status.started()
             await self._listen()
             if not self._ending:
-                raise DemoError(f"{self.node_id} ended by itself: {self._last_words()}")
+                raise DemoError(f"{self.node_id} ended by itself: {self._log_tail()}")
         finally:
             await self._end()
 
-    async def ask(self, do: str, **arguments: Any) -> Any:
+    async def call(self, do: str, **arguments: Any) -> Any:
         """Send a request to the process, and return its result. Raises DemoError if the request failed."""
         number, request = next(self._ids), _Request()
         self._requests[number] = request
@@ -143,7 +148,7 @@ class MemberProcess:
         self._ending = True
         self._process.kill()
         code = await self._process.wait()
-        await self._silent.wait()
+        await self._output_closed.wait()
         if code != KILLED:
             raise DemoError(f"{self.node_id} ended with exit code {code} before it was killed")
 
@@ -157,23 +162,23 @@ class MemberProcess:
                 request.answer = line
                 request.done.set()
             else:
-                self._note(line)
-                self._news.post()
-        self._silent.set()
+                self._on_notification(line)
+                self._notifier.notify()
+        self._output_closed.set()
 
-    def _note(self, line: Line) -> None:
+    def _on_notification(self, line: Line) -> None:
         match line["news"]:
             case "open":
                 self.is_open = True
             case "leader":
                 self.term, self.leader = line["term"], line["leader"]
             case "change":
-                self.seen.append(Seen(line["revision"], line["key"], line["value"]))
+                self.seen.append(ObservedChange(line["revision"], line["key"], line["value"]))
                 self.seen_at = trio.current_time()
             case "failed":
                 raise DemoError(f"{self.node_id} failed: {line['reason']}")
 
-    def _last_words(self) -> str:
+    def _log_tail(self) -> str:
         with self._log.open(errors="replace") as log:
             lines = log.read().splitlines()[-LOG_LINES:]
         return " / ".join(lines) or "its log is empty"
@@ -188,7 +193,7 @@ class MemberProcess:
         assert process.stdout is not None
         with trio.CancelScope(shield=True):
             await process.stdin.aclose()
-            with trio.move_on_after(END_S):
+            with trio.move_on_after(EXIT_TIMEOUT_S):
                 await process.wait()
             if process.returncode is None:
                 process.kill()

@@ -9,7 +9,7 @@ import trio
 
 from replikv.demo.narrator import Narrator, duration
 from replikv.demo.ports import HOST, free_ports
-from replikv.demo.processes import DemoError, MemberProcess, News, Seen
+from replikv.demo.processes import DemoError, MemberProcess, Notifier, ObservedChange
 
 __all__ = ["Story"]
 
@@ -21,19 +21,19 @@ PUT_PAUSE_S: Final = 0.02
 PUTS_PER_STEP: Final = 20
 """The demo waits for so many puts before it reports that puts go on."""
 
-LOOK_S: Final = 0.05
+POLL_INTERVAL_S: Final = 0.05
 """The time between two checks whether the replicas have reached the same position."""
 
 
 class Writer:
     """Puts one key after the other through one process, and keeps the acknowledged puts."""
 
-    def __init__(self, process: MemberProcess, news: News) -> None:
-        self.acknowledged: list[Seen] = []
+    def __init__(self, process: MemberProcess, notifier: Notifier) -> None:
+        self.acknowledged: list[ObservedChange] = []
         self.longest_s = 0.0
         self.node_id = process.node_id
         self._process = process
-        self._news = news
+        self._notifier = notifier
         self._stopping = False
         self._stopped = trio.Event()
 
@@ -43,17 +43,17 @@ class Writer:
         while not self._stopping:
             number += 1
             key, began = f"demo/{number:03}", trio.current_time()
-            revision = await self._process.ask("put", key=key, value=number)
+            revision = await self._process.call("put", key=key, value=number)
             self.longest_s = max(self.longest_s, trio.current_time() - began)
-            self.acknowledged.append(Seen(revision, key, number))
-            self._news.post()
+            self.acknowledged.append(ObservedChange(revision, key, number))
+            self._notifier.notify()
             await trio.sleep(PUT_PAUSE_S)
         self._stopped.set()
 
     async def wait_more(self) -> None:
         """Return when ``PUTS_PER_STEP`` more puts were acknowledged."""
         wanted = len(self.acknowledged) + PUTS_PER_STEP
-        await self._news.wait_until(lambda: len(self.acknowledged) >= wanted)
+        await self._notifier.wait_until(lambda: len(self.acknowledged) >= wanted)
 
     async def stop(self) -> None:
         """Stop, and return when the last put is acknowledged."""
@@ -68,13 +68,13 @@ class Story:
         self.step = "the demo was starting"
         self._root = root
         self._narrator = narrator
-        self._news = News()
+        self._notifier = Notifier()
         self._members = dict(zip(NODE_IDS, (f"{HOST}:{port}" for port in free_ports(len(NODE_IDS))), strict=True))
         self._processes: dict[str, MemberProcess] = {}
         """The running processes, by node id."""
         self._nursery: trio.Nursery
 
-    async def tell(self) -> None:
+    async def run(self) -> None:
         """Run all steps. Raises an exception group with DemoError if a check fails."""
         self._narrator.title("replikv demo: three processes share a map, and the leader is killed")
         async with trio.open_nursery() as self._nursery:
@@ -83,7 +83,7 @@ class Story:
             greeting = await self._put_and_watch(leader)
             writer = await self._keep_putting(leader)
             victim = await self._kill(writer)
-            await self._bring_back(victim, writer)
+            await self._restart(victim, writer)
             await self._compare([greeting, *writer.acknowledged])
             self.step = "the processes were ending"
             self._nursery.cancel_scope.cancel()
@@ -94,42 +94,47 @@ class Story:
         self.step = "three processes were starting"
         for node_id in self._members:
             self._processes[node_id] = await self._start_process(node_id, self._members, [])
-        await self._news.wait_until(lambda: all(process.is_open for process in self._living()))
-        self._narrator.tell(
+        await self._notifier.wait_until(lambda: all(process.is_open for process in self._running()))
+        self._narrator.report(
             "three processes are up, each with a peer inside and a disk of its own",
-            *(f"{process.node_id}   pid {process.pid}, {self._members[process.node_id]}" for process in self._living()),
+            *(
+                f"{process.node_id}   pid {process.pid}, {self._members[process.node_id]}"
+                for process in self._running()
+            ),
         )
 
     async def _elect(self) -> str:
         self.step = "a first leader was being elected"
         leader, term, elapsed_s = await self._wait_leader(above_term=0)
-        self._narrator.tell(f"{leader} was elected leader of term {term}, {duration(elapsed_s)} after that")
+        self._narrator.report(f"{leader} was elected leader of term {term}, {duration(elapsed_s)} after that")
         return leader
 
-    async def _put_and_watch(self, leader: str) -> Seen:
+    async def _put_and_watch(self, leader: str) -> ObservedChange:
         follower = self._follower(leader)
         self.step = f"all three waited for what was put on {follower.node_id}"
         key, value, began = "demo/greeting", "hello", trio.current_time()
-        change = Seen(await follower.ask("put", key=key, value=value), key, value)
+        change = ObservedChange(await follower.call("put", key=key, value=value), key, value)
         elapsed_s = trio.current_time() - began
-        await self._news.wait_until(lambda: all(process.seen for process in self._living()))
-        for process in self._living():
+        await self._notifier.wait_until(lambda: all(process.seen for process in self._running()))
+        for process in self._running():
             expect([change] == process.seen, f"the watch of {process.node_id} received {process.seen}, not {change}")
-        self._narrator.tell(
+        self._narrator.report(
             f'put {key} = "{value}" on {follower.node_id}, a follower: on the disks of a majority'
             f" after {duration(elapsed_s)}",
             "watches received it:   "
-            + ",   ".join(f"{process.node_id} after {duration(process.seen_at - began)}" for process in self._living()),
+            + ",   ".join(
+                f"{process.node_id} after {duration(process.seen_at - began)}" for process in self._running()
+            ),
         )
         return change
 
     async def _keep_putting(self, leader: str) -> Writer:
         follower = self._follower(leader)
         self.step = f"{follower.node_id} was putting"
-        writer = Writer(follower, self._news)
+        writer = Writer(follower, self._notifier)
         self._nursery.start_soon(writer.run)
         await writer.wait_more()
-        self._narrator.tell(f"{follower.node_id} continues to put, one key after the other: {PUTS_PER_STEP} so far")
+        self._narrator.report(f"{follower.node_id} continues to put, one key after the other: {PUTS_PER_STEP} so far")
         return writer
 
     async def _kill(self, writer: Writer) -> MemberProcess:
@@ -139,51 +144,51 @@ class Story:
         expect(leader != writer.node_id, f"{leader} was elected although no peer had failed: this machine is too busy")
         victim, acknowledged = self._processes.pop(leader), len(writer.acknowledged)
         await victim.kill()
-        self._narrator.tell(f"kill -9 {victim.pid}: {leader}, the leader, is dead")
+        self._narrator.report(f"kill -9 {victim.pid}: {leader}, the leader, is dead")
         successor, term, elapsed_s = await self._wait_leader(above_term=term)
-        self._narrator.tell(f"{successor} was elected leader of term {term}, {duration(elapsed_s)} after the kill")
+        self._narrator.report(f"{successor} was elected leader of term {term}, {duration(elapsed_s)} after the kill")
         self.step = f"puts continued under {successor}"
         await writer.wait_more()
-        self._narrator.tell(
+        self._narrator.report(
             f"puts continued: {len(writer.acknowledged) - acknowledged} acknowledged since the kill, none failed;"
             f" the longest waited {duration(writer.longest_s)}"
         )
         return victim
 
-    async def _bring_back(self, victim: MemberProcess, writer: Writer) -> None:
+    async def _restart(self, victim: MemberProcess, writer: Writer) -> None:
         node_id = victim.node_id
         self.step = f"{node_id} was coming back"
         process = await self._start_process(node_id, None, victim.seen)
-        await self._news.wait_until(lambda: process.is_open)
+        await self._notifier.wait_until(lambda: process.is_open)
         self._processes[node_id] = process
         began, known, newest = trio.current_time(), len(process.seen), writer.acknowledged[-1]
-        self._narrator.tell(f"{node_id} is back as pid {process.pid}, with the data on its disk; puts continue")
+        self._narrator.report(f"{node_id} is back as pid {process.pid}, with the data on its disk; puts continue")
         self.step = f"{node_id} was catching up"
-        await self._news.wait_until(lambda: process.position >= newest.revision)
+        await self._notifier.wait_until(lambda: process.position >= newest.revision)
         elapsed_s = trio.current_time() - began
-        value = await process.ask("get", key=newest.key)
+        value = await process.call("get", key=newest.key)
         expect(newest.value == value, f"{node_id} reads {newest.key} = {value!r}, and {newest.value!r} was put")
-        self._narrator.tell(
+        self._narrator.report(
             f"{node_id} has caught up, {duration(elapsed_s)} later: its watch received"
             f" {len(process.seen) - known} changes that it had missed"
         )
         await writer.stop()
 
-    async def _compare(self, acknowledged: list[Seen]) -> None:
+    async def _compare(self, acknowledged: list[ObservedChange]) -> None:
         """Check that each watch has received exactly the acknowledged puts, in order, and each replica has them."""
         self.step = "the replicas were being compared"
         newest = acknowledged[-1].revision
-        await self._news.wait_until(lambda: all(process.position >= newest for process in self._living()))
+        await self._notifier.wait_until(lambda: all(process.position >= newest for process in self._running()))
         expected = {key: value for _, key, value in acknowledged}
-        for process in self._living():
+        for process in self._running():
             expect(acknowledged == process.seen, f"the watch of {process.node_id} has missing or wrong changes")
-            expect(expected == await process.ask("items"), f"the map of {process.node_id} differs from the puts")
+            expect(expected == await process.call("items"), f"the map of {process.node_id} differs from the puts")
         digests = await self._digests()
         while len({position for position, _ in digests.values()}) > 1:
-            await trio.sleep(LOOK_S)
+            await trio.sleep(POLL_INTERVAL_S)
             digests = await self._digests()
         expect(len({digest for _, digest in digests.values()}) == 1, f"the replicas differ: {digests}")
-        self._narrator.tell(
+        self._narrator.report(
             f"all three replicas are equal, byte for byte; all {len(acknowledged)} puts are there, each once, in order",
             *(
                 f"{node_id}   {position} commands, sha256 {digest}"
@@ -193,34 +198,36 @@ class Story:
 
     # -- processes -----------------------------------------------------------------------------------------------------
 
-    async def _start_process(self, node_id: str, members: dict[str, str] | None, history: list[Seen]) -> MemberProcess:
-        process = MemberProcess(self._root, node_id, members, history, self._news)
+    async def _start_process(
+        self, node_id: str, members: dict[str, str] | None, history: list[ObservedChange]
+    ) -> MemberProcess:
+        process = MemberProcess(self._root, node_id, members, history, self._notifier)
         await self._nursery.start(process.run)
         return process
 
-    def _living(self) -> list[MemberProcess]:
+    def _running(self) -> list[MemberProcess]:
         """The running processes, in the order of their ids."""
         return [self._processes[node_id] for node_id in NODE_IDS if node_id in self._processes]
 
     def _follower(self, leader: str) -> MemberProcess:
         """A follower: the same one at each call, as long as it and the leader run."""
-        return next(process for process in self._living() if process.node_id != leader)
+        return next(process for process in self._running() if process.node_id != leader)
 
     async def _wait_leader(self, above_term: int) -> tuple[str, int, float]:
         """The leader, its term, and the seconds until all running processes agreed on them."""
         began = trio.current_time()
 
         def agreed() -> bool:
-            views = {(process.leader, process.term) for process in self._living()}
+            views = {(process.leader, process.term) for process in self._running()}
             return len(views) == 1 and all(leader in self._processes and term > above_term for leader, term in views)
 
-        await self._news.wait_until(agreed)
-        process = self._living()[0]
+        await self._notifier.wait_until(agreed)
+        process = self._running()[0]
         assert process.leader is not None
         return process.leader, process.term, trio.current_time() - began
 
     async def _digests(self) -> dict[str, tuple[int, str]]:
-        return {process.node_id: tuple(await process.ask("digest")) for process in self._living()}
+        return {process.node_id: tuple(await process.call("digest")) for process in self._running()}
 
 
 def expect(holds: bool, otherwise: str) -> None:

@@ -280,10 +280,10 @@ def _simulate(seeds: range, values: dict[str, str], options: argparse.Namespace)
 @contextlib.contextmanager
 def _interruptions() -> Iterator[list[int]]:
     """Record Ctrl-C instead of raising KeyboardInterrupt, which could leave a lock of the process pool taken."""
-    noted: list[int] = []
-    before = signal.signal(signal.SIGINT, lambda number, _: noted.append(number))
+    signals: list[int] = []
+    before = signal.signal(signal.SIGINT, lambda number, _: signals.append(number))
     try:
-        yield noted
+        yield signals
     finally:
         signal.signal(signal.SIGINT, before)
 

@@ -111,7 +111,7 @@ class MachineSuite(abc.ABC):
     def test_a_snapshot_is_pinned_when_it_is_taken(self) -> None:
         """Commands that are applied before or while the chunks are read do not change them."""
         commands = self.commands()
-        for taken_at in places(len(commands)):
+        for taken_at in sample_positions(len(commands)):
             machine, still = self.make_machine(), self.make_machine()
             run(machine, commands[:taken_at])
             run(still, commands[:taken_at])
@@ -136,7 +136,7 @@ class MachineSuite(abc.ABC):
     def test_a_restored_machine_is_equal(self) -> None:
         """The restored machine has the same snapshot and digest, and answers later commands alike."""
         commands = self.commands()
-        for taken_at in places(len(commands)):
+        for taken_at in sample_positions(len(commands)):
             machine, restored = self.make_machine(), self.make_machine()
             run(machine, commands[:taken_at])
             restored.restore(machine.snapshot())
@@ -161,7 +161,7 @@ class MachineSuite(abc.ABC):
     def test_restore_replaces_everything(self) -> None:
         """Nothing remains of the machine's earlier state."""
         commands = self.commands()
-        for taken_at in places(len(commands)):
+        for taken_at in sample_positions(len(commands)):
             source, target = self.make_machine(), self.make_machine()
             run(source, commands[:taken_at])
             run(target, commands)
@@ -238,17 +238,17 @@ class MachineSuite(abc.ABC):
 
     def test_a_new_version_waits_for_its_activation(self) -> None:
         """Until its activation, a machine has the results and the state of the former machine."""
-        former, machine = self.make_former_machine(), self.make_machine()
-        if former is None:
+        previous, machine = self.make_former_machine(), self.make_machine()
+        if previous is None:
             pytest.skip("make_former_machine returns no machine")
-        assert machine.version > former.version, "raise the version of the new machine"
-        for one in (former, machine):
-            one.activate(former.version)
+        assert machine.version > previous.version, "raise the version of the new machine"
+        for one in (previous, machine):
+            one.activate(previous.version)
         for position, command in enumerate(self.commands(), 1):
-            assert answer(former, position, command) == answer(machine, position, command), f"command {position}"
-        assert content(former) == content(machine)
+            assert answer(previous, position, command) == answer(machine, position, command), f"command {position}"
+        assert content(previous) == content(machine)
         machine.activate(machine.version)
-        machine.restore(former.snapshot())
+        machine.restore(previous.snapshot())
 
 
 # -- driving a machine -------------------------------------------------------------------------------------------------
@@ -275,7 +275,7 @@ def content(machine: StateMachine) -> bytes:
     return b"".join(machine.snapshot())
 
 
-def places(count: int) -> list[int]:
+def sample_positions(count: int) -> list[int]:
     """Return positions to test among ``count`` commands: both ends, and some between."""
     return sorted({0, 1, count // 3, count // 2, count - 1, count} & set(range(count + 1)))
 

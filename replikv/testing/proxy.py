@@ -122,7 +122,7 @@ class _Direction:
         changed, self._changed = self._changed, trio.Event()
         changed.set()
 
-    async def wait_passage(self, count: int, read_at: float) -> bool:
+    async def wait_to_forward(self, count: int, read_at: float) -> bool:
         """Wait until ``count`` bytes that were read at ``read_at`` may pass. Return False if they are lost."""
         while not self.faults.drop:
             due = math.inf if self.faults.stall else read_at + self.faults.delay_s
@@ -139,7 +139,7 @@ class _Direction:
             await self._changed.wait()
 
 
-class _Pair:
+class _ConnectionPair:
     """A dialer's connection, and the proxy's connection to the target."""
 
     def __init__(self, dialer: trio.SocketStream) -> None:
@@ -186,7 +186,7 @@ class TcpProxy:
         self._welcome: Welcome = "serve"
         self._welcome_changed = trio.Event()
         self._listener: trio.SocketListener | None = None
-        self._pairs: collections.OrderedDict[_Pair, None] = collections.OrderedDict()
+        self._pairs: collections.OrderedDict[_ConnectionPair, None] = collections.OrderedDict()
         self._counts: collections.Counter[str] = collections.Counter()
 
     @property
@@ -284,16 +284,16 @@ class TcpProxy:
         self._reset_gaps()
 
     @property
-    def _lets_in(self) -> bool:
+    def _is_serving(self) -> bool:
         return self._welcome == "serve" and not any(direction.faults.drop for direction in self._directions)
 
     def _reset_gaps(self) -> None:
         """Reset connections that have lost bytes, unless the fault continues."""
-        if self._lets_in:
+        if self._is_serving:
             for pair in [pair for pair in self._pairs if pair.gap]:
                 self._reset(pair)
 
-    def _reset(self, pair: _Pair) -> None:
+    def _reset(self, pair: _ConnectionPair) -> None:
         self._counts["reset"] += 1
         self._pairs.pop(pair, None)
         pair.reset()
@@ -352,14 +352,14 @@ class TcpProxy:
         self._counts["accepted"] += 1
         while len(self._pairs) >= CONNECTIONS_MAX:
             self._reset(next(iter(self._pairs)))
-        pair = _Pair(dialer)
+        pair = _ConnectionPair(dialer)
         self._pairs[pair] = None
         nursery.start_soon(self._serve, pair)
 
-    async def _serve(self, pair: _Pair) -> None:
+    async def _serve(self, pair: _ConnectionPair) -> None:
         try:
             with pair.over:
-                await (self._connect(pair) if self._lets_in else self._hold(pair))
+                await (self._connect(pair) if self._is_serving else self._hold(pair))
                 pair.close()
         except* (trio.BrokenResourceError, trio.ClosedResourceError):  # one side has ended: end the other one
             pass
@@ -367,13 +367,13 @@ class TcpProxy:
             self._pairs.pop(pair, None)
             pair.reset()
 
-    async def _hold(self, pair: _Pair) -> None:
+    async def _hold(self, pair: _ConnectionPair) -> None:
         """Discard what the dialer sends until it closes."""
         pair.gap = True
         while data := await pair.streams[0].receive_some(CHUNK_BYTES):
             self._directions[0].dropped_bytes += len(data)
 
-    async def _connect(self, pair: _Pair) -> None:
+    async def _connect(self, pair: _ConnectionPair) -> None:
         """Forward until both sides have ended."""
         dialer = pair.streams[0]
         try:
@@ -410,14 +410,14 @@ class TcpProxy:
 
     @staticmethod
     async def _write(
-        pair: _Pair,
+        pair: _ConnectionPair,
         direction: _Direction,
         opposite: _Direction,
         receive: trio.MemoryReceiveChannel[tuple[float, bytes | None]],
         sink: trio.SocketStream,
     ) -> None:
         async for read_at, data in receive:
-            if not await direction.wait_passage(len(data or b""), read_at) or pair.gap:
+            if not await direction.wait_to_forward(len(data or b""), read_at) or pair.gap:
                 pair.gap = True
                 direction.dropped_bytes += len(data or b"")
             elif data is None:

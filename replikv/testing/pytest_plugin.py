@@ -52,7 +52,7 @@ def replikv_cluster(request: pytest.FixtureRequest) -> Any:
     ``replikv.aio``, and a plain test those of ``replikv.blocking``: see ``replikv.testing.thread_peers``.
     """
     if request.node.get_closest_marker("trio") is None:
-        return request.getfixturevalue("_replikv_faced_peers")
+        return request.getfixturevalue("_replikv_thread_peers")
     if not request.config.pluginmanager.hasplugin("trio"):
         pytest.fail("a test with the marker 'trio' needs pytest-trio: pip install pytest-trio", pytrace=False)
     # What pytest-trio returns here stands for the peers. It replaces that when the event loop of the test runs.
@@ -63,19 +63,19 @@ def replikv_cluster(request: pytest.FixtureRequest) -> Any:
 async def _replikv_peers(request: pytest.FixtureRequest) -> AsyncIterator[Peers]:
     from replikv.testing.peers import Peers  # noqa: PLC0415  # see the docstring of the module
 
-    async with _made_for(request, Peers) as peers:
+    async with _make_peers(request, Peers) as peers:
         yield peers
 
 
 @pytest.fixture
-def _replikv_faced_peers(request: pytest.FixtureRequest) -> Iterator[ThreadPeers | AsyncioPeers]:
+def _replikv_thread_peers(request: pytest.FixtureRequest) -> Iterator[ThreadPeers | AsyncioPeers]:
     from replikv.testing.thread_peers import ThreadPeers  # noqa: PLC0415  # likewise
 
-    with _made_for(request, ThreadPeers) as peers:
+    with _make_peers(request, ThreadPeers) as peers:
         yield peers.aio if inspect.iscoroutinefunction(request.function) else peers
 
 
-def _made_for(request: pytest.FixtureRequest, kind: type[PeersT]) -> PeersT:
+def _make_peers(request: pytest.FixtureRequest, kind: type[PeersT]) -> PeersT:
     """Make the peers with the arguments of the test's marker. A failed test shows their seed."""
     marker = request.node.get_closest_marker("replikv_cluster")
     positional, named = ((), {}) if marker is None else (marker.args, dict(marker.kwargs))

@@ -71,7 +71,7 @@ class SimulatedDisk(FileSystem):
         self._ignored = frozenset(ignored)
         self._faults: list[_Fault] = []
         self._root = _Directory()
-        self._root.give("/")
+        self._root.ensure_directory("/")
         self._process = 0
         self._off = False
         for path, data in (files or {}).items():
@@ -125,7 +125,7 @@ class SimulatedDisk(FileSystem):
         """
         directory = self._root
         for part in path.parts[:-1]:
-            directory = directory.give(part)
+            directory = directory.ensure_directory(part)
         directory.names[path.name] = directory.durable[path.name] = _Content(data)
 
     def remove(self, path: Path) -> None:
@@ -515,7 +515,7 @@ class _Directory:
         _apply(self.names, gone, come)
         self.pending.append((gone, come))
 
-    def give(self, name: str) -> _Directory:
+    def ensure_directory(self, name: str) -> _Directory:
         """Return the directory of this name, and create it durably if it is missing."""
         found = self.names.get(name)
         if not isinstance(found, _Directory):

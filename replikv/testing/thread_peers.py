@@ -33,61 +33,61 @@ QUICK: Final = Settings(heartbeat_interval_s=0.05, election_timeout_s=0.5)
 """Tests wait for elections in real time. A machine that is busy still keeps these times."""
 
 ClusterT = TypeVar("ClusterT")
-BlockT = TypeVar("BlockT")
+ContextT = TypeVar("ContextT")
 
 
-class _FacedPeers(Mapping[str, ClusterT], Generic[ClusterT, BlockT]):
+class _WrappedPeers(Mapping[str, ClusterT], Generic[ClusterT, ContextT]):
     """The peers, by node id. All faults are blocks, with the arguments of :class:`~replikv.testing.peers.Peers`."""
 
-    def __init__(self, own: Peers) -> None:
-        self._own = own
+    def __init__(self, peers: Peers) -> None:
+        self._peers = peers
 
     @property
     def seed(self) -> int:
         """The seed of the election timeouts and of ``random``. In real time, it does not repeat a run exactly."""
-        return self._own.seed
+        return self._peers.seed
 
     @property
     def random(self) -> Random:
         """A random generator for the test."""
-        return self._own.random
+        return self._peers.random
 
     def __getitem__(self, node_id: str) -> ClusterT:
         """The peer since its last start. If it was killed, using it raises ClusterClosedError."""
-        return self._face(self._own[node_id])
+        return self._wrap_cluster(self._peers[node_id])
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._own)
+        return iter(self._peers)
 
     def __len__(self) -> int:
-        return len(self._own)
+        return len(self._peers)
 
-    def partition(self, *groups: Collection[str]) -> BlockT:
+    def partition(self, *groups: Collection[str]) -> ContextT:
         """Cut the connections between groups of peers during a block."""
-        return self._block(lambda: _as_async(self._own.partition(*groups)))
+        return self._wrap_context(lambda: _as_async(self._peers.partition(*groups)))
 
-    def slow_disk(self, node_id: str, write_s: float) -> BlockT:
+    def slow_disk(self, node_id: str, write_s: float) -> ContextT:
         """Let each write to the disk of a peer take so many seconds during a block; ``math.inf`` lets it hang."""
-        return self._block(lambda: _as_async(self._own.slow_disk(node_id, write_s)))
+        return self._wrap_context(lambda: _as_async(self._peers.slow_disk(node_id, write_s)))
 
-    def kill(self, *node_ids: str) -> BlockT:
+    def kill(self, *node_ids: str) -> ContextT:
         """End peers as ``kill -9`` does, and start them again at the end of the block. Stop your own tasks yourself."""
-        return self._block(partial(self._own.kill, *node_ids))
+        return self._wrap_context(partial(self._peers.kill, *node_ids))
 
-    def stop(self, *node_ids: str) -> BlockT:
+    def stop(self, *node_ids: str) -> ContextT:
         """Stop peers in good order, and start them again at the end of the block. Stop your own tasks before."""
-        return self._block(partial(self._own.stop, *node_ids))
+        return self._wrap_context(partial(self._peers.stop, *node_ids))
 
     @abc.abstractmethod
-    def _face(self, cluster: replikv.Cluster) -> ClusterT:
+    def _wrap_cluster(self, cluster: replikv.Cluster) -> ClusterT:
         """The face of a peer."""
 
     @abc.abstractmethod
-    def _block(self, manager: Callable[[], AbstractAsyncContextManager[None]]) -> BlockT:
+    def _wrap_context(self, manager: Callable[[], AbstractAsyncContextManager[None]]) -> ContextT:
         """The face of a block."""
 
 
-class ThreadPeers(_FacedPeers[blocking.Cluster, AbstractContextManager[None]]):
+class ThreadPeers(_WrappedPeers[blocking.Cluster, AbstractContextManager[None]]):
     """The peers as :class:`replikv.blocking.Cluster`. The arguments are those of Peers."""
 
     def __init__(
@@ -100,18 +100,18 @@ class ThreadPeers(_FacedPeers[blocking.Cluster, AbstractContextManager[None]]):
     ) -> None:
         super().__init__(Peers(count, seed=seed, settings=settings, machine=machine))
         self._caller = Caller(settings)
-        self._entered: ThreadBlock[Peers] = ThreadBlock(self._caller, None, lambda: self._own)
-        self.aio: Final = AsyncioPeers(self._own)
+        self._entered: ThreadBlock[Peers] = ThreadBlock(self._caller, None, lambda: self._peers)
+        self.aio: Final = AsyncioPeers(self._peers)
         """The same peers for a program on asyncio."""
 
     def leader(self) -> str:
         """Wait until a majority of the peers follows one leader, and return its node id."""
-        leader: str = self._caller.call(None, self._own.leader)
+        leader: str = self._caller.call(None, self._peers.leader)
         return leader
 
     def start(self, node_id: str) -> blocking.Cluster:
         """Start a peer that was killed or stopped, before the end of that block."""
-        self._caller.call(None, self._own.start, (node_id,))
+        self._caller.call(None, self._peers.start, (node_id,))
         return self[node_id]
 
     def __enter__(self) -> Self:
@@ -132,18 +132,18 @@ class ThreadPeers(_FacedPeers[blocking.Cluster, AbstractContextManager[None]]):
             self.aio.close()
             self._caller.close()
 
-    def _face(self, cluster: replikv.Cluster) -> blocking.Cluster:
+    def _wrap_cluster(self, cluster: replikv.Cluster) -> blocking.Cluster:
         return blocking.Cluster._of(cluster, self._caller)
 
-    def _block(self, manager: Callable[[], AbstractAsyncContextManager[None]]) -> AbstractContextManager[None]:
+    def _wrap_context(self, manager: Callable[[], AbstractAsyncContextManager[None]]) -> AbstractContextManager[None]:
         return ThreadBlock(self._caller, None, manager)
 
 
-class AsyncioPeers(_FacedPeers[aio.Cluster, AbstractAsyncContextManager[None]]):
+class AsyncioPeers(_WrappedPeers[aio.Cluster, AbstractAsyncContextManager[None]]):
     """The peers as :class:`replikv.aio.Cluster`. Every fault is an ``async with`` block."""
 
-    def __init__(self, own: Peers) -> None:
-        super().__init__(own)
+    def __init__(self, peers: Peers) -> None:
+        super().__init__(peers)
         self._caller: AsyncioCaller | None = None
 
     def _open_caller(self) -> AsyncioCaller:
@@ -161,18 +161,20 @@ class AsyncioPeers(_FacedPeers[aio.Cluster, AbstractAsyncContextManager[None]]):
 
     async def leader(self) -> str:
         """Wait until a majority of the peers follows one leader, and return its node id."""
-        leader: str = await self._open_caller().call(self._own.leader)
+        leader: str = await self._open_caller().call(self._peers.leader)
         return leader
 
     async def start(self, node_id: str) -> aio.Cluster:
         """Start a peer that was killed or stopped, before the end of that block."""
-        await self._open_caller().call(self._own.start, (node_id,))
+        await self._open_caller().call(self._peers.start, (node_id,))
         return self[node_id]
 
-    def _face(self, cluster: replikv.Cluster) -> aio.Cluster:
+    def _wrap_cluster(self, cluster: replikv.Cluster) -> aio.Cluster:
         return aio.Cluster._of(cluster, self._open_caller())
 
-    def _block(self, manager: Callable[[], AbstractAsyncContextManager[None]]) -> AbstractAsyncContextManager[None]:
+    def _wrap_context(
+        self, manager: Callable[[], AbstractAsyncContextManager[None]]
+    ) -> AbstractAsyncContextManager[None]:
         return AsyncioBlock(self._open_caller(), manager)
 
 

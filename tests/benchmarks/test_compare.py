@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from benchmarks.compare import Comparison, Kind, Measurement
+from benchmarks.compare import Comparison, Measurement, Workload
 from benchmarks.load import Window
 
 ROOT = Path(__file__).parents[2]
@@ -82,7 +82,7 @@ def test_the_machine_is_named(report: dict[str, Any]) -> None:
 
 def test_ratios_are_medians_of_the_rounds() -> None:
     """Each round is compared with itself, so a slow round of all systems does not change the ratio."""
-    ours, bare = Kind("put", 1, "replikv", "leader"), Kind("put", 1, "pipeline", "leader")
+    ours, bare = Workload("put", 1, "replikv", "leader"), Workload("put", 1, "pipeline", "leader")
 
     def windows(*operations: int) -> list[Measurement]:
         return [Measurement(Window(count, 1.0), None) for count in operations]
@@ -96,7 +96,7 @@ def test_ratios_are_medians_of_the_rounds() -> None:
 
 def test_a_system_that_fails_is_left_out() -> None:
     """Its windows are forgotten, because its rounds are not complete."""
-    kinds = [Kind("put", 1, system, "leader") for system in ("replikv", "etcd")]
+    kinds = [Workload("put", 1, system, "leader") for system in ("replikv", "etcd")]
     comparison = Comparison(1.0, 1, {kind: [Measurement(Window(1, 1.0), None)] for kind in kinds})
     comparison.leave_out("etcd", "No leader.")
 

@@ -39,13 +39,13 @@ def test_a_disk_that_is_full_for_a_while(tmp_path: Path, mount: bool) -> None:
 
 
 async def test_wait_room_returns_when_there_is_room(tmp_path: Path) -> None:
-    """``wait_room`` returns at once on a disk with room, and otherwise once there is room again."""
+    """``wait_for_space`` returns at once on a disk with room, and otherwise once there is room again."""
     disk = Disk(tmp_path / "n1", mount=False)
     with trio.fail_after(60):
-        await disk.wait_room()
+        await disk.wait_for_space()
         disk.fill()
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(disk.wait_room)
+            nursery.start_soon(disk.wait_for_space)
             await trio.testing.wait_all_tasks_blocked()
             assert 1 == len(nursery.child_tasks)
             disk.drain()
@@ -65,7 +65,7 @@ def test_a_disk_is_gone_with_its_process(tmp_path: Path) -> None:
 
 
 async def test_a_hanging_disk_blocks_writes_until_released(tmp_path: Path) -> None:
-    """A blocked write ends only after ``go_on``."""
+    """A blocked write ends only after ``resume``."""
     disk = Disk(tmp_path / "n1")
     filesystem = FlaggedFileSystem(full=None, hangs=disk.hangs)
     filesystem.make_directory(disk.data_dir)
@@ -84,7 +84,7 @@ async def test_a_hanging_disk_blocks_writes_until_released(tmp_path: Path) -> No
             with trio.move_on_after(0.1):
                 await written.wait()
             assert b"" == file.pread(4, 0)
-            disk.go_on()
+            disk.resume()
     assert b"late" == file.pread(4, 0)
     file.close()
     disk.close()

@@ -11,7 +11,7 @@ import pytest
 from replikv import OutcomeUnknownError, UnavailableError
 from replikv.testing.chaos import Options, judge
 from replikv.testing.chaos.judge import judge_counters, judge_effects, judge_holds
-from replikv.testing.chaos.records import Gone, Hold, OperationFile, read_operations
+from replikv.testing.chaos.records import Deletion, Hold, OperationFile, read_operations
 from replikv.testing.linearizability import Operation
 from replikv.testing.watch_validation import HistoryChange
 
@@ -110,7 +110,7 @@ def deleted(rev: int, token: int) -> HistoryChange:
 def test_consecutive_holders_pass() -> None:
     """Each holder begins after the last sure time of the previous one, and is sure only while its key exists."""
     holds = [hold(2, 1.0, 2.0), hold(5, 2.0, 3.0), hold(6, 1.0, 3.0, "lock/1")]
-    gone = [Gone("key/2", 4, 2.0), Gone("key/5", 7, 3.5), Gone("key/9", 9, 0.0)]
+    gone = [Deletion("key/2", 4, 2.0), Deletion("key/5", 7, 3.5), Deletion("key/9", 9, 0.0)]
     assert [] == judge_holds(holds, gone, [created(2), fenced(3, 2), deleted(4, 2), created(5), fenced(6, 5)])
 
 
@@ -119,13 +119,13 @@ def test_consecutive_holders_pass() -> None:
     [
         ([hold(2, 1.0, 2.1), hold(5, 2.0, 3.0)], [], [], "at once"),
         ([hold(2, 1.0, 4.0), hold(5, 4.5, 5.0), hold(7, 3.0, 6.0)], [], [], "at once"),
-        ([hold(2, 1.0, 2.1)], [Gone("key/2", 4, 2.0)], [], "was gone"),
+        ([hold(2, 1.0, 2.1)], [Deletion("key/2", 4, 2.0)], [], "was gone"),
         ([], [], [fenced(6, 5), fenced(7, 2)], "after a later one"),
         ([], [], [created(2), deleted(4, 2), fenced(6, 2)], "not held"),
     ],
 )
 def test_holders_that_overlap_are_reported(
-    holds: list[Hold], gone: list[Gone], changes: list[HistoryChange], why: str
+    holds: list[Hold], gone: list[Deletion], changes: list[HistoryChange], why: str
 ) -> None:
     """Violations: two holders at once, a holder that is sure after its key is gone, and a fenced write with an old
     token.

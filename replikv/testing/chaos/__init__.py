@@ -4,7 +4,7 @@
 isolates, adds and removes them at random, and fills their disks. Then it ends all faults and judges the recorded
 results. docs/reliability.md describes the checks and the report.
 
-``nodes`` has the processes, ``network`` and ``disks`` their environment, ``storm`` the faults. ``member`` is the
+``nodes`` has the processes, ``network`` and ``disks`` their environment, ``nemesis`` the faults. ``member`` is the
 program of a process, with its ``clients``, ``holders`` and ``watchers``. ``records`` describes the files of a run, and
 ``judge`` checks them.
 """

@@ -55,7 +55,7 @@ class Clients:
     """
 
     def __init__(
-        self, name: str, cluster: Cluster, file: OperationFile, keys: int, pause_s: float, chance: random.Random
+        self, name: str, cluster: Cluster, file: OperationFile, keys: int, pause_s: float, rng: random.Random
     ) -> None:
         self._name = name
         self._cluster = cluster
@@ -63,7 +63,7 @@ class Clients:
         self._file = file
         self._keys = keys
         self._pause_s = pause_s
-        self._chance = chance
+        self._rng = rng
         self._stopping = False
         self.succeeded = 0
         """Number of successful operations of all clients."""
@@ -95,15 +95,15 @@ class Clients:
         for number in itertools.count():
             if self._stopping:
                 return
-            kind = self._chance.choice(_KINDS)
-            op = self._chance.choice(_OPERATIONS[kind])
-            key = f"{kind}{self._chance.randrange(self._keys)}"
-            patience_s = self._chance.uniform(0, 0.01) if self._chance.random() < _CANCELLED else float("inf")
+            kind = self._rng.choice(_KINDS)
+            op = self._rng.choice(_OPERATIONS[kind])
+            key = f"{kind}{self._rng.randrange(self._keys)}"
+            timeout_s = self._rng.uniform(0, 0.01) if self._rng.random() < _CANCELLED else float("inf")
             try:
-                with trio.move_on_after(patience_s) as patience:
+                with trio.move_on_after(timeout_s) as timeout:
                     await self._do(client, op, key, f"{name}:{number}", seen)
                     self.succeeded += 1
-                known = not patience.cancelled_caught
+                known = not timeout.cancelled_caught
             except UnavailableError:  # recorded for the judge, as are the errors below
                 known = True
             except OutcomeUnknownError:
@@ -115,7 +115,7 @@ class Clients:
                 client = f"{name}.{unknown}"
             with contextlib.suppress(KeyError):  # a local read is not judged, but must not fail
                 self._store[key]
-            await trio.sleep(self._pause_s * self._chance.uniform(0.5, 1.5))
+            await trio.sleep(self._pause_s * self._rng.uniform(0.5, 1.5))
 
     async def _do(self, client: str, op: str, key: str, value: str, seen: dict[str, Any]) -> None:
         """Do one operation, and record the resulting value in ``seen``."""
@@ -171,9 +171,9 @@ class Clients:
         """Set both keys if the first one still has the last seen value."""
         first = pair[0]
         expected = seen.get(first, ABSENT)
-        asked = {"compares": [[first, "==", expected]], "then": dict.fromkeys(pair, value), "reads": pair}
+        request = {"compares": [[first, "==", expected]], "then": dict.fromkeys(pair, value), "reads": pair}
         gets = [Get(key) for key in pair]
-        with self._file.call(client, "txn", value=asked) as done:
+        with self._file.call(client, "txn", value=request) as done:
             result: TxnResult = await self._store.txn(
                 [Compare.value(first, "==", expected)], [*gets, *(Put(key, value) for key in pair)], gets
             )
@@ -191,8 +191,8 @@ class Clients:
                 tx.put(key, value)
             return reads
 
-        asked = {"then": dict.fromkeys(pair, value), "reads": pair}
-        with self._file.call(client, "txn", value=asked) as done:
+        request = {"then": dict.fromkeys(pair, value), "reads": pair}
+        with self._file.call(client, "txn", value=request) as done:
             done.ok({"succeeded": True, "reads": await self._store.transact(function)})
 
     async def _settle(self, done: Call, token: tuple[int, int]) -> None:

@@ -30,7 +30,7 @@ BALLAST_BYTES: Final = 64 * 1024
 """Size of one write that fills the disk. The last one is cut to the remaining space."""
 
 
-HANGING_LOOK_S: Final = 0.01
+HANG_POLL_INTERVAL_S: Final = 0.01
 """Interval in which a blocked call checks whether it may continue."""
 
 
@@ -73,15 +73,15 @@ class Disk:
         self.flag.unlink(missing_ok=True)
         self._room.set()
 
-    async def wait_room(self) -> None:
+    async def wait_for_space(self) -> None:
         """Wait until the space is free."""
         await self._room.wait()
 
     def hang(self) -> None:
-        """Block all writes and syncs until :meth:`go_on`."""
+        """Block all writes and syncs until :meth:`resume`."""
         self.hangs.touch()
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """Let blocked calls continue."""
         self.hangs.unlink(missing_ok=True)
 
@@ -103,7 +103,7 @@ class Disk:
 
     def close(self) -> None:
         """Remove the file system, and keep its contents as plain files."""
-        self.go_on()
+        self.resume()
         if self._descriptor is None:
             return
         self.drain()
@@ -186,4 +186,4 @@ class _FlaggedFile(OsFile):
 
     def _hang(self) -> None:
         while self._hangs.exists():
-            time.sleep(HANGING_LOOK_S)
+            time.sleep(HANG_POLL_INTERVAL_S)

@@ -20,7 +20,7 @@ from replikv.errors import ClusterClosedError, LeaseExpiredError, OutcomeUnknown
 from replikv.store.leadership import PREFIX as LEADING
 from replikv.store.leases import Lease
 from replikv.store.txn import Put
-from replikv.testing.chaos.records import Lines
+from replikv.testing.chaos.records import JsonLinesFile
 
 __all__ = ["FENCED", "HELD", "LEASED", "LOCKS", "Holders"]
 
@@ -33,7 +33,7 @@ LEASED: Final = "leased/"
 HELD: Final = (LEADING, LEASED)
 """Prefixes of the keys that end with their holder."""
 
-_BEAT_S: Final = 0.02
+_POLL_INTERVAL_S: Final = 0.02
 
 
 class Holders:
@@ -45,12 +45,12 @@ class Holders:
         chance: the source of random choices.
     """
 
-    def __init__(self, name: str, cluster: Cluster, lines: Lines, ttl_s: float, chance: random.Random) -> None:
+    def __init__(self, name: str, cluster: Cluster, lines: JsonLinesFile, ttl_s: float, rng: random.Random) -> None:
         self._name = name
         self._cluster = cluster
         self._lines = lines
         self._ttl_s = ttl_s
-        self._chance = chance
+        self._rng = rng
         self._scope = trio.CancelScope()
         self._nursery: trio.Nursery
 
@@ -59,14 +59,14 @@ class Holders:
         with self._scope:
             async with trio.open_nursery() as self._nursery:
                 for number in range(LOCKS):
-                    self._nursery.start_soon(self._again, self._hold_lock, f"lock/{number}")
-                self._nursery.start_soon(self._again, self._hold_lease, LEASED)
+                    self._nursery.start_soon(self._repeat, self._hold_lock, f"lock/{number}")
+                self._nursery.start_soon(self._repeat, self._hold_lease, LEASED)
 
     def stop(self) -> None:
         """Release all locks and leases."""
         self._scope.cancel()
 
-    async def _again(self, hold: object, name: str) -> None:
+    async def _repeat(self, hold: object, name: str) -> None:
         assert callable(hold)
         for number in itertools.count():
             try:
@@ -74,40 +74,40 @@ class Holders:
                     await hold(name, number)
             except ClusterClosedError:
                 return
-            await trio.sleep(self._chance.uniform(0.05, 0.3))
+            await trio.sleep(self._rng.uniform(0.05, 0.3))
 
     async def _hold_lock(self, name: str, _: int) -> None:
         async with self._cluster.leading(name, ttl_s=self._ttl_s) as leadership:
-            with self._believing(leadership.lease, name, leadership.key, leadership.token):
-                until = trio.current_time() + self._chance.uniform(0.1, 1.0)
+            with self._recording_hold(leadership.lease, name, leadership.key, leadership.token):
+                until = trio.current_time() + self._rng.uniform(0.1, 1.0)
                 while trio.current_time() < until:
                     with contextlib.suppress(UnavailableError, OutcomeUnknownError):
                         await self._cluster.store.txn([leadership.fence], [Put(FENCED + name, leadership.token)])
-                    await trio.sleep(_BEAT_S)
+                    await trio.sleep(_POLL_INTERVAL_S)
 
     async def _hold_lease(self, prefix: str, number: int) -> None:
         async with self._cluster.store.lease(self._ttl_s) as lease:
             key = f"{prefix}{self._name}/{number}"
             token = await self._cluster.store.put(key, self._name, lease=lease)
-            with self._believing(lease, key, key, token):
-                await trio.sleep(self._chance.uniform(0.2, 1.5))
+            with self._recording_hold(lease, key, key, token):
+                await trio.sleep(self._rng.uniform(0.2, 1.5))
 
     @contextlib.contextmanager
-    def _believing(self, lease: Lease, name: str, key: str, token: int) -> Iterator[None]:
+    def _recording_hold(self, lease: Lease, name: str, key: str, token: int) -> Iterator[None]:
         """Record, while the block lasts, that the lease is valid."""
         scope = trio.CancelScope()
-        self._nursery.start_soon(self._believe, scope, lease, name, key, token)
+        self._nursery.start_soon(self._record_hold, scope, lease, name, key, token)
         try:
             yield
         finally:
             scope.cancel()
 
-    async def _believe(self, scope: trio.CancelScope, lease: Lease, name: str, key: str, token: int) -> None:
+    async def _record_hold(self, scope: trio.CancelScope, lease: Lease, name: str, key: str, token: int) -> None:
         entered = time.monotonic()
         with scope:
             while True:
-                looked = time.monotonic()
+                checked_at = time.monotonic()
                 if lease.remaining_s > 0:
                     hold = {"name": name, "key": key, "token": token, "who": self._name}
-                    self._lines.write({**hold, "entered": entered, "believed": looked})
-                await trio.sleep(_BEAT_S)
+                    self._lines.write({**hold, "entered": entered, "believed": checked_at})
+                await trio.sleep(_POLL_INTERVAL_S)

@@ -10,7 +10,7 @@ from typing import Any, TypeAlias
 
 from replikv.testing.chaos.clients import COUNTERS
 from replikv.testing.chaos.holders import FENCED, LEASED
-from replikv.testing.chaos.records import Gone, Hold, read_gone, read_holds, read_operations
+from replikv.testing.chaos.records import Deletion, Hold, read_deletions, read_holds, read_operations
 from replikv.testing.linearizability import Operation, check, check_revisions, write_history
 from replikv.testing.watch_validation import ChangeHistory, HistoryChange, read_streams, validate
 
@@ -19,7 +19,7 @@ __all__ = ["Verdicts", "judge", "judge_counters", "judge_effects", "judge_holds"
 Verdicts: TypeAlias = dict[str, list[str]]
 """Judge -> its findings; empty for a good run."""
 
-_TOLD_MAX: int = 5
+_FINDINGS_MAX: int = 5
 """Limit for the findings of one judge."""
 
 
@@ -29,7 +29,7 @@ def judge(directory: Path, check_s: float) -> tuple[Verdicts, dict[str, int]]:
     operations = read_operations(directory)
     write_history(operations, directory / "history.jsonl")
     streams = [stream for path in sorted(directory.glob("*.watches")) for stream in read_streams(path)]
-    holds, gone = read_holds(directory), read_gone(directory)
+    holds, deletions = read_holds(directory), read_deletions(directory)
     verdicts: Verdicts = {"liveness": final["unwell"]}
     for name, decide in (("linearizability", check), ("linearizability by revisions", check_revisions)):
         verdict = decide(operations, timeout_s=check_s)
@@ -45,7 +45,7 @@ def judge(directory: Path, check_s: float) -> tuple[Verdicts, dict[str, int]]:
     changes = [change for rev in range(1, history.newest + 1) for change in (history.at(rev) or {}).values()]
     verdicts["effects"] = judge_effects(operations, changes)
     verdicts["counters"] = judge_counters(operations, changes, final.get("values", {}))
-    verdicts["holders"] = judge_holds(holds, gone, changes)
+    verdicts["holders"] = judge_holds(holds, deletions, changes)
     counts = collections.Counter(f"operations {operation.status}" for operation in operations)
     counts["keys watched"] = len({change.key for change in changes})
     counts["revisions"] = history.newest
@@ -59,8 +59,8 @@ def judge(directory: Path, check_s: float) -> tuple[Verdicts, dict[str, int]]:
 
 def _first(found: Iterable[str]) -> list[str]:
     every = list(found)
-    more = [f"... and {len(every) - _TOLD_MAX} more"] if len(every) > _TOLD_MAX else []
-    return every[:_TOLD_MAX] + more
+    more = [f"... and {len(every) - _FINDINGS_MAX} more"] if len(every) > _FINDINGS_MAX else []
+    return every[:_FINDINGS_MAX] + more
 
 
 def _judge_replicas(final: dict[str, Any]) -> list[str]:
@@ -150,7 +150,7 @@ def judge_counters(
 # -- holders -----------------------------------------------------------------------------------------------------------
 
 
-def judge_holds(holds: Iterable[Hold], gone: Iterable[Gone], changes: Iterable[HistoryChange]) -> list[str]:
+def judge_holds(holds: Iterable[Hold], deletions: Iterable[Deletion], changes: Iterable[HistoryChange]) -> list[str]:
     """Check that holders are exclusive, that no holder is sure of a lock or lease that has ended, and that fenced
     writes succeed only while the lock is held.
     """
@@ -163,8 +163,8 @@ def judge_holds(holds: Iterable[Hold], gone: Iterable[Gone], changes: Iterable[H
             found.append(f"{hold.name!r} had two holders at once: {before} and {hold}")
         if before is None or hold.believed > before.believed:
             latest[hold.name] = hold
-    vanished: dict[str, list[Gone]] = collections.defaultdict(list)
-    for one in gone:
+    vanished: dict[str, list[Deletion]] = collections.defaultdict(list)
+    for one in deletions:
         vanished[one.key].append(one)
     for hold in by_token:
         for one in vanished[hold.key]:

@@ -34,7 +34,7 @@ from replikv.storage.disk import DiskStorage
 from replikv.testing.chaos.clients import Clients
 from replikv.testing.chaos.disks import FlaggedFileSystem
 from replikv.testing.chaos.holders import Holders
-from replikv.testing.chaos.records import Lines, OperationFile
+from replikv.testing.chaos.records import JsonLinesFile, OperationFile
 from replikv.testing.chaos.watchers import Watchers
 from replikv.testing.proxy import RoutedTransport
 
@@ -45,13 +45,13 @@ class Member:
     def __init__(self, cluster: Cluster, directory: Path, start: int, load: dict[str, Any]) -> None:
         node_id = cluster.status().node_id
         name = f"{node_id}.{start}"
-        chance = random.Random(f"{load['seed']}/{name}")  # noqa: S311
+        rng = random.Random(f"{load['seed']}/{name}")  # noqa: S311
         self._cluster = cluster
         self._count = load["clients"]
         operations = OperationFile(directory / f"{name}.calls")
-        self.clients = Clients(name, cluster, operations, load["keys"], load["pause_s"], chance)
-        self.holders = Holders(name, cluster, Lines(directory / f"{name}.holds"), load["ttl_s"], chance)
-        self.watchers = Watchers(directory, node_id, start, cluster.store, chance)
+        self.clients = Clients(name, cluster, operations, load["keys"], load["pause_s"], rng)
+        self.holders = Holders(name, cluster, JsonLinesFile(directory / f"{name}.holds"), load["ttl_s"], rng)
+        self.watchers = Watchers(directory, node_id, start, cluster.store, rng)
         self._working: dict[str, trio.Event] = {}
 
     def start(self, nursery: trio.Nursery) -> None:

@@ -19,10 +19,10 @@ import trio
 
 from replikv.testing.chaos.nodes import CommandError, Node, Nodes
 from replikv.testing.chaos.options import Options
-from replikv.testing.chaos.records import Lines
+from replikv.testing.chaos.records import JsonLinesFile
 from replikv.testing.proxy import Faults
 
-__all__ = ["FAULTS", "Storm"]
+__all__ = ["FAULTS", "Nemesis"]
 
 FAULTS: Final = {
     "network": (
@@ -44,49 +44,49 @@ FAULTS: Final = {
 }
 """Part -> its faults."""
 
-_COMMAND_S: Final = 5.0
+_COMMAND_TIMEOUT_S: Final = 5.0
 """Limit for an answer. A process that is paused or killed meanwhile gives none."""
-_JOINED_S: Final = 15.0
+_JOIN_TIMEOUT_S: Final = 15.0
 """Limit for a newcomer to become a member, before the next change of members begins."""
 
 Pair: TypeAlias = tuple[str, str]
 
 
-class Storm:
+class Nemesis:
     """Injects faults. If it is cancelled during a fault, the caller must end that fault."""
 
-    def __init__(self, nodes: Nodes, options: Options, lines: Lines) -> None:
+    def __init__(self, nodes: Nodes, options: Options, lines: JsonLinesFile) -> None:
         self._nodes = nodes
         self._peers = options.peers
-        self._rest = options.rest
+        self._pause_factor = options.rest
         self._lines = lines
-        self._chances = {part: random.Random(f"{options.seed}/{part}") for part in FAULTS}  # noqa: S311
-        self._order: dict[str, list[str]] = {part: [] for part in FAULTS}
+        self._rngs = {category: random.Random(f"{options.seed}/{category}") for category in FAULTS}  # noqa: S311
+        self._order: dict[str, list[str]] = {category: [] for category in FAULTS}
         self.counts: collections.Counter[str] = collections.Counter()
         """Fault -> how often it occurred."""
 
     async def run(self) -> None:
         """Inject faults until cancelled."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._part, "network", self._network, 0.3, 2.0)
-            nursery.start_soon(self._part, "processes", self._process, 0.5, 4.0)
-            nursery.start_soon(self._part, "disks", self._disk, 1.0, 8.0)
-            nursery.start_soon(self._part, "members", self._member, 0.5, 4.0)
+            nursery.start_soon(self._run_category, "network", self._network, 0.3, 2.0)
+            nursery.start_soon(self._run_category, "processes", self._process, 0.5, 4.0)
+            nursery.start_soon(self._run_category, "disks", self._disk, 1.0, 8.0)
+            nursery.start_soon(self._run_category, "members", self._member, 0.5, 4.0)
 
-    async def _part(
-        self, part: str, strike: Callable[[str, random.Random], Awaitable[None]], least_s: float, most_s: float
+    async def _run_category(
+        self, category: str, inject_fault: Callable[[str, random.Random], Awaitable[None]], min_s: float, max_s: float
     ) -> None:
-        chance = self._chances[part]
-        drawn = chance.choice((1.0, 2.0, 3.0))
-        rest = drawn if self._rest is None else self._rest
+        rng = self._rngs[category]
+        drawn = rng.choice((1.0, 2.0, 3.0))
+        rest = drawn if self._pause_factor is None else self._pause_factor
         while True:
-            await trio.sleep(chance.uniform(least_s, most_s) * rest)
+            await trio.sleep(rng.uniform(min_s, max_s) * rest)
             if not self._order[
-                part
+                category
             ]:  # each fault occurs once before any is repeated, so that a short run has most of them
-                self._order[part] = chance.sample(FAULTS[part], len(FAULTS[part]))
+                self._order[category] = rng.sample(FAULTS[category], len(FAULTS[category]))
             # Each fault has its own generator, so that its draws do not change the following faults.
-            await strike(self._order[part].pop(), random.Random(chance.random()))  # noqa: S311
+            await inject_fault(self._order[category].pop(), random.Random(rng.random()))  # noqa: S311
 
     def _record(self, fault: str, **fields: Any) -> None:
         self.counts[fault] += 1
@@ -94,52 +94,52 @@ class Storm:
 
     # -- the network ---------------------------------------------------------------------------------------------------
 
-    async def _network(self, fault: str, chance: random.Random) -> None:
+    async def _network(self, fault: str, rng: random.Random) -> None:
         nodes = self._nodes
         network = nodes.network
         names = [node.node_id for node in nodes.of("running", "stopped", "joining")]
         if len(names) < (3 if fault == "bridge" else 2):
             return
-        chance.shuffle(names)
-        half = chance.randrange(1, len(names))
+        rng.shuffle(names)
+        half = rng.randrange(1, len(names))
         pairs = list(itertools.permutations(names, 2))
-        some = chance.sample(pairs, chance.randrange(1, len(pairs) + 1))
+        some = rng.sample(pairs, rng.randrange(1, len(pairs) + 1))
         leader = await self._leader()
-        for_s = chance.uniform(0.5, 4.0)
+        for_s = rng.uniform(0.5, 4.0)
         fields: dict[str, Any] = {"for_s": round(for_s, 3)}
         match fault:
             case "partition":
-                network.separate(names[:half], names[half:])
+                network.partition(names[:half], names[half:])
                 fields |= {"between": [names[:half], names[half:]]}
             case "one way":
-                some = [(names[0], other) for other in names[1:]] if chance.random() < 0.5 else some
-                network.afflict(some, Faults(drop=True))
+                some = [(names[0], other) for other in names[1:]] if rng.random() < 0.5 else some
+                network.inject(some, Faults(drop=True))
                 fields |= {"from": some}
             case "bridge":
                 middle = names.pop()
                 half = len(names) // 2
-                network.separate(names[:half], names[half:])
+                network.partition(names[:half], names[half:])
                 fields |= {"between": [names[:half], names[half:]], "bridge": middle}
             case "isolated leader":
                 victim = leader.node_id if leader is not None else names[0]
-                network.separate([victim], [name for name in names if name != victim])
+                network.partition([victim], [name for name in names if name != victim])
                 fields |= {"node": victim}
             case "flapping":
-                victim = leader.node_id if leader is not None and chance.random() < 0.5 else names[0]
+                victim = leader.node_id if leader is not None and rng.random() < 0.5 else names[0]
                 fields |= {"node": victim}
                 self._record(fault, **fields)
-                await self._flap(victim, [name for name in names if name != victim], for_s, chance)
+                await self._flap(victim, [name for name in names if name != victim], for_s, rng)
                 return
             case "delay":
-                faults = Faults(delay_s=chance.choice((0.005, 0.03, 0.1, 0.4)))
-                network.afflict(some, faults)
+                faults = Faults(delay_s=rng.choice((0.005, 0.03, 0.1, 0.4)))
+                network.inject(some, faults)
                 fields |= {"pairs": some, "delay_s": faults.delay_s}
             case "bandwidth":
-                faults = Faults(bytes_per_s=chance.choice((5_000, 20_000, 100_000)))
-                network.afflict(some, faults)
+                faults = Faults(bytes_per_s=rng.choice((5_000, 20_000, 100_000)))
+                network.inject(some, faults)
                 fields |= {"pairs": some, "bytes_per_s": faults.bytes_per_s}
             case "stall":
-                network.afflict(some, Faults(stall=True))
+                network.inject(some, Faults(stall=True))
                 fields |= {"pairs": some}
             case "resets":
                 fields |= {"pairs": some, "connections": network.reset(some)}
@@ -154,32 +154,32 @@ class Storm:
         await trio.sleep(for_s)
         network.heal()
 
-    async def _flap(self, victim: str, others: list[str], for_s: float, chance: random.Random) -> None:
+    async def _flap(self, victim: str, others: list[str], for_s: float, rng: random.Random) -> None:
         with trio.move_on_after(for_s):
             while True:
-                self._nodes.network.separate([victim], others)
-                await trio.sleep(chance.uniform(0.05, 0.6))
+                self._nodes.network.partition([victim], others)
+                await trio.sleep(rng.uniform(0.05, 0.6))
                 self._nodes.network.heal()
-                await trio.sleep(chance.uniform(0.05, 0.6))
+                await trio.sleep(rng.uniform(0.05, 0.6))
         self._nodes.network.heal()
 
     # -- processes -----------------------------------------------------------------------------------------------------
 
-    async def _process(self, fault: str, chance: random.Random) -> None:
+    async def _process(self, fault: str, rng: random.Random) -> None:
         nodes = self._nodes
         leader = await self._leader() if "leader" in fault else None
         victims = nodes.of("running") if "stop" in fault else nodes.of("running", "joining")
         if not victims:
             return
-        chosen = [leader or chance.choice(victims)]
+        chosen = [leader or rng.choice(victims)]
         if fault == "kill several":
-            chosen = chance.sample(victims, chance.randrange(1, len(victims) + 1))
-        for_s = chance.uniform(0.0, 3.0)
+            chosen = rng.sample(victims, rng.randrange(1, len(victims) + 1))
+        for_s = rng.uniform(0.0, 3.0)
         self._record(fault, nodes=[node.node_id for node in chosen], for_s=round(for_s, 3))
         if "stop" in fault:
             nodes.stop(chosen[0])
             await trio.sleep(for_s + 0.2)
-            nodes.go_on(chosen[0])
+            nodes.resume(chosen[0])
             return
         async with trio.open_nursery() as nursery:
             for node in chosen:
@@ -191,18 +191,18 @@ class Storm:
 
     # -- disks ---------------------------------------------------------------------------------------------------------
 
-    async def _disk(self, fault: str, chance: random.Random) -> None:
+    async def _disk(self, fault: str, rng: random.Random) -> None:
         leader = await self._leader()
         victims = self._nodes.of("running", "joining")
         if not victims:
             return
-        node = leader if leader is not None and chance.random() < 0.4 else chance.choice(victims)
-        for_s = chance.uniform(1.0, 5.0)
+        node = leader if leader is not None and rng.random() < 0.4 else rng.choice(victims)
+        for_s = rng.uniform(1.0, 5.0)
         self._record(fault, nodes=[node.node_id], for_s=round(for_s, 3))
         if fault == "hanging disk":
             node.disk.hang()
             await trio.sleep(for_s)
-            node.disk.go_on()
+            node.disk.resume()
             return
         node.was_full = True
         await trio.to_thread.run_sync(node.disk.fill)
@@ -211,25 +211,25 @@ class Storm:
 
     # -- members -------------------------------------------------------------------------------------------------------
 
-    async def _member(self, fault: str, chance: random.Random) -> None:
+    async def _member(self, fault: str, rng: random.Random) -> None:
         running = [node for node in self._nodes.of("running") if not node.leaving]
         if not running:
             return
-        asked = chance.choice(running)
+        asked = rng.choice(running)
         match fault:
             case "transfer":
-                to = chance.choice(running).node_id
-                await self._ask(fault, asked, "transfer", to=to)
+                to = rng.choice(running).node_id
+                await self._call(fault, asked, "transfer", to=to)
             case "snapshot":
-                await self._ask(fault, asked, "snapshot")
+                await self._call(fault, asked, "snapshot")
             case "join":
                 await self._join(fault, running)
             case "move":
                 await self._move(fault, asked)
             case _:
-                if fault == "replace" or len(self._staying()) <= self._peers:
+                if fault == "replace" or len(self._remaining_members()) <= self._peers:
                     await self._join("join", running)
-                await self._remove(fault, asked, chance)
+                await self._remove(fault, asked, rng)
 
     async def _join(self, fault: str, running: list[Node]) -> None:
         absent = self._nodes.of("absent")
@@ -238,7 +238,7 @@ class Storm:
         newcomer = absent[0]
         self._record(fault, node=newcomer.node_id)
         await self._nodes.start(newcomer, via=[node.node_id for node in running])
-        with trio.move_on_after(_JOINED_S):
+        with trio.move_on_after(_JOIN_TIMEOUT_S):
             while newcomer.state in ("joining", "down"):
                 await self._nodes.changed()
 
@@ -248,28 +248,28 @@ class Storm:
             return
         self._record(fault, node=node.node_id)
         await self._nodes.move(node)
-        with trio.move_on_after(_JOINED_S):
+        with trio.move_on_after(_JOIN_TIMEOUT_S):
             while node.state in ("joining", "down"):
                 await self._nodes.changed()
 
-    async def _remove(self, fault: str, asked: Node, chance: random.Random) -> None:
+    async def _remove(self, fault: str, asked: Node, rng: random.Random) -> None:
         """Remove a member, if at least the initial number of members remains."""
-        here = self._staying()
+        here = self._remaining_members()
         if len(here) <= self._peers:
             return
-        victim = chance.choice(here)
+        victim = rng.choice(here)
         victim.leaving = True
-        if await self._ask(fault, asked, "remove", node_id=victim.node_id) in ("UnavailableError", "NotLeaderError"):
+        if await self._call(fault, asked, "remove", node_id=victim.node_id) in ("UnavailableError", "NotLeaderError"):
             victim.leaving = False  # not done
 
-    def _staying(self) -> list[Node]:
+    def _remaining_members(self) -> list[Node]:
         return [node for node in self._nodes.of("running", "stopped", "down") if not node.leaving]
 
-    async def _ask(self, fault: str, node: Node, do: str, **arguments: Any) -> str | None:
+    async def _call(self, fault: str, node: Node, do: str, **arguments: Any) -> str | None:
         """Send a command to a node, and return its error: None for success, "" for no answer."""
         error: str | None = ""
         try:
-            with trio.move_on_after(_COMMAND_S):
+            with trio.move_on_after(_COMMAND_TIMEOUT_S):
                 try:
                     await node.call(do, **arguments)
                     error = None
@@ -284,6 +284,6 @@ class Storm:
         for node in self._nodes.of("running"):
             with trio.move_on_after(0.3), contextlib.suppress(CommandError):
                 leader = self._nodes.nodes.get((await node.call("status"))["leader"] or "")
-                if leader is not None and leader.runs:
+                if leader is not None and leader.is_running:
                     return leader
         return None

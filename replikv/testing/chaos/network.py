@@ -11,7 +11,7 @@ from replikv.testing.proxy import Faults, TcpProxy, Welcome
 
 __all__ = ["Network"]
 
-PLACES: Final = 2
+ADDRESSES_PER_NODE: Final = 2
 """Addresses of each node. It uses one at a time, and the other has no listener."""
 
 
@@ -24,9 +24,9 @@ class Network:
     """
 
     def __init__(self, listening: dict[str, str]) -> None:
-        self._places = dict.fromkeys(listening, 0)
+        self._address_indexes = dict.fromkeys(listening, 0)
         self._proxies = {
-            (one, other): [TcpProxy(address) for _ in range(PLACES)]
+            (one, other): [TcpProxy(address) for _ in range(ADDRESSES_PER_NODE)]
             for one in listening
             for other, address in listening.items()
             if one != other
@@ -36,75 +36,75 @@ class Network:
     def routes(self, node_id: str) -> dict[str, str]:
         """Return how ``node_id`` dials the other nodes: address -> address of a proxy."""
         return {
-            _address(other, place): proxy.address
+            _address(other, index): proxy.address
             for (one, other), proxies in self._proxies.items()
             if one == node_id
-            for place, proxy in enumerate(proxies)
+            for index, proxy in enumerate(proxies)
         }
 
     def address(self, node_id: str) -> str:
         """Return the current address of a node."""
-        return _address(node_id, self._places[node_id])
+        return _address(node_id, self._address_indexes[node_id])
 
     def move(self, node_id: str) -> None:
         """Move a node to its other address. The earlier one refuses connections from now on."""
-        self._places[node_id] = (self._places[node_id] + 1) % PLACES
+        self._address_indexes[node_id] = (self._address_indexes[node_id] + 1) % ADDRESSES_PER_NODE
         for (_, other), proxies in self._proxies.items():
             if other == node_id:
                 for proxy in proxies:
                     proxy.reset()
-        self._welcome()
+        self._serve_current_addresses()
 
     async def run(self, *, task_status: trio.TaskStatus[None]) -> None:
         """Forward until cancelled."""
         async with trio.open_nursery() as nursery:
             for proxy in self._all():
                 await nursery.start(proxy.run)
-            self._welcome()
+            self._serve_current_addresses()
             task_status.started()
 
     def _all(self) -> Iterator[TcpProxy]:
         return (proxy for proxies in self._proxies.values() for proxy in proxies)
 
-    def _present(self, pair: tuple[str, str]) -> TcpProxy:
-        return self._proxies[pair][self._places[pair[1]]]
+    def _current_proxy(self, pair: tuple[str, str]) -> TcpProxy:
+        return self._proxies[pair][self._address_indexes[pair[1]]]
 
-    def _welcome(self) -> None:
+    def _serve_current_addresses(self) -> None:
         """Serve connections to the current address of each node, and refuse them to the other."""
         for pair, proxies in self._proxies.items():
             for proxy in proxies:
-                proxy.welcome = "serve" if proxy is self._present(pair) else "refuse"
+                proxy.welcome = "serve" if proxy is self._current_proxy(pair) else "refuse"
 
     # -- faults --------------------------------------------------------------------------------------------------------
 
-    def afflict(self, pairs: Iterable[tuple[str, str]], faults: Faults) -> None:
+    def inject(self, pairs: Iterable[tuple[str, str]], faults: Faults) -> None:
         """Apply faults to the messages from the first node of each pair to the second."""
         for one, other in pairs:
             self._faults[one, other] = faults
         self._apply()
 
-    def separate(self, one: Iterable[str], other: Iterable[str]) -> None:
+    def partition(self, one: Iterable[str], other: Iterable[str]) -> None:
         """Drop all messages between these groups."""
         others = list(other)
-        self.afflict([pair for a in one for b in others for pair in ((a, b), (b, a)) if a != b], Faults(drop=True))
+        self.inject([pair for a in one for b in others for pair in ((a, b), (b, a)) if a != b], Faults(drop=True))
 
     def welcome(self, pairs: Iterable[tuple[str, str]], welcome: Welcome) -> None:
         """Reset the connections that the first node of each pair has dialed to the second, and set ``welcome`` for new
         ones.
         """
         for pair in pairs:
-            self._present(pair).welcome = welcome
-            self._present(pair).reset()
+            self._current_proxy(pair).welcome = welcome
+            self._current_proxy(pair).reset()
 
     def reset(self, pairs: Iterable[tuple[str, str]]) -> int:
         """Reset connections, and return their number."""
-        return sum(self._present(pair).reset() for pair in pairs)
+        return sum(self._current_proxy(pair).reset() for pair in pairs)
 
     def heal(self) -> None:
         """Remove all faults."""
         self._faults.clear()
         self._apply()
-        self._welcome()
+        self._serve_current_addresses()
 
     def _apply(self) -> None:
         good = Faults()
@@ -127,6 +127,6 @@ class Network:
         return totals
 
 
-def _address(node_id: str, place: int) -> str:
+def _address(node_id: str, index: int) -> str:
     """Return the address of a node in the membership. It cannot be dialed, so every connection uses a proxy."""
-    return f"{node_id}.place{place}.invalid:1"
+    return f"{node_id}.place{index}.invalid:1"

@@ -64,7 +64,7 @@ SIZES: Final[Sequence[Mapping[str, int]]] = (
 TTL_S: Final = 3.0
 """Time to live of locks and leases. They survive a change of the leader, but not every partition."""
 
-END_S: Final = 30.0
+EXIT_TIMEOUT_S: Final = 30.0
 """Limit for a clean end of a process. It takes a second, and half a minute on an overloaded machine."""
 
 State: TypeAlias = Literal["absent", "joining", "running", "stopped", "down"]
@@ -95,11 +95,11 @@ class Node:
         self.process: subprocess.Popen[bytes] | None = None
         self.ended = trio.Event()
         self._answers: dict[int, dict[str, Any]] = {}
-        self._news = trio.Event()
+        self._wakeup = trio.Event()
         self._commands = 0
 
     @property
-    def runs(self) -> bool:
+    def is_running(self) -> bool:
         """Whether its process runs and is a member, as far as that process knows."""
         return self.state == "running"
 
@@ -116,27 +116,27 @@ class Node:
         while number not in self._answers:
             if ended.is_set():
                 raise CommandError("ended", f"{self.node_id} has ended")
-            await self._news.wait()
+            await self._wakeup.wait()
         answer = self._answers.pop(number)
         if "error" in answer:
             raise CommandError(answer["error"], answer["text"])
         return answer["result"]
 
-    def begin(self, process: subprocess.Popen[bytes]) -> None:
+    def attach(self, process: subprocess.Popen[bytes]) -> None:
         """Set the process of this node."""
         self.process = process
         self.ended = trio.Event()
         self._answers.clear()
 
-    def take(self, message: dict[str, Any]) -> None:
+    def on_response(self, message: dict[str, Any]) -> None:
         """Store an answer."""
         self._answers[message["id"]] = message
         self.wake()
 
     def wake(self) -> None:
         """Wake the tasks that wait for an answer."""
-        news, self._news = self._news, trio.Event()
-        news.set()
+        wakeup, self._wakeup = self._wakeup, trio.Event()
+        wakeup.set()
 
 
 class Nodes:
@@ -210,12 +210,12 @@ class Nodes:
             "listen": node.listen,
             "data_dir": str(node.disk.data_dir),
         }
-        chance = random.Random(f"{options.seed}/{node.node_id}/{node.starts}")  # noqa: S311
+        rng = random.Random(f"{options.seed}/{node.node_id}/{node.starts}")  # noqa: S311
         load = {"clients": options.clients, "keys": options.keys, "pause_s": options.pause_s, "ttl_s": TTL_S}
         arguments |= {
             "routes": self.network.routes(node.node_id),
             "secret": SECRET,
-            "settings": {**self._settings, **chance.choice(SIZES)},
+            "settings": {**self._settings, **rng.choice(SIZES)},
             "directory": str(options.directory),
             "start": node.starts,
             "full": None if node.disk.mounted else str(node.disk.flag),
@@ -233,7 +233,7 @@ class Nodes:
                 stderr=log,
                 process_group=0,  # only the parent gets Ctrl-C; see also member.py
             )
-        node.begin(process)
+        node.attach(process)
         self._set(node, "joining")
         assert self._nursery is not None
         self._nursery.start_soon(self._listen, node, process)
@@ -262,24 +262,24 @@ class Nodes:
         self._set(node, "stopped")
         node.process.send_signal(signal.SIGSTOP)
 
-    def go_on(self, node: Node) -> None:
+    def resume(self, node: Node) -> None:
         """Continue a paused process with SIGCONT."""
         if node.state == "stopped" and node.process is not None:
             node.process.send_signal(signal.SIGCONT)
             self._set(node, "running")
 
-    async def leave(self, node: Node) -> str | None:
+    async def shut_down(self, node: Node) -> str | None:
         """End the process cleanly, or kill it after a limit. Return what was wrong, or None."""
         assert node.process is not None
         assert node.process.stdin is not None
         self._set(node, "down")
         node.process.stdin.close()
-        with trio.move_on_after(END_S):
+        with trio.move_on_after(EXIT_TIMEOUT_S):
             await node.ended.wait()
         if not node.ended.is_set():
             node.process.kill()
             node.process.wait()
-            return f"{node.node_id} did not end within {END_S:g} s after it was asked to"
+            return f"{node.node_id} did not end within {EXIT_TIMEOUT_S:g} s after it was asked to"
         code = node.process.wait()
         return f"{node.node_id} left with exit code {code}" if code else None
 
@@ -300,15 +300,15 @@ class Nodes:
                     elif "ended" in message:
                         last_message = message
                     else:
-                        node.take(message)
+                        node.on_response(message)
         code = process.wait()  # the end of its output is the end of the process
         _close(process)
         ended.set()
         node.wake()
         if process is node.process:
-            self._judge_end(node, code, last_message)
+            self._check_exit(node, code, last_message)
 
-    def _judge_end(self, node: Node, code: int, last_message: dict[str, Any]) -> None:
+    def _check_exit(self, node: Node, code: int, last_message: dict[str, Any]) -> None:
         reason = last_message.get("ended")
         if reason is not None:
             self.ends.append({"node": node.node_id, "ended": reason, "text": last_message["text"]})
@@ -320,16 +320,16 @@ class Nodes:
         elif reason == "StorageFullError" and node.was_full and node.state in ("joining", "down"):
             self._set(node, "down")
             assert self._nursery is not None
-            self._nursery.start_soon(self._start_with_room, node)
+            self._nursery.start_soon(self._restart_when_space_frees, node)
         else:
             self.failures.append(
                 f"{node.node_id} ended with {code}: {reason or 'no reason given'} {last_message.get('text', '')}"
             )
             self._set(node, "down")
 
-    async def _start_with_room(self, node: Node) -> None:
+    async def _restart_when_space_frees(self, node: Node) -> None:
         """Start the process again once its disk has room, unless it already runs."""
-        await node.disk.wait_room()
+        await node.disk.wait_for_space()
         if node.state == "down":
             await self.start(node)
 

@@ -28,10 +28,19 @@ from typing import Any, NamedTuple
 
 from replikv.testing.linearizability import Call, Operation, Recorder, read_history, write_history
 
-__all__ = ["Gone", "Hold", "Lines", "OperationFile", "read_gone", "read_holds", "read_lines", "read_operations"]
+__all__ = [
+    "Deletion",
+    "Hold",
+    "JsonLinesFile",
+    "OperationFile",
+    "read_deletions",
+    "read_holds",
+    "read_lines",
+    "read_operations",
+]
 
 
-class Lines:
+class JsonLinesFile:
     """A file of JSON lines. Each added line is flushed."""
 
     def __init__(self, path: Path) -> None:
@@ -111,7 +120,7 @@ class Hold(NamedTuple):
     """The last time at which the holder was sure to hold it, by its own clock."""
 
 
-class Gone(NamedTuple):
+class Deletion(NamedTuple):
     """A watcher received the deletion of a key. In the log, the key was deleted before this time."""
 
     key: str
@@ -129,6 +138,6 @@ def read_holds(directory: Path) -> list[Hold]:
     return sorted(found.values(), key=lambda hold: hold.token)
 
 
-def read_gone(directory: Path) -> list[Gone]:
+def read_deletions(directory: Path) -> list[Deletion]:
     """Read the deletions that all watchers received."""
-    return [Gone(**line) for path in sorted(directory.glob("*.gone")) for line in read_lines(path)]
+    return [Deletion(**line) for path in sorted(directory.glob("*.gone")) for line in read_lines(path)]

@@ -13,16 +13,16 @@ import trio
 
 from replikv.testing.chaos.holders import HELD
 from replikv.testing.chaos.judge import Verdicts, judge
-from replikv.testing.chaos.nemesis import Storm
+from replikv.testing.chaos.nemesis import Nemesis
 from replikv.testing.chaos.nodes import CommandError, Node, Nodes
 from replikv.testing.chaos.options import Options
-from replikv.testing.chaos.records import Lines
+from replikv.testing.chaos.records import JsonLinesFile
 
 __all__ = ["Report", "run"]
 
-WARM_S: Final = 30.0
+STARTUP_TIMEOUT_S: Final = 30.0
 """Limit for the start of the first peers, on a busy machine."""
-ANSWER_S: Final = 10.0
+RESPONSE_TIMEOUT_S: Final = 10.0
 """Limit for an answer of a healthy process. The cluster itself waits for ``request_timeout_s``."""
 
 
@@ -52,7 +52,7 @@ class Report:
         (self.options.directory / "report.json").write_text(json.dumps(fields, indent=2) + "\n", "utf-8")
 
 
-class _UnwellError(Exception):
+class _RecoveryError(Exception):
     """The cluster did not recover. The message is the reason."""
 
 
@@ -68,31 +68,33 @@ async def run(options: Options) -> Report:
     options.save()
     lease_reads = random.Random(f"{options.seed}/lease reads").random() < 0.5  # noqa: S311
     nodes = Nodes(options, lease_reads)
-    lines = Lines(directory / "faults.jsonl")
-    storm = Storm(nodes, options, lines)
+    lines = JsonLinesFile(directory / "faults.jsonl")
+    nemesis = Nemesis(nodes, options, lines)
     lines.write({"at": time.monotonic(), "lease_reads": lease_reads, "mounted": nodes.nodes["n1"].disk.mounted})
-    unwell: list[str] = []
+    problems: list[str] = []
     final: dict[str, Any] = {}
     async with trio.open_nursery() as nursery:
         await nursery.start(nodes.run)
         try:
             for name in nodes.first:
                 await nodes.start(nodes.nodes[name])
-            await _working(nodes, WARM_S)
+            await _wait_healthy(nodes, STARTUP_TIMEOUT_S)
             with trio.move_on_after(options.seconds):
-                await storm.run()
+                await nemesis.run()
             lines.write({"at": time.monotonic(), "calm": True})
             final = await _settle(nodes, options)
-            unwell += [wrong for node in nodes.of("running") if (wrong := await nodes.leave(node)) is not None]
-        except (_UnwellError, CommandError) as exc:
-            unwell.append(" ".join(map(str, exc.args)))
-        final |= {"unwell": [*unwell, *nodes.failures], "ends": nodes.ends, "network": nodes.network.statistics()}
+            problems += [
+                problem for node in nodes.of("running") if (problem := await nodes.shut_down(node)) is not None
+            ]
+        except (_RecoveryError, CommandError) as exc:
+            problems.append(" ".join(map(str, exc.args)))
+        final |= {"unwell": [*problems, *nodes.failures], "ends": nodes.ends, "network": nodes.network.statistics()}
         (directory / "final.json").write_text(json.dumps(final, indent=2) + "\n", "utf-8")
         nursery.cancel_scope.cancel()
     lines.close()
     began = time.monotonic()
     verdicts, counts = await trio.to_thread.run_sync(judge, directory, options.check_s)
-    report = Report(options, dict(storm.counts), counts, verdicts, time.monotonic() - began)
+    report = Report(options, dict(nemesis.counts), counts, verdicts, time.monotonic() - began)
     report.save()
     return report
 
@@ -104,34 +106,34 @@ async def _settle(nodes: Nodes, options: Options) -> dict[str, Any]:
     began = trio.current_time()
     after_s: dict[str, float] = {}
 
-    def note(what: str) -> None:
+    def record_phase(what: str) -> None:
         after_s[what] = round(trio.current_time() - began, 3)
 
     nodes.network.heal()
     for node in nodes.nodes.values():
         node.disk.drain()
-        node.disk.go_on()
-        nodes.go_on(node)
+        node.disk.resume()
+        nodes.resume(node)
     for node in nodes.of("down"):
         await node.ended.wait()  # the faults may have ended between a kill and the end of its process
         await nodes.start(node)
-    await _working(nodes, options.calm_s)
+    await _wait_healthy(nodes, options.calm_s)
     await _finish_removals(nodes, options.calm_s)
-    await _working(nodes, options.calm_s)
-    note("working")
+    await _wait_healthy(nodes, options.calm_s)
+    record_phase("working")
     running = nodes.of("running")
     for node in running:
-        await _ask(node, "stop")
-    values = {node.node_id: await _ask(node, "read_all") for node in running}
-    note("read")
-    items = await _vacated(running, options.calm_s)
-    note("leases ended")
+        await _call(node, "stop")
+    values = {node.node_id: await _call(node, "read_all") for node in running}
+    record_phase("read")
+    items = await _wait_leases_expired(running, options.calm_s)
+    record_phase("leases ended")
     digests = await _digests(running, options.calm_s)
     newest = max(item["revision"] for item in items.values())
     for node in running:
-        await _ask(node, "watched", revision=newest)
-    note("watched")
-    status = {node.node_id: await _ask(node, "status") for node in running}
+        await _call(node, "watched", revision=newest)
+    record_phase("watched")
+    status = {node.node_id: await _call(node, "status") for node in running}
     return {
         "after_s": after_s,
         "status": status,
@@ -141,15 +143,15 @@ async def _settle(nodes: Nodes, options: Options) -> dict[str, Any]:
     }
 
 
-async def _ask(node: Node, do: str, **arguments: Any) -> Any:
-    with trio.move_on_after(ANSWER_S * 3):
+async def _call(node: Node, do: str, **arguments: Any) -> Any:
+    with trio.move_on_after(RESPONSE_TIMEOUT_S * 3):
         return await node.call(do, **arguments)
-    raise _UnwellError(f"{node.node_id} did not answer to {do!r} within {ANSWER_S * 3:g} s")
+    raise _RecoveryError(f"{node.node_id} did not answer to {do!r} within {RESPONSE_TIMEOUT_S * 3:g} s")
 
 
-async def _working(nodes: Nodes, within_s: float) -> None:
+async def _wait_healthy(nodes: Nodes, within_s: float) -> None:
     """Wait until all running nodes agree on the leader and the members, and their clients get answers."""
-    why = "no node runs"
+    reason = "no node runs"
     done: dict[str, int] = {}
     with trio.move_on_after(within_s):
         while True:
@@ -157,14 +159,14 @@ async def _working(nodes: Nodes, within_s: float) -> None:
             statuses: dict[str, Any] = {}
             for node in nodes.of("running"):
                 try:
-                    with trio.fail_after(ANSWER_S):
+                    with trio.fail_after(RESPONSE_TIMEOUT_S):
                         statuses[node.node_id] = await node.call("status")
                 except (CommandError, trio.TooSlowError):
-                    why = f"{node.node_id} does not answer"
+                    reason = f"{node.node_id} does not answer"
                     statuses.clear()
                     break
             if starting:
-                why = f"{', '.join(node.node_id for node in starting)} could not start"
+                reason = f"{', '.join(node.node_id for node in starting)} could not start"
             elif statuses:
                 members = [one["members"] for one in statuses.values()]
                 leaders = {one["leader"] for one in statuses.values()}
@@ -174,15 +176,15 @@ async def _working(nodes: Nodes, within_s: float) -> None:
                     if one["succeeded"] <= done.setdefault(name, one["succeeded"])
                 ]
                 if len(leaders) > 1 or None in leaders:
-                    why = f"the nodes do not agree on a leader: {leaders}"
+                    reason = f"the nodes do not agree on a leader: {leaders}"
                 elif any(one != members[0] for one in members) or members[0].keys() != statuses.keys():
-                    why = f"the nodes do not agree on the members: {members}, but {sorted(statuses)} run"
+                    reason = f"the nodes do not agree on the members: {members}, but {sorted(statuses)} run"
                 elif idle:
-                    why = f"the clients of {', '.join(idle)} get no answers"
+                    reason = f"the clients of {', '.join(idle)} get no answers"
                 else:
                     return
             await trio.sleep(0.1)
-    raise _UnwellError(f"no recovery within {within_s:g} s: {why}; {'; '.join(nodes.failures)}")
+    raise _RecoveryError(f"no recovery within {within_s:g} s: {reason}; {'; '.join(nodes.failures)}")
 
 
 async def _finish_removals(nodes: Nodes, within_s: float) -> None:
@@ -190,26 +192,26 @@ async def _finish_removals(nodes: Nodes, within_s: float) -> None:
     leaving: list[Node] = []
     with trio.move_on_after(within_s):
         while leaving := [node for node in nodes.nodes.values() if node.leaving and node.state != "absent"]:
-            asked = next(node for node in nodes.of("running") if not node.leaving)
+            remover = next(node for node in nodes.of("running") if not node.leaving)
             for node in leaving:
-                with contextlib.suppress(CommandError, trio.TooSlowError), trio.fail_after(ANSWER_S):
-                    await asked.call("remove", node_id=node.node_id)
+                with contextlib.suppress(CommandError, trio.TooSlowError), trio.fail_after(RESPONSE_TIMEOUT_S):
+                    await remover.call("remove", node_id=node.node_id)
             await trio.sleep(0.2)
         return
-    raise _UnwellError(f"these nodes could not be removed: {', '.join(node.node_id for node in leaving)}")
+    raise _RecoveryError(f"these nodes could not be removed: {', '.join(node.node_id for node in leaving)}")
 
 
-async def _vacated(running: list[Node], within_s: float) -> dict[str, Any]:
+async def _wait_leases_expired(running: list[Node], within_s: float) -> dict[str, Any]:
     """Return the items of each node after all keys of locks and leases are gone: the leases of dead holders expire."""
     left: list[str] = []
     with trio.move_on_after(within_s):
         while True:
-            items = {node.node_id: await _ask(node, "items") for node in running}
+            items = {node.node_id: await _call(node, "items") for node in running}
             left = sorted({key for one in items.values() for key in one["items"] if key.startswith(HELD)})
             if not left:
                 return items
             await trio.sleep(0.2)
-    raise _UnwellError(f"leases do not end: {within_s:g} s after their holders, these keys are left: {left}")
+    raise _RecoveryError(f"leases do not end: {within_s:g} s after their holders, these keys are left: {left}")
 
 
 async def _digests(running: list[Node], within_s: float) -> dict[str, Any]:
@@ -217,8 +219,8 @@ async def _digests(running: list[Node], within_s: float) -> dict[str, Any]:
     digests: dict[str, Any] = {}
     with trio.move_on_after(within_s):
         while True:
-            digests = {node.node_id: await _ask(node, "digest") for node in running}
+            digests = {node.node_id: await _call(node, "digest") for node in running}
             if len({position for position, _ in digests.values()}) == 1:
                 return digests
             await trio.sleep(0.05)
-    raise _UnwellError(f"the nodes do not reach the same position: {digests}")
+    raise _RecoveryError(f"the nodes do not reach the same position: {digests}")

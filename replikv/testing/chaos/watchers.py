@@ -15,12 +15,12 @@ from replikv.store.change import Change
 from replikv.store.store import Store
 from replikv.testing.chaos.clients import PAIRS
 from replikv.testing.chaos.holders import HELD
-from replikv.testing.chaos.records import Lines
+from replikv.testing.chaos.records import JsonLinesFile
 from replikv.testing.watch_validation import StreamRecorder, read_streams
 
 __all__ = ["Watchers"]
 
-STAY_S: Final = 2.0
+WATCH_DURATION_MAX_S: Final = 2.0
 """Longest duration of one watch. Short watches test how a watch resumes."""
 
 
@@ -35,13 +35,13 @@ class Watchers:
         start: the number of this process among those of the node.
     """
 
-    def __init__(self, directory: Path, node_id: str, start: int, store: Store, chance: random.Random) -> None:
+    def __init__(self, directory: Path, node_id: str, start: int, store: Store, rng: random.Random) -> None:
         self._directory = directory
         self._node_id = node_id
         self._start = start
         self._store = store
-        self._chance = chance
-        self._gone = Lines(directory / f"{node_id}.{start}.gone")
+        self._rng = rng
+        self._deletions = JsonLinesFile(directory / f"{node_id}.{start}.gone")
         self._progress = trio.Event()
         self.revision = 0
         """The revision up to which the watcher of all keys has received everything."""
@@ -52,7 +52,7 @@ class Watchers:
             async with trio.open_nursery() as nursery:
                 name = f"{self._node_id}.{self._start}"
                 everything = StreamRecorder(f"{name}/all", file)
-                nursery.start_soon(self._watch, everything, "", self._bookmark(), self._note)
+                nursery.start_soon(self._watch, everything, "", self._bookmark(), self._record_change)
                 nursery.start_soon(self._watch, StreamRecorder(f"{name}/pairs", file), PAIRS, 0, _ignore)
 
     async def wait_revision(self, revision: int) -> None:
@@ -88,7 +88,7 @@ class Watchers:
                 async with self._store.watch(prefix, since=given, snapshot=snapshot, progress=True) as changes:
                     begun = self._store.revision if given is None else given
                     recorder.begin(since=begun, prefix=prefix, snapshot=snapshot)
-                    with trio.move_on_after(self._chance.uniform(0.2, STAY_S)):
+                    with trio.move_on_after(self._rng.uniform(0.2, WATCH_DURATION_MAX_S)):
                         async for change in changes:
                             recorder.change(change)
                             bookmark = change.revision if change.kind == "progress" else change.revision - 1
@@ -105,16 +105,16 @@ class Watchers:
                 recorder.end()
                 return
 
-    def _note(self, change: Change) -> None:
+    def _record_change(self, change: Change) -> None:
         at = time.monotonic()
         if change.kind == "progress":
             self.revision = change.revision
         else:
             self.revision = change.revision - 1
             if change.kind != "put" and change.key.startswith(HELD):
-                self._gone.write({"key": change.key, "rev": change.revision, "at": at})
-        former, self._progress = self._progress, trio.Event()
-        former.set()
+                self._deletions.write({"key": change.key, "rev": change.revision, "at": at})
+        previous_event, self._progress = self._progress, trio.Event()
+        previous_event.set()
 
 
 def _ignore(_: Change) -> None:

@@ -10,7 +10,7 @@ from replikv.testing.linearizability.evidence import describe
 from replikv.testing.linearizability.history import Operation
 from replikv.testing.linearizability.model import Model, register_map
 from replikv.testing.linearizability.partition import Partition, split
-from replikv.testing.linearizability.revisions import disorder, orders
+from replikv.testing.linearizability.revisions import find_revision_violation, revision_predecessors
 from replikv.testing.linearizability.search import OutOfTimeError, Search
 from replikv.testing.linearizability.verdict import Verdict
 
@@ -57,7 +57,7 @@ def check_revisions(
     The arguments are those of :func:`check`.
     """
     operations = list(history)
-    found = disorder(operations, model)
+    found = find_revision_violation(operations, model)
     if found is not None:
         return found
     return _check(split(operations, model), _Deadline(timeout_s, clock), by_revision=True)
@@ -65,7 +65,7 @@ def check_revisions(
 
 def _check(partitions: list[Partition], deadline: _Deadline, *, by_revision: bool) -> Verdict:
     for done, partition in enumerate(partitions):
-        search = Search(partition, deadline.check, orders(partition) if by_revision else None)
+        search = Search(partition, deadline.check, revision_predecessors(partition) if by_revision else None)
         try:
             deadline.check()
             if not search.run():

@@ -57,16 +57,16 @@ def _reasons(partition: Partition, search: Search, node: Placement, state: dict[
     reasons = []
     for step, move in zip(partition.known[index].steps, partition.moves[index], strict=True):
         broken = [condition for condition in step.requires if not _holds(condition, state[condition.key])]
-        reasons += [f"{each.key!r} is {_show(state[each.key])}, and {_asks(each)}" for each in broken]
+        reasons += [f"{each.key!r} is {_show(state[each.key])}, and {_requirement(each)}" for each in broken]
         lost = None if broken else search.stranded(node, index, write_move(move, node.state), node.used)
         if lost is not None:
-            key, asker = partition.keys[lost.place], partition.known[lost.asker].operation
+            key, reader = partition.keys[lost.position], partition.known[lost.reader].operation
             if lost.overwriter == index:
-                reasons.append(f"{key!r} is {_show(state[key])}, and would not be again for {asker}")
+                reasons.append(f"{key!r} is {_show(state[key])}, and would not be again for {reader}")
             else:
                 first_other = partition.known[lost.overwriter].operation
                 reasons.append(
-                    f"{key!r} would not be {_show(step.writes[key])} for {asker}, but overwritten by {first_other}"
+                    f"{key!r} would not be {_show(step.writes[key])} for {reader}, but overwritten by {first_other}"
                 )
     return list(dict.fromkeys(reasons)) or ["if it is next, no order of the remaining operations exists"]
 
@@ -77,7 +77,7 @@ def _holds(condition: Condition, value: Any) -> bool:
     return (loose_form(value) == loose_form(condition.value)) is (condition.relation == "==")
 
 
-def _asks(condition: Condition) -> str:
+def _requirement(condition: Condition) -> str:
     relation = {"is": "must be", "==": "must equal", "!=": "must not equal"}[condition.relation]
     return f"{relation} {_show(condition.value)}"
 

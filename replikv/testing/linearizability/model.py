@@ -142,19 +142,19 @@ def _update(operation: Operation, _key: str, _known: bool) -> Sequence[Step]:
 
 
 def _txn(operation: Operation, _key: str, known: bool) -> Sequence[Step]:
-    asked = _mapping(operation.value, operation)
-    compares = tuple(_compare(each, operation) for each in asked.get("compares", ()))
-    then = Step(compares, _mapping(asked.get("then", {}), operation))
+    request = _mapping(operation.value, operation)
+    compares = tuple(_compare(each, operation) for each in request.get("compares", ()))
+    then = Step(compares, _mapping(request.get("then", {}), operation))
     otherwise = [  # at least one compare failed: one step for each
         Step((Condition(each.key, "!=" if each.relation == "==" else "==", each.value),), writes)
-        for writes in [_mapping(asked.get("otherwise", {}), operation)]
+        for writes in [_mapping(request.get("otherwise", {}), operation)]
         for each in compares
     ]
     if not known:
         return [then, *otherwise]
     answer = _mapping(operation.result, operation)
     succeeded, found = answer.get("succeeded"), _mapping(answer.get("reads", {}), operation)
-    if not isinstance(succeeded, bool) or set(asked.get("reads", ())) != set(found):
+    if not isinstance(succeeded, bool) or set(request.get("reads", ())) != set(found):
         raise ValueError(f"the result of a txn has succeeded, and reads with the requested keys: {operation}")
     if not succeeded and not compares:
         raise ValueError(f"a txn without compares succeeds: {operation}")

@@ -22,7 +22,7 @@ from replikv.testing.linearizability.forms import loose_form, strict_form
 from replikv.testing.linearizability.history import Operation
 from replikv.testing.linearizability.model import Condition, Model, Step
 
-__all__ = ["Move", "Need", "Partition", "State", "split"]
+__all__ = ["Constraint", "Move", "Partition", "State", "split"]
 
 State: TypeAlias = tuple[int, ...]
 """The number of each key's value, by the key's place in the partition."""
@@ -32,10 +32,10 @@ _OTHER: Final = 1
 """Any value that no condition on its key can distinguish from others."""
 
 
-class Need(NamedTuple):
+class Constraint(NamedTuple):
     """A condition: the value at a place is, or is not, among these numbers."""
 
-    place: int
+    position: int
     numbers: frozenset[int]
     negated: bool
 
@@ -43,7 +43,7 @@ class Need(NamedTuple):
 class Move(NamedTuple):
     """A :class:`Step` with numbers for values. Equal moves have the same effect."""
 
-    needs: tuple[Need, ...]
+    constraints: tuple[Constraint, ...]
     writes: tuple[tuple[int, int], ...]
     """(place, number)"""
     adds: tuple[int, int] | None
@@ -51,14 +51,14 @@ class Move(NamedTuple):
 
     def written(self) -> set[int]:
         """Return the places that the move changes."""
-        return {place for place, _ in self.writes} | ({self.adds[0]} if self.adds else set())
+        return {position for position, _ in self.writes} | ({self.adds[0]} if self.adds else set())
 
     def read(self) -> set[int]:
         """Return the places that the move depends on."""
-        return {need.place for need in self.needs} | ({self.adds[0]} if self.adds else set())
+        return {constraint.position for constraint in self.constraints} | ({self.adds[0]} if self.adds else set())
 
 
-class Played(NamedTuple):
+class ModeledOperation(NamedTuple):
     """An operation, and its possible effects."""
 
     operation: Operation
@@ -87,7 +87,7 @@ def split(history: Iterable[Operation], model: Model) -> list[Partition]:
             parent[key], key = root, parent[key]
         return root
 
-    everything: list[tuple[Played, str]] = []
+    everything: list[tuple[ModeledOperation, str]] = []
     for operation in history:
         if operation.status == "fail":
             continue
@@ -96,44 +96,44 @@ def split(history: Iterable[Operation], model: Model) -> list[Partition]:
             raise ValueError(f"the model returns an addition for {operation}: an ok operation needs the written value")
         if operation.status == "unknown":  # it may never take effect, so a step without a change adds nothing
             steps = [step for step in steps if step.writes or step.adds]
-        played = Played(operation, tuple(steps))
-        keys = list(played.keys())
+        modeled = ModeledOperation(operation, tuple(steps))
+        keys = list(modeled.keys())
         for key in keys:
             parent[find(key)] = find(keys[0])
         if keys:
-            everything.append((played, keys[0]))
-    groups: dict[str, list[Played]] = defaultdict(list)
-    for played, key in everything:
-        groups[find(key)].append(played)
+            everything.append((modeled, keys[0]))
+    groups: dict[str, list[ModeledOperation]] = defaultdict(list)
+    for modeled, key in everything:
+        groups[find(key)].append(modeled)
     return [Partition(group) for group in sorted(groups.values(), key=len)]
 
 
 class Partition:
     """The operations of one partition, in the order of their calls, prepared for the search."""
 
-    def __init__(self, group: Sequence[Played]) -> None:
-        keys = dict.fromkeys(key for played in group for key in played.keys())  # noqa: SIM118  # not a dict
-        places = {key: place for place, key in enumerate(keys)}
+    def __init__(self, group: Sequence[ModeledOperation]) -> None:
+        keys = dict.fromkeys(key for modeled in group for key in modeled.keys())  # noqa: SIM118  # not a dict
+        positions = {key: position for position, key in enumerate(keys)}
         self.keys: Final = tuple(keys)
-        ordered = sorted(group, key=lambda played: played.operation.called)
-        values = _Values(places, ordered)
+        ordered = sorted(group, key=lambda modeled: modeled.operation.called)
+        values = _Values(positions, ordered)
         self.values: Final = values
-        self.known: Final = [played for played in ordered if played.operation.status == "ok"]
-        self.moves: Final = [[values.move(step) for step in played.steps] for played in self.known]
+        self.known: Final = [modeled for modeled in ordered if modeled.operation.status == "ok"]
+        self.moves: Final = [[values.move(step) for step in modeled.steps] for modeled in self.known]
         """The possible moves of known[i]."""
-        self.called: Final = [played.operation.called for played in self.known]
+        self.called: Final = [modeled.operation.called for modeled in self.known]
         """In ascending order."""
-        self.returned: Final = [_returned(played.operation) for played in self.known]
+        self.returned: Final = [_returned(modeled.operation) for modeled in self.known]
 
-        needs = {need for moves in self.moves for move in moves for need in move.needs}
-        unknown = [played for played in ordered if played.operation.status == "unknown"]
-        moves = [[values.move(step) for step in played.steps] for played in unknown]
-        needs.update(need for each in moves for move in each for need in move.needs)
-        sights = _Sights(needs)
-        seen = [any(sights.see(move, values) for move in each) for each in moves]
-        self.unknown: Final = [played for played, kept in zip(unknown, seen, strict=True) if kept]
+        constraints = {constraint for moves in self.moves for move in moves for constraint in move.constraints}
+        unknown = [modeled for modeled in ordered if modeled.operation.status == "unknown"]
+        moves = [[values.move(step) for step in modeled.steps] for modeled in unknown]
+        constraints.update(constraint for each in moves for move in each for constraint in move.constraints)
+        observability = _Observability(constraints)
+        seen = [any(observability.is_observable(move, values) for move in each) for each in moves]
+        self.unknown: Final = [modeled for modeled, kept in zip(unknown, seen, strict=True) if kept]
         self.unknown_moves: Final = [each for each, kept in zip(moves, seen, strict=True) if kept]
-        self.unknown_called: Final = [played.operation.called for played in self.unknown]
+        self.unknown_called: Final = [modeled.operation.called for modeled in self.unknown]
         self.twins: Final = _twins(self.unknown_moves)
         """For unknown[i]: the bit of the latest earlier operation with the same moves, 0 if there is none. Both stay
         possible after their calls, so the search can always take the earlier one first."""
@@ -143,19 +143,19 @@ class Partition:
         return (_ABSENT,) * len(self.keys)
 
 
-class _Sights:
+class _Observability:
     """The values that the conditions of a partition can distinguish."""
 
-    def __init__(self, needs: Iterable[Need]) -> None:
+    def __init__(self, constraints: Iterable[Constraint]) -> None:
         self._among: dict[int, set[int]] = defaultdict(set)
         self._not_among: dict[int, set[frozenset[int]]] = defaultdict(set)
-        for place, numbers, negated in needs:
+        for position, numbers, negated in constraints:
             if negated:
-                self._not_among[place].add(numbers)
+                self._not_among[position].add(numbers)
             else:
-                self._among[place] |= numbers
+                self._among[position] |= numbers
 
-    def see(self, move: Move, values: _Values) -> bool:
+    def is_observable(self, move: Move, values: _Values) -> bool:
         """Return whether an unknown operation with this move can make a difference. If not, it is left out.
 
         Proof: take an order that contains the operation, and remove it. The value that it writes meets no condition on
@@ -165,10 +165,10 @@ class _Sights:
         if move.adds is not None:
             return move.adds[0] in self._among or move.adds[0] in self._not_among
         return any(
-            number in self._among.get(place, ())
-            or any(number not in numbers for numbers in self._not_among.get(place, ()))
-            or place in values.added
-            for place, number in move.writes
+            number in self._among.get(position, ())
+            or any(number not in numbers for numbers in self._not_among.get(position, ()))
+            or position in values.added
+            for position, number in move.writes
         )
 
 
@@ -186,7 +186,7 @@ def _twins(moves: Sequence[Sequence[Move]]) -> list[int]:
 
 
 @dataclasses.dataclass(slots=True)
-class _Seen:
+class _DistinctValues:
     """The values of one key that conditions can distinguish."""
 
     strict: set[Hashable] = dataclasses.field(default_factory=set)
@@ -198,31 +198,31 @@ class _Seen:
 class _Values:
     """Assigns numbers to values."""
 
-    def __init__(self, places: Mapping[str, int], group: Sequence[Played]) -> None:
-        self._places = places
+    def __init__(self, positions: Mapping[str, int], group: Sequence[ModeledOperation]) -> None:
+        self._positions = positions
         self._numbers: dict[Hashable, int] = {ABSENT: _ABSENT}
         self.ints: Final[dict[int, int]] = {}
         """Number -> the int value that it stands for."""
         self.added: Final[set[int]] = set()
         """Places that an unknown increment may change. Every int value there has its own number."""
-        self._seen: dict[str, _Seen] = defaultdict(_Seen)
-        steps = [step for played in group for step in played.steps]
-        self.added.update(places[step.adds[0]] for step in steps if step.adds)
+        self._seen: dict[str, _DistinctValues] = defaultdict(_DistinctValues)
+        steps = [step for modeled in group for step in modeled.steps]
+        self.added.update(positions[step.adds[0]] for step in steps if step.adds)
         for key, relation, value in (condition for step in steps for condition in step.requires):
             self._distinguish(key, value)
             if relation != "is":
                 self._seen[key].loose.add(loose_form(value))
-            if places[key] in self.added and isinstance(value, int | float) and value == value // 1:
+            if positions[key] in self.added and isinstance(value, int | float) and value == value // 1:
                 self._distinguish(key, int(value))  # a sum may match a condition on 3.0 or true
         for key, value in (item for step in steps for item in step.writes.items()):
-            if self._is_told_apart(key, value):
+            if self._is_distinguishable(key, value):
                 self._distinguish(key, value)
 
-    def _is_told_apart(self, key: str, value: Any) -> bool:
+    def _is_distinguishable(self, key: str, value: Any) -> bool:
         seen = self._seen[key]
         return (
             value is ABSENT
-            or (type(value) is int and self._places[key] in self.added)
+            or (type(value) is int and self._positions[key] in self.added)
             or strict_form(value) in seen.strict
             or loose_form(value) in seen.loose
         )
@@ -247,16 +247,16 @@ class _Values:
     def move(self, step: Step) -> Move:
         """Translate a step into numbers."""
         return Move(
-            tuple(self._need(condition) for condition in step.requires),
-            tuple((self._places[key], self._written(key, value)) for key, value in step.writes.items()),
-            (self._places[step.adds[0]], step.adds[1]) if step.adds else None,
+            tuple(self._constraint(condition) for condition in step.requires),
+            tuple((self._positions[key], self._written(key, value)) for key, value in step.writes.items()),
+            (self._positions[step.adds[0]], step.adds[1]) if step.adds else None,
         )
 
-    def _need(self, condition: Condition) -> Need:
+    def _constraint(self, condition: Condition) -> Constraint:
         key, relation, value = condition
         if relation == "is":
-            return Need(self._places[key], frozenset({self._number(strict_form(value))}), False)
-        return Need(self._places[key], frozenset(self._seen[key].equal[loose_form(value)]), relation == "!=")
+            return Constraint(self._positions[key], frozenset({self._number(strict_form(value))}), False)
+        return Constraint(self._positions[key], frozenset(self._seen[key].equal[loose_form(value)]), relation == "!=")
 
     def _written(self, key: str, value: Any) -> int:
-        return self._number(strict_form(value)) if self._is_told_apart(key, value) else _OTHER
+        return self._number(strict_form(value)) if self._is_distinguishable(key, value) else _OTHER

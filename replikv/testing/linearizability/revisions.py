@@ -11,10 +11,10 @@ from replikv.testing.linearizability.model import Model, Step
 from replikv.testing.linearizability.partition import Partition
 from replikv.testing.linearizability.verdict import Verdict
 
-__all__ = ["disorder", "orders"]
+__all__ = ["find_revision_violation", "revision_predecessors"]
 
 
-def disorder(history: Iterable[Operation], model: Model) -> Verdict | None:
+def find_revision_violation(history: Iterable[Operation], model: Model) -> Verdict | None:
     """Return a violation with two writes whose revisions contradict each other or their times, or None.
 
     One pass over the calls and returns in order: a write has a higher revision than every write that returned before
@@ -39,12 +39,12 @@ def disorder(history: Iterable[Operation], model: Model) -> Verdict | None:
     return None
 
 
-def orders(partition: Partition) -> list[int]:
+def revision_predecessors(partition: Partition) -> list[int]:
     """Return, for each known operation, the operation with the next lower revision; -1 if there is none."""
     writes = [
         index
-        for index, played in enumerate(partition.known)
-        if played.operation.rev is not None and _takes_revision(played.steps)
+        for index, modeled in enumerate(partition.known)
+        if modeled.operation.rev is not None and _takes_revision(modeled.steps)
     ]
     writes.sort(key=lambda index: _revision(partition.known[index].operation))
     before = [-1] * len(partition.known)

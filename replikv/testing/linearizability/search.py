@@ -34,7 +34,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple
 
-from replikv.testing.linearizability.partition import Move, Need, Partition, State
+from replikv.testing.linearizability.partition import Constraint, Move, Partition, State
 
 __all__ = ["OutOfTimeError", "Placement", "Search", "Stranded"]
 
@@ -49,8 +49,8 @@ class OutOfTimeError(Exception):
 class Stranded(NamedTuple):
     """A known operation that has become impossible: ``overwriter`` removes the value that it requires."""
 
-    asker: int
-    place: int
+    reader: int
+    position: int
     number: int
     overwriter: int
 
@@ -104,11 +104,11 @@ class Search:
         self._before = before
         self._called = [*partition.called, math.inf]
         self._returned = partition.returned
-        self._silent = [all(not move.writes for move in moves) for moves in partition.moves]
+        self._read_only = [all(not move.writes for move in moves) for moves in partition.moves]
         self._visited: dict[tuple[int, int, State], list[int]] = {}
         self._steps = 0
-        self._helpers = _Helpers(partition)
-        self._wanted = _Wanted(partition)
+        self._enablers = _EnablerIndex(partition)
+        self._required = _RequiredValues(partition)
         self.deepest = Placement(None, 0, 0, partition.initial(), 0, [])
         """The first configuration with the most placed operations."""
 
@@ -143,18 +143,18 @@ class Search:
     def stranded(self, node: Placement, index: int, state: State, used: int) -> Stranded | None:
         """Return an operation that can never be placed if ``index`` is next and leads to ``state``, or None."""
         others: list[int] | None = None
-        for place, (old, new) in enumerate(zip(node.state, state, strict=True)):
+        for position, (old, new) in enumerate(zip(node.state, state, strict=True)):
             if old == new:
                 continue
-            asker = self._wanted.without_hope(node, index, place, old, used)
-            if asker is not None:
-                return Stranded(asker, place, old, index)
-            asker = self._wanted.without_hope(node, index, place, new, used)
-            if asker is not None:
+            reader = self._required.stranded_reader(node, index, position, old, used)
+            if reader is not None:
+                return Stranded(reader, position, old, index)
+            reader = self._required.stranded_reader(node, index, position, new, used)
+            if reader is not None:
                 others = others or [other for other in self.candidates(node) if other != index]
                 for other in others:
-                    if self._returned[other] < self._called[asker] and place in self._wanted.overwritten[other]:
-                        return Stranded(asker, place, new, other)
+                    if self._returned[other] < self._called[reader] and position in self._required.overwritten[other]:
+                        return Stranded(reader, position, new, other)
         return None
 
     def must_wait(self, node: Placement, index: int) -> int | None:
@@ -168,7 +168,7 @@ class Search:
     def _enter(self, node: Placement) -> bool:
         """Settle a configuration, and return whether it is new."""
         self._count_step()
-        candidates = self._place_silent(node)
+        candidates = self._place_read_only(node)
         if node.count() > self.deepest.count():
             self.deepest = node
         key = (node.base, node.mask, node.state)
@@ -176,18 +176,18 @@ class Search:
         if any(used & node.used == used for used in earlier):
             return False
         earlier.append(node.used)
-        node.following = self._follow(node, candidates)
+        node.following = self._successors(node, candidates)
         return True
 
-    def _place_silent(self, node: Placement) -> list[int]:
+    def _place_read_only(self, node: Placement) -> list[int]:
         """Place every possible operation that writes nothing, advance the base, and return the remaining candidates."""
         while True:
             candidates = self.candidates(node)
             before = len(node.placed)
             for index in candidates:
-                if self._silent[index]:
+                if self._read_only[index]:
                     for number, move in enumerate(self._partition.moves[index]):
-                        if _holds(move.needs, node.state):
+                        if _holds(move.constraints, node.state):
                             node.mask |= 1 << (index - node.base)
                             node.placed.append((True, index, number))
                             break
@@ -197,17 +197,17 @@ class Search:
             if len(node.placed) == before:
                 return candidates
 
-    def _follow(self, node: Placement, candidates: list[int]) -> Iterator[Placement]:
+    def _successors(self, node: Placement, candidates: list[int]) -> Iterator[Placement]:
         horizon = min((self._returned[index] for index in candidates), default=math.inf)
         hard: list[tuple[int, int, Move]] = []
         for index in sorted(candidates, key=self._returned.__getitem__):
             if self.must_wait(node, index) is not None:
                 continue
             for number, move in enumerate(self._partition.moves[index]):
-                if not _holds(move.needs, node.state):
+                if not _holds(move.constraints, node.state):
                     hard.append((index, number, move))
                     continue
-                if self._helpers.of(move).any_wide:
+                if self._enablers.of(move).any_multi_key:
                     hard.append((index, number, move))
                 after = write_move(move, node.state)
                 if self.stranded(node, index, after, node.used) is None:
@@ -228,9 +228,9 @@ class Search:
         self, node: Placement, target: Move, horizon: float
     ) -> Iterator[tuple[State, int, list[tuple[bool, int, int]]]]:
         """Yield chains of unknown operations, the shortest first, after which the target's conditions hold."""
-        helpers = self._helpers.of(target)
+        enablers = self._enablers.of(target)
         partition = self._partition
-        usable = [index for index in helpers.indices if partition.unknown_called[index] <= horizon]
+        usable = [index for index in enablers.indices if partition.unknown_called[index] <= horizon]
         queue: deque[tuple[State, int, list[tuple[bool, int, int]]]] = deque([(node.state, node.used, [])])
         reached: dict[State, list[int]] = {node.state: [node.used]}
         while queue:
@@ -249,19 +249,23 @@ class Search:
                         continue
                     others.append(used | bit)
                     longer = [*chain, (False, index, number)]
-                    complete = _holds(target.needs, after)
+                    complete = _holds(target.constraints, after)
                     if complete:
                         yield after, used | bit, longer
-                    if not complete or helpers.any_wide:
+                    if not complete or enablers.any_multi_key:
                         queue.append((after, used | bit, longer))
 
     def _move_unknown(self, move: Move, state: State) -> State | None:
         """Return the state after an unknown operation, or None if it is impossible or changes nothing."""
         if move.adds is not None:
-            place, by = move.adds
-            total = self._partition.values.sum(state[place], by)
-            return None if total is None or total == state[place] else (*state[:place], total, *state[place + 1 :])
-        if not _holds(move.needs, state):
+            position, by = move.adds
+            total = self._partition.values.sum(state[position], by)
+            return (
+                None
+                if total is None or total == state[position]
+                else (*state[:position], total, *state[position + 1 :])
+            )
+        if not _holds(move.constraints, state):
             return None
         after = write_move(move, state)
         return None if after == state else after
@@ -272,9 +276,9 @@ class Search:
             self._check_time()
 
 
-def _holds(needs: Sequence[Need], state: State) -> bool:
-    for place, numbers, negated in needs:  # noqa: SIM110  # a generator takes twice as long, and this is the hot path
-        if (state[place] in numbers) is negated:
+def _holds(constraints: Sequence[Constraint], state: State) -> bool:
+    for position, numbers, negated in constraints:  # noqa: SIM110  # hot path: a generator takes twice as long
+        if (state[position] in numbers) is negated:
             return False
     return True
 
@@ -284,8 +288,8 @@ def write_move(move: Move, state: State) -> State:
     if not move.writes:
         return state
     after = list(state)
-    for place, number in move.writes:
-        after[place] = number
+    for position, number in move.writes:
+        after[position] = number
     return tuple(after)
 
 
@@ -293,79 +297,83 @@ def write_move(move: Move, state: State) -> State:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class _Help:
+class _Enablers:
     indices: tuple[int, ...]
-    any_wide: bool
+    any_multi_key: bool
     """Whether one of these operations is on several keys."""
 
 
-class _Helpers:
+class _EnablerIndex:
     """Finds the unknown operations that can enable a move, directly or through other unknown operations."""
 
     def __init__(self, partition: Partition) -> None:
         self._partition = partition
-        self._memo: dict[Move, _Help] = {}
-        self._makers: dict[tuple[int, int], list[int]] = defaultdict(list)
-        self._narrow: dict[int, list[int]] = defaultdict(list)
+        self._memo: dict[Move, _Enablers] = {}
+        self._writers: dict[tuple[int, int], list[int]] = defaultdict(list)
+        self._single_key: dict[int, list[int]] = defaultdict(list)
         """Place -> the unknown operations on this place only."""
         self._adders: dict[int, list[int]] = defaultdict(list)
-        self._wide: dict[int, tuple[set[int], set[int]]] = {}
+        self._multi_key: dict[int, tuple[set[int], set[int]]] = {}
         """Unknown operation on several keys -> the places that it reads, and those that it writes."""
         for index, moves in enumerate(partition.unknown_moves):
             read = set[int]().union(*(move.read() for move in moves))
             written = set[int]().union(*(move.written() for move in moves))
             if len(read | written) > 1:
-                self._wide[index] = (read, written)
+                self._multi_key[index] = (read, written)
                 continue
-            (place,) = read | written
-            self._narrow[place].append(index)
+            (position,) = read | written
+            self._single_key[position].append(index)
             for move in moves:
                 if move.adds:
-                    self._adders[place].append(index)
+                    self._adders[position].append(index)
                 for write in move.writes:
-                    self._makers[write].append(index)
+                    self._writers[write].append(index)
 
-    def of(self, target: Move) -> _Help:
+    def of(self, target: Move) -> _Enablers:
         """Return the unknown operations that can enable this move."""
         found = self._memo.get(target)
         if found is None:
             found = self._memo[target] = self._find(target)
         return found
 
-    def _find(self, target: Move) -> _Help:
-        if not self._wide and not target.needs:
-            return _Help((), False)
+    def _find(self, target: Move) -> _Enablers:
+        if not self._multi_key and not target.constraints:
+            return _Enablers((), False)
         chosen: set[int] = set()
         pending = [target]
         read: set[int] = set()
         written: set[int] = set()
-        seen: set[Need] = set()
+        seen: set[Constraint] = set()
         while pending:
             for move in pending:
                 read |= move.read()
                 written |= move.written()
-            helpful = {
-                index for index, (reads, writes) in self._wide.items() if writes & (read | written) or reads & written
+            enabling = {
+                index
+                for index, (reads, writes) in self._multi_key.items()
+                if writes & (read | written) or reads & written
             }
-            for need in {need for move in pending for need in move.needs} - seen:
-                seen.add(need)
-                helpful |= self._narrow_for(need)
-            pending = [move for index in helpful - chosen for move in self._partition.unknown_moves[index]]
-            chosen |= helpful
-        return _Help(tuple(sorted(chosen)), not chosen.isdisjoint(self._wide))
+            for constraint in {constraint for move in pending for constraint in move.constraints} - seen:
+                seen.add(constraint)
+                enabling |= self._single_key_for(constraint)
+            pending = [move for index in enabling - chosen for move in self._partition.unknown_moves[index]]
+            chosen |= enabling
+        return _Enablers(tuple(sorted(chosen)), not chosen.isdisjoint(self._multi_key))
 
-    def _narrow_for(self, need: Need) -> set[int]:
-        if need.negated or self._adders.get(need.place):
-            return set(self._narrow.get(need.place, ()))
-        return {index for number in need.numbers for index in self._makers.get((need.place, number), ())}
+    def _single_key_for(self, constraint: Constraint) -> set[int]:
+        if constraint.negated or self._adders.get(constraint.position):
+            return set(self._single_key.get(constraint.position, ()))
+        return {
+            index for number in constraint.numbers for index in self._writers.get((constraint.position, number), ())
+        }
 
 
-class _Wanted:
+class _RequiredValues:
     """The known operations that require a value, and the operations that can write it."""
 
     def __init__(self, partition: Partition) -> None:
         self._values = partition.values
-        self._askers: dict[tuple[int, int], list[int]] = defaultdict(list)
+        self._readers: dict[tuple[int, int], list[int]] = defaultdict(list)
         """(place, number) -> the known operations that are possible only with this value, ascending."""
         self._writers: dict[tuple[int, int], list[int]] = defaultdict(list)
         """(place, number) -> the known operations that can write this value, ascending."""
@@ -377,25 +385,25 @@ class _Wanted:
             for write in {write for move in moves for write in move.writes}:
                 self._writers[write].append(index)
             if len(moves) == 1:
-                for need in moves[0].needs:
-                    if not need.negated and len(need.numbers) == 1:
-                        self._askers[need.place, next(iter(need.numbers))].append(index)
+                for constraint in moves[0].constraints:
+                    if not constraint.negated and len(constraint.numbers) == 1:
+                        self._readers[constraint.position, next(iter(constraint.numbers))].append(index)
         for index, moves in enumerate(partition.unknown_moves):
             for write in {write for move in moves for write in move.writes}:
                 self._unknown_writers[write] |= 1 << index
 
-    def without_hope(self, node: Placement, index: int, place: int, number: int, used: int) -> int | None:
+    def stranded_reader(self, node: Placement, index: int, position: int, number: int, used: int) -> int | None:
         """Return the last operation that requires this value, if no operation after ``index`` can write it again."""
-        askers = self._askers.get((place, number))
-        if askers is None or place in self._values.added:
+        readers = self._readers.get((position, number))
+        if readers is None or position in self._values.added:
             return None
-        waiting = _find_left(askers, node, index)
-        if waiting is None or self._unknown_writers.get((place, number), 0) & ~used:
+        waiting = _last_unplaced(readers, node, index)
+        if waiting is None or self._unknown_writers.get((position, number), 0) & ~used:
             return None
-        return waiting if _find_left(self._writers.get((place, number), ()), node, index) is None else None
+        return waiting if _last_unplaced(self._writers.get((position, number), ()), node, index) is None else None
 
 
-def _find_left(indices: Sequence[int], node: Placement, apart_from: int) -> int | None:
+def _last_unplaced(indices: Sequence[int], node: Placement, apart_from: int) -> int | None:
     """Return the last of these known operations (ascending) that is not placed and is not ``apart_from``, or None."""
     for index in reversed(indices):
         if index < node.base:

@@ -67,7 +67,7 @@ def check_trace(lines: Iterable[str]) -> Verdict:
     try:
         checker = _Checker(events)
         for number, event in enumerate(events, 1):
-            checker.take(number, event)
+            checker.step(number, event)
     except TraceError as exc:
         return Verdict(len(events), number, str(exc))
     except (KeyError, TypeError, IndexError, ValueError) as exc:
@@ -141,7 +141,7 @@ class _Checker:
             check_invariants(node, self._nodes)
         return {number for numbers in beginning.values() for number in numbers}
 
-    def take(self, number: int, event: Mapping[str, Any]) -> None:
+    def step(self, number: int, event: Mapping[str, Any]) -> None:
         """Take the step of the next line. Raises TraceError if it is not possible."""
         self._number = number
         name = event["name"]
@@ -164,7 +164,7 @@ class _Checker:
         if self._follows_a_receipt(node, event):
             # The step of the previous line covered the whole message. This event is from the middle of that step.
             _same(node, event, "term", "role", "conf")
-            self._in_the_middle(node, event)
+            self._check_intermediate_state(node, event)
             return
         if node.role not in (Roles.LEADER, Roles.CANDIDATE):
             raise TraceError(f"{node} becomes a follower without a reason")
@@ -182,7 +182,7 @@ class _Checker:
         from_candidate = last["name"] == "ReceiveAppendEntriesRequest" and last["role"] == Roles.CANDIDATE
         return bool(same_term and from_candidate)
 
-    def _in_the_middle(self, node: Node, event: Mapping[str, Any]) -> None:
+    def _check_intermediate_state(self, node: Node, event: Mapping[str, Any]) -> None:
         before = self._events[self._last[node.id] - 1]
         newer = before["state"]["term"] < event["state"]["term"]
         expected = NO_NODE if newer else before["state"]["vote"], before["state"]["commit"], before["log"]
@@ -305,12 +305,12 @@ class _Checker:
     def _request_vote(self, node: Node, event: Mapping[str, Any]) -> None:
         message = event["msg"]
         _from(node, message["from"])
-        self._may_ask(node, message["to"])
+        self._check_vote_request(node, message["to"])
         self._make(("vote", node.id, message["to"], node.term, *node.log.last()), event)
         _same_state(node, event)
 
     @staticmethod
-    def _may_ask(node: Node, to: str) -> None:
+    def _check_vote_request(node: Node, to: str) -> None:
         if node.role != Roles.CANDIDATE or to not in (node.voters | node.learners) - node.answered:
             raise TraceError(f"{node} requests the vote of {to}, but is no candidate, or {to} has answered already")
 
@@ -320,7 +320,7 @@ class _Checker:
         key = _key(message)
         if message["to"] == node.id:
             if event["name"] == "SendRequestVoteResponse":
-                self._may_ask(node, node.id)
+                self._check_vote_request(node, node.id)
                 self._make(("voted", node.id, node.id, node.term, True), event)
             else:
                 node.must_lead()

@@ -99,13 +99,13 @@ class _View:
     """Whether the core is processing a traced message."""
     stale: bool = False
     """Whether that message is of an older term."""
-    unheard: bool = False
+    untraced: bool = False
     """Whether the core is processing and answering an untraced message."""
     entering: bool = False
     """Whether the core has won an election and not yet appended its first entry."""
     pending_index: int = 0
     """The index of the last change that the core proposed and has not applied as the leader."""
-    leaping: dict[str, Any] | None = None
+    deferred_change: dict[str, Any] | None = None
     """The event of the first of several committed changes, which the specification applies as one."""
 
 
@@ -181,7 +181,7 @@ class Tracer:
         """Write the kept events."""
         view = self._views[raft]
         held = view.held
-        if view.leaping is not None and held:
+        if view.deferred_change is not None and held:
             self.end(f"{raft.id} has an event between two changes that were committed together")
         if not self.ended:
             self._file.writelines(json.dumps(event, separators=(",", ":")) + "\n" for event in held)
@@ -210,7 +210,7 @@ class Tracer:
     def send(self, raft: Raft, view: _View, message: Message) -> None:
         """Handle a message that the core has created."""
         name = f"Send{KINDS[type(message)][0]}"
-        if view.unheard:
+        if view.untraced:
             self._sent.setdefault(identity(message), deque()).append(None)
             return
         described = describe(message, self._numbers)
@@ -238,8 +238,8 @@ class Tracer:
         waiting.remove(described)
         if described is None:
             return
-        view.unheard = isinstance(message, RequestVote) and _known_leader_decides(raft, message)
-        if view.unheard:
+        view.untraced = isinstance(message, RequestVote) and _known_leader_decides(raft, message)
+        if view.untraced:
             return
         view.receiving = True
         view.stale = message.term < raft.term
@@ -251,7 +251,7 @@ class Tracer:
             view.held.clear()  # the vote request had no effect
         if view.receiving and self._outvoted(raft):
             self.end(f"{raft.id} learns that several changes are committed, but a majority of its voters lacks them")
-        view.receiving = view.stale = view.unheard = False
+        view.receiving = view.stale = view.untraced = False
         self.flush(raft)
 
     # -- memberships ---------------------------------------------------------------------------------------------------
@@ -283,9 +283,9 @@ class Tracer:
         if sets(after) == sets(before):
             return
         self._removed |= before.ids - after.ids
-        event = view.leaping or self.event("ApplyConfChange", raft)
-        view.leaping = event if _changes_between(raft, entry.index + 1, raft.log.committed) else None
-        if view.leaping is None:
+        event = view.deferred_change or self.event("ApplyConfChange", raft)
+        view.deferred_change = event if _changes_between(raft, entry.index + 1, raft.log.committed) else None
+        if view.deferred_change is None:
             if view.role is Role.LEADER and view.pending_index >= entry.index:
                 view.pending_index = 0
             view.held.append(event | {"prop": {"cc": {"newconf": self._numbers.several(after.voters)}}})

@@ -130,9 +130,9 @@ class StreamRecorder:
         await.
         """
         self._stream += 1
-        asked: dict[str, Any] = {"since": since, "key": key, "prefix": prefix, "start": start, "stop": stop}
-        asked |= {"kinds": None if kinds is None else sorted(kinds), "previous": previous, "snapshot": snapshot}
-        self._write("begin", asked)
+        options: dict[str, Any] = {"since": since, "key": key, "prefix": prefix, "start": start, "stop": stop}
+        options |= {"kinds": None if kinds is None else sorted(kinds), "previous": previous, "snapshot": snapshot}
+        self._write("begin", options)
 
     def change(self, change: Change) -> None:
         """Record a change or a progress event."""
@@ -165,12 +165,12 @@ def write_streams(streams: Iterable[WatchStream], target: str | os.PathLike[str]
             write_streams(streams, file)
         return
     for stream in streams:
-        head = {"watcher": stream.watcher, "stream": stream.stream}
-        asked = {name: getattr(stream, name) for name in _OPTIONS}
-        target.write(json.dumps({**head, "event": "begin", **asked}, allow_nan=False) + "\n")
+        header = {"watcher": stream.watcher, "stream": stream.stream}
+        options = {name: getattr(stream, name) for name in _OPTIONS}
+        target.write(json.dumps({**header, "event": "begin", **options}, allow_nan=False) + "\n")
         for event in stream.events:
             fields = dataclasses.asdict(event) if event.event == "change" else {"event": event.event, "rev": event.rev}
-            target.write(json.dumps({**head, **fields}, allow_nan=False) + "\n")
+            target.write(json.dumps({**header, **fields}, allow_nan=False) + "\n")
 
 
 def read_streams(source: str | os.PathLike[str] | Iterable[str]) -> list[WatchStream]:
@@ -190,13 +190,13 @@ def read_streams(source: str | os.PathLike[str] | Iterable[str]) -> list[WatchSt
     for number, line in enumerate(lines, 1):
         if line.strip():
             try:
-                _take(streams, json.loads(line))
+                _add_line(streams, json.loads(line))
             except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as exc:
                 raise ValueError(f"line {number} does not fit a stream of changes: {exc!r}") from exc
     return list(streams.values())
 
 
-def _take(streams: dict[tuple[str, int], WatchStream], line: dict[str, Any]) -> None:
+def _add_line(streams: dict[tuple[str, int], WatchStream], line: dict[str, Any]) -> None:
     name = (line["watcher"], line["stream"])
     if line["event"] == "begin":
         if name in streams:

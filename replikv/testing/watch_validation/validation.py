@@ -76,7 +76,7 @@ class _Validation:
         self._state: dict[str, Any] = {}
         # The revision of the last change or progress event, and the greatest revision of a progress event.
         self._last = stream.since
-        self._marked = stream.since
+        self._progress_revision = stream.since
         # Whether an event followed the state.
         self._begun = not stream.snapshot
 
@@ -86,11 +86,11 @@ class _Validation:
             if event.event == "change":
                 self._change(event)
             elif event.event == "progress":
-                self._mark(event)
+                self._check_progress(event)
             elif event.event == "lagged":
                 self._begun = True
-                self._marked = max(self._marked, event.rev)
-            elif event.event == "compacted" and event.rev <= max(self._last, self._marked):
+                self._progress_revision = max(self._progress_revision, event.rev)
+            elif event.event == "compacted" and event.rev <= max(self._last, self._progress_revision):
                 self._report("resumable", f"ended as compacted up to {event.rev}, but had already reached {self._last}")
         if self._stream.snapshot:
             self._check_state()
@@ -118,8 +118,8 @@ class _Validation:
         keys.add(key)
         if rev <= stream.since:
             self._report("resumable", f"begins after {stream.since}, but has {event}")
-        elif rev <= self._marked:
-            self._report("bookmarkable", f"has {event} after a progress event at {self._marked}")
+        elif rev <= self._progress_revision:
+            self._report("bookmarkable", f"has {event} after a progress event at {self._progress_revision}")
         elif rev < self._last:
             self._report("ordered", f"has {event} after revision {self._last}")
         self._last = max(self._last, rev)
@@ -143,13 +143,14 @@ class _Validation:
         if found.created is not event.created:
             self._report("created", f"has {event} with created={event.created}, which is wrong")
 
-    def _mark(self, event: StreamEvent) -> None:
+    def _check_progress(self, event: StreamEvent) -> None:
         self._begun = True
-        if event.rev < max(self._last, self._marked):
+        if event.rev < max(self._last, self._progress_revision):
             self._report(
-                "bookmarkable", f"has a progress event at {event.rev} after revision {max(self._last, self._marked)}"
+                "bookmarkable",
+                f"has a progress event at {event.rev} after revision {max(self._last, self._progress_revision)}",
             )
-        self._marked = max(self._marked, event.rev)
+        self._progress_revision = max(self._progress_revision, event.rev)
 
     # -- the state at the begin ----------------------------------------------------------------------------------------
 
@@ -186,7 +187,7 @@ class _Validation:
         stream, history = self._stream, self._history
         delivered = sorted(rev for rev in self._delivered if rev > stream.since)
         first, last = (delivered[0], delivered[-1]) if delivered else (0, 0)
-        for rev in range(stream.since + 1, min(max(last - 1, self._marked), history.newest) + 1):
+        for rev in range(stream.since + 1, min(max(last - 1, self._progress_revision), history.newest) + 1):
             keys = self._delivered.get(rev, set())
             missing = [one for one in (history.at(rev) or {}).values() if self._wants(one) and one.key not in keys]
             if not missing:
@@ -195,7 +196,9 @@ class _Validation:
             if keys:
                 self._report("atomic", f"has only a part of revision {rev}, without {described}")
             elif rev > last:
-                self._report("bookmarkable", f"has a progress event at {self._marked}, but not {described} at {rev}")
+                self._report(
+                    "bookmarkable", f"has a progress event at {self._progress_revision}, but not {described} at {rev}"
+                )
             elif rev < first:
                 self._report("resumable", f"begins after {stream.since}, but lacks {described} at {rev}")
             else:

@@ -147,5 +147,5 @@ def test_only_a_leading_at_of_the_notify_socket_is_special(tmp_path: Path, monke
     monkeypatch.setenv("NOTIFY_SOCKET", "replikv@a")
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as supervisor:
         supervisor.bind("replikv@a")
-        service["tell_ready"]()
+        service["notify_ready"]()
         assert b"READY=1" == supervisor.recv(100)
