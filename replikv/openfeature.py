@@ -42,7 +42,7 @@ class ReplikvProvider(AbstractProvider):
 
     def __init__(self, cluster: replikv.Cluster | aio.Cluster | blocking.Cluster, prefix: str = "flags/") -> None:
         super().__init__()
-        trio_cluster = getattr(cluster, "_own", cluster)
+        trio_cluster = getattr(cluster, "_wrapped", cluster)
         if not isinstance(trio_cluster, replikv.Cluster):
             raise ConfigurationError(f"ReplikvProvider needs a Cluster, not {cluster!r:.100}")
         self._cluster = cluster

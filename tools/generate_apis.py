@@ -40,7 +40,7 @@ MODULES: Final = {
 }
 """Module of each face -> the classes in it."""
 
-HOME: Final = {name: module for module, names in MODULES.items() for name in names}
+MODULE_OF: Final = {name: module for module, names in MODULES.items() for name in names}
 
 PLAIN_RECIPES: Final = {"DeadItem", "Endpoint", "Leader", "NoEndpointError", "Passage", "QueueStatistics", "Run"}
 """Names of the recipes that are plain data or errors, and so the same in every face."""
@@ -52,7 +52,7 @@ DOCSTRINGS: Final = {
     "etcd": "The gateway for clients of etcd",
 }
 
-OWN_NAMES: Final = {"Watch": "watches", "stop_on_signal": "signals"}
+HANDWRITTEN_NAMES: Final = {"Watch": "watches", "stop_on_signal": "signals"}
 """Names that are written by hand -> the module of each face that has them."""
 
 CONSTRUCTED: Final = {
@@ -62,15 +62,15 @@ CONSTRUCTED: Final = {
 """Classes that applications make. Calls return objects of the others."""
 
 BASES: Final = {
-    "Cluster": "Peer",
-    "EtcdGateway": "Gateway",
-    "Lease": "LeaseFace",
-    "Queue": "Taking",
-    "Schedule": "Scheduling",
+    "Cluster": "ClusterBase",
+    "EtcdGateway": "GatewayBase",
+    "Lease": "LeaseBase",
+    "Queue": "QueueBase",
+    "Schedule": "ScheduleBase",
 }
 """Class -> its base class, unless that follows from its methods."""
 
-BASE_MODULES: Final = {"Peer": "lifecycle", "Scheduling": "scheduling"}
+BASE_MODULES: Final = {"ClusterBase": "lifecycle", "ScheduleBase": "scheduling"}
 
 HELD: Final = {"Leadership", "Claim", "Elected", "Delivery", "Registration"}
 """Classes whose objects a block gives, beside Lease. For threads, they tell whether the block is lost."""
@@ -78,7 +78,7 @@ HELD: Final = {"Leadership", "Claim", "Elected", "Delivery", "Registration"}
 VIEWS: Final = {"keys": "Keys", "items": "Items", "values": "Values"}
 """Functions of a mapping -> the classes of what they return for threads."""
 
-BY_HAND: Final = {
+SKIPPED_MEMBERS: Final = {
     "Cluster": {"accompany", "lead", "lifespan", "lock", "run", "shutdown", "store"},
     "EtcdGateway": {"run"},
     "Lease": {"cleanup"},
@@ -87,13 +87,13 @@ BY_HAND: Final = {
 }
 """Class -> members that its base class has, or that are not for applications."""
 
-OF_MAPPINGS: Final = {"update", "setdefault"}
+DICT_METHODS: Final = {"update", "setdefault"}
 """Methods of the maps that take the arguments of a dict's for threads, too: written by hand."""
 
 ENDING: Final = {"Elected.resign"}
 """Functions that end their block, and wait for that. For threads, they do not wait in the body."""
 
-UNLIMITED: Final = {
+NO_TIMEOUT: Final = {
     *("Cluster.wait_leader", "Cluster.wait_ready", "Contenders.wait_turn", "Contenders.wait_gone"),
     *("Lock.wait_released", "Barrier.wait"),
 }
@@ -118,25 +118,25 @@ VARIABLES: Final = {"T": 'T = TypeVar("T")', "D": 'D = TypeVar("D")', "Ts": 'Ts 
 
 
 @dataclasses.dataclass(frozen=True)
-class World:
+class Api:
     """How one face is written."""
 
     name: str
-    habitat: str
-    manager: str
-    function: str
-    waits: str
-    step: str
+    runs_on: str
+    manager_type: str
+    def_keyword: str
+    await_prefix: str
+    next_method: str
 
     @property
-    def blocks(self) -> bool:
+    def is_blocking(self) -> bool:
         """Whether calls block their thread, and so have a ``timeout_s``."""
         return self.name == "blocking"
 
 
-WORLDS: Final = (
-    World("aio", "asyncio", "AbstractAsyncContextManager", "async def", "await ", "__anext__"),
-    World("blocking", "threads", "AbstractContextManager", "def", "", "__next__"),
+APIS: Final = (
+    Api("aio", "asyncio", "AbstractAsyncContextManager", "async def", "await ", "__anext__"),
+    Api("blocking", "threads", "AbstractContextManager", "def", "", "__next__"),
 )
 
 
@@ -183,8 +183,8 @@ def docstring(text: str) -> str:
 class Writer:
     """Writes one module of a face."""
 
-    def __init__(self, world: World, module: str) -> None:
-        self.world = world
+    def __init__(self, api: Api, module: str) -> None:
+        self.api = api
         self.module = module
         self.imports: dict[str, set[str]] = {}
         self.variables: set[str] = set()
@@ -194,12 +194,12 @@ class Writer:
         classes = "\n\n".join(self.write_class(name) for name in MODULES[self.module])
         names = {*MODULES[self.module]}
         if self.module == "recipes":
-            if unknown := sorted(set(recipes.__all__) - HOME.keys() - PLAIN_RECIPES):
+            if unknown := sorted(set(recipes.__all__) - MODULE_OF.keys() - PLAIN_RECIPES):
                 raise LookupError(
                     f"tools/generate_apis.py does not know the recipes {', '.join(unknown)}: add a class that uses the"
                     " cluster to MODULES, and to CONSTRUCTED if applications make it; add plain data to PLAIN_RECIPES"
                 )
-            names |= {self.use("replikv.recipes", name) for name in recipes.__all__ if name not in HOME}
+            names |= {self.use("replikv.recipes", name) for name in recipes.__all__ if name not in MODULE_OF}
         if self.variables:
             self.imports.setdefault("typing", set()).update(
                 "TypeVarTuple" if name == "Ts" else "TypeVar" for name in self.variables
@@ -209,7 +209,7 @@ class Writer:
             for module, found in sorted(self.imports.items())
         ]
         lines = [
-            f'"""{DOCSTRINGS[self.module]}, for {self.world.habitat}. Written by tools/generate_apis.py."""',
+            f'"""{DOCSTRINGS[self.module]}, for {self.api.runs_on}. Written by tools/generate_apis.py."""',
             '# mypy: disable-error-code="override"' if "(Map[" in classes else "",
             "from __future__ import annotations",
             *imports,
@@ -226,7 +226,7 @@ class Writer:
 
     def use(self, module: str, name: str) -> str:
         """Import a name."""
-        if module != f"replikv.{self.world.name}.{self.module}":
+        if module != f"replikv.{self.api.name}.{self.module}":
             self.imports.setdefault(module, set()).add(name)
         return name
 
@@ -235,8 +235,8 @@ class Writer:
         for name in set(re.findall(r"(?<![\w.\"'])[A-Za-z_]\w*", text)):
             if name in VARIABLES:
                 self.variables.add(name)
-            elif name in HOME:
-                self.use(f"replikv.{self.world.name}.{HOME[name]}", name)
+            elif name in MODULE_OF:
+                self.use(f"replikv.{self.api.name}.{MODULE_OF[name]}", name)
             elif name in replikv.__all__:
                 self.use("replikv", name)
             elif name in recipes.__all__:
@@ -245,7 +245,7 @@ class Writer:
                 self.use(found[name], name)
         return text
 
-    def own(self, name: str) -> str:
+    def trio_name(self, name: str) -> str:
         """The class of trio, as this module writes it."""
         return f"{package_of(name).removeprefix('replikv.')}.{name}"
 
@@ -254,9 +254,9 @@ class Writer:
     def write_class(self, name: str) -> str:
         source = trio_class(name)
         generic = name == "TypedStore"
-        own = self.own(name) + ("[T]" if generic else "")
+        wrapped = self.trio_name(name) + ("[T]" if generic else "")
         lines = [
-            f"class {name}({self.bases(name, source, own)}):",
+            f"class {name}({self.bases(name, source, wrapped)}):",
             f'    """{summary(source)}"""',
             "    __slots__ = ()",
         ]
@@ -264,42 +264,48 @@ class Writer:
             lines.append(self.constructor(name, source))
         lines += [self.field(name, *field) for field in fields_of(name, source)]
         for member in [*SPECIAL, *sorted_members(source)]:
-            if member in BY_HAND.get(name, ()) or not hasattr(source, member) or not is_own(source, member):
+            if member in SKIPPED_MEMBERS.get(name, ()) or not hasattr(source, member) or not is_defined(source, member):
                 continue
-            if self.world.blocks and self.module == "store" and member in OF_MAPPINGS:
+            if self.api.is_blocking and self.module == "store" and member in DICT_METHODS:
                 continue
             lines.append(self.member(name, member, inspect.getattr_static(source, member)))
         if hasattr(source, "__aenter__") and name not in BASES:
             value = self.value_of_block(inspect.unwrap(source.__aenter__))
-            manager = "ThreadBlock" if self.world.blocks else self.world.manager
-            self.use("replikv.blocking.calls" if self.world.blocks else "contextlib", manager)
+            manager = "ThreadBlock" if self.api.is_blocking else self.api.manager_type
+            self.use("replikv.blocking.calls" if self.api.is_blocking else "contextlib", manager)
             lines.append(
-                f"def _enter(self) -> {manager}[{value}]:\n    return {self.block('lambda: self._own', value)}"
+                f"def _enter(self) -> {manager}[{value}]:\n    return {self.block('lambda: self._wrapped', value)}"
             )
         if hasattr(source, "__anext__") and name not in BASES:
             returns = self.annotation(inspect.signature(source.__anext__).return_annotation, source.__anext__)
             lines.append(
-                f"{self.world.function} {self.world.step}(self) -> {returns}:\n"
-                f"    return {self.world.waits}self._next(self._own.__anext__)"
+                f"{self.api.def_keyword} {self.api.next_method}(self) -> {returns}:\n"
+                f"    return {self.api.await_prefix}self._next(self._wrapped.__anext__)"
             )
         return "\n\n".join(_indent(line) if not line.startswith(("class ", "    ")) else line for line in lines)
 
-    def bases(self, name: str, source: type, own: str) -> str:
+    def bases(self, name: str, source: type, wrapped: str) -> str:
         base = BASES.get(name)
-        package = f"replikv.{self.world.name}"
+        package = f"replikv.{self.api.name}"
         if base is not None:
             return self.use(f"{package}.{BASE_MODULES.get(base, 'base')}", base)
         if hasattr(source, "__aenter__"):
             value = self.value_of_block(inspect.unwrap(source.__aenter__))
-            return f"{self.use(f'{package}.base', 'Entering')}[{own}, {value}]"
+            return f"{self.use(f'{package}.base', 'ContextManagerRecipe')}[{wrapped}, {value}]"
         if hasattr(source, "__anext__"):
-            return f"{self.use(f'{package}.base', 'Stream')}[{own}]"
-        if self.world.blocks and name in ("Store", "TypedStore"):
-            return f"{self.use(f'{package}.mapping', 'Map')}[{own}, {'T' if name == 'TypedStore' else 'Any'}]"
-        kind = "Held" if self.world.blocks and name in HELD else "Recipe" if self.module == "recipes" else "Face"
+            return f"{self.use(f'{package}.base', 'IteratorWrapper')}[{wrapped}]"
+        if self.api.is_blocking and name in ("Store", "TypedStore"):
+            return f"{self.use(f'{package}.mapping', 'Map')}[{wrapped}, {'T' if name == 'TypedStore' else 'Any'}]"
+        kind = (
+            "HeldWrapper"
+            if self.api.is_blocking and name in HELD
+            else "RecipeWrapper"
+            if self.module == "recipes"
+            else "Wrapper"
+        )
         base = self.use(f"{package}.base", kind)
         hints = f", {self.use('replikv.store.hints', 'Hints')}" if name in ("Store", "TypedStore") else ""
-        return f"{base}[{own}]{hints}" + (f", {self.use('typing', 'Generic')}[T]" if name == "TypedStore" else "")
+        return f"{base}[{wrapped}]{hints}" + (f", {self.use('typing', 'Generic')}[T]" if name == "TypedStore" else "")
 
     def value_of_block(self, function: Any) -> str:
         return self.annotation(inspect.signature(function).return_annotation, function)
@@ -307,8 +313,8 @@ class Writer:
     def constructor(self, name: str, source: type) -> str:
         signature = inspect.signature(source.__init__)
         first = next(iter(list(signature.parameters)[1:]))
-        made = f"{self.own(name)}({self.passed(signature)})"
-        timeout = self.world.blocks and hasattr(source, "__aenter__") and name not in BASES
+        made = f"{self.trio_name(name)}({self.passed(signature)})"
+        timeout = self.api.is_blocking and hasattr(source, "__aenter__") and name not in BASES
         if name == "Cluster":
             call = f"super().__init__({made})"
         else:
@@ -318,9 +324,9 @@ class Writer:
 
     def field(self, name: str, field: str, returns: str, doc: str, source: Any) -> str:
         returns = self.annotation(returns, source)
-        value = f"self._fresh().{field}"
-        if returns in HOME:
-            value = f"{returns}(self._caller, {value}{', self.lost' if self.world.blocks and name in HELD else ''})"
+        value = f"self._for_read().{field}"
+        if returns in MODULE_OF:
+            value = f"{returns}(self._caller, {value}{', self.lost' if self.api.is_blocking and name in HELD else ''})"
         return f"@property\ndef {field}(self) -> {returns}:\n    {docstring(doc)}\n    return {value}"
 
     # -- members -------------------------------------------------------------------------------------------------------
@@ -330,21 +336,22 @@ class Writer:
             returns = inspect.signature(static.fget).return_annotation
             return self.field(name, member, returns, summary(static), inspect.unwrap(static.fget))
         if isinstance(static, staticmethod):
-            return f"{member} = staticmethod({self.own(name)}.{member})"
+            return f"{member} = staticmethod({self.trio_name(name)}.{member})"
         if isinstance(static, classmethod):  # another constructor
             signature = inspect.signature(getattr(trio_class(name), member))
             return (
                 f"@classmethod\ndef {member}(cls, {self.parameters(signature, static.__func__)})"
                 f" -> {self.use('typing', 'Self')}:\n    {docstring(summary(static))}\n"
-                f"    return cls._{member}({self.own(name)}.{member}({self.passed(signature)}))"
+                f"    return cls._{member}({self.trio_name(name)}.{member}({self.passed(signature)}))"
             )
         function = inspect.unwrap(static)
         overloads = [
-            f"@{self.use('typing', 'overload')}\n{self.head(member, each)} ..." for each in typing.get_overloads(static)
+            f"@{self.use('typing', 'overload')}\n{self.def_line(member, each)} ..."
+            for each in typing.get_overloads(static)
         ]
         doc = f"    {docstring(summary(function))}\n" if summary(function) else ""
         doc += self.fast_path(name, member)
-        body = f"{self.head(member, function)}\n{doc}    return {self.handed_over(name, member, function)}"
+        body = f"{self.def_line(member, function)}\n{doc}    return {self.forwarding_call(name, member, function)}"
         return "\n\n".join([*overloads, body])
 
     def fast_path(self, name: str, member: str) -> str:
@@ -352,46 +359,46 @@ class Writer:
         if member == "__getitem__":
             return (
                 f"    if {self.use('time', 'monotonic')}() < self._caller.stall_detector.due:\n"
-                "        return self._own[key]\n"
+                "        return self._wrapped[key]\n"
             )
         if (name, member) != ("Store", "put"):
             return ""
-        timeout = "timeout_s, " if self.world.blocks else ""
+        timeout = "timeout_s, " if self.api.is_blocking else ""
         return (
             "    if lease is None and ttl_s is None:  # for bridge/puts.py\n"
-            "        patience_s = self._caller.settings.request_timeout_s\n"
-            f"        revision: int = {self.world.waits}self._caller.call("
-            f"{timeout}replikv.Store.put, (self._own, key, value), patience_s=patience_s)\n"
+            "        stall_timeout_s = self._caller.settings.request_timeout_s\n"
+            f"        revision: int = {self.api.await_prefix}self._caller.call("
+            f"{timeout}replikv.Store.put, (self._wrapped, key, value), stall_timeout_s=stall_timeout_s)\n"
             "        return revision\n"
         )
 
-    def head(self, member: str, function: Any) -> str:
+    def def_line(self, member: str, function: Any) -> str:
         signature = inspect.signature(function)
-        waits = self.waits(function)
+        is_async = self.is_async(function)
         returns = self.returned(function)
-        timeout = self.world.blocks and (waits or self.opens(function) or self.streams(function))
-        define = self.world.function if waits else "def"
+        timeout = self.api.is_blocking and (is_async or self.context_value(function) or self.returns_iterator(function))
+        define = self.api.def_keyword if is_async else "def"
         return f"{define} {member}({self.parameters(signature, function, timeout=timeout)}) -> {returns}:"
 
     @staticmethod
-    def waits(function: Any) -> bool:
+    def is_async(function: Any) -> bool:
         return inspect.iscoroutinefunction(function)
 
     @staticmethod
-    def opens(function: Any) -> str | None:
+    def context_value(function: Any) -> str | None:
         """What the function's block gives, if it returns a block."""
         returns = inspect.signature(function).return_annotation
         found = re.fullmatch(r"(?:AsyncGenerator|AbstractAsyncContextManager)\[(.*)\]", str(returns))
         return found[1] if found else None
 
     @staticmethod
-    def streams(function: Any) -> bool:
+    def returns_iterator(function: Any) -> bool:
         """Whether it returns an iterator that waits."""
         return inspect.signature(function).return_annotation in ("Leaders", "EndpointWatch")
 
     def returned(self, function: Any) -> str:
-        value = self.opens(function)
-        if self.world.blocks and function.__name__ in VIEWS:
+        value = self.context_value(function)
+        if self.api.is_blocking and function.__name__ in VIEWS:
             element = "T" if "TypedStore" in function.__qualname__ else "Any"
             view = self.use("replikv.blocking.mapping", VIEWS[function.__name__])
             return view if view == "Keys" else f"{view}[{element}]"
@@ -399,23 +406,24 @@ class Writer:
             return self.annotation(inspect.signature(function).return_annotation, function)
         if value.endswith("Watch") or value.startswith("TypedWatch"):
             change = self.annotation("Change" if value == "Watch" else "TypedChange[T]", function)
-            return f"{self.use(f'replikv.{self.world.name}.watches', 'Watch')}[{change}]"
-        return f"{self.use('contextlib', self.world.manager)}[{self.annotation(value, function)}]"
+            return f"{self.use(f'replikv.{self.api.name}.watches', 'Watch')}[{change}]"
+        return f"{self.use('contextlib', self.api.manager_type)}[{self.annotation(value, function)}]"
 
-    def handed_over(self, name: str, member: str, function: Any) -> str:
+    def forwarding_call(self, name: str, member: str, function: Any) -> str:
         signature = inspect.signature(function)
-        target = f"self._own.{member}"
+        target = f"self._wrapped.{member}"
         passed = self.passed(signature)
-        value = self.opens(function)
-        timeout = "timeout_s, " if self.world.blocks else ""
+        value = self.context_value(function)
+        timeout = "timeout_s, " if self.api.is_blocking else ""
         if member == "transact":
             run = f"{self.use('replikv.bridge.blocks', 'in_context')}(fn)"
-            return f"{self.world.waits}self._call({timeout}{self.use('functools', 'partial')}({target}, {run}, *args))"
-        if self.world.blocks and f"{name}.{member}" in ENDING:
+            partial = self.use("functools", "partial")
+            return f"{self.api.await_prefix}self._call({timeout}{partial}({target}, {run}, *args))"
+        if self.api.is_blocking and f"{name}.{member}" in ENDING:
             return f"self._end(timeout_s, {target})"
-        if self.waits(function):
-            method = "_wait" if f"{name}.{member}" in UNLIMITED else "_call"
-            return f"{self.world.waits}self.{method}({timeout}{target}{', ' if passed else ''}{passed})"
+        if self.is_async(function):
+            method = "_wait" if f"{name}.{member}" in NO_TIMEOUT else "_call"
+            return f"{self.api.await_prefix}self.{method}({timeout}{target}{', ' if passed else ''}{passed})"
         if value is not None and (value == "Watch" or value.startswith("TypedWatch")):
             typed = value != "Watch"
             passed = passed.replace(", on_error=on_error", "")
@@ -427,26 +435,26 @@ class Writer:
                 passed = re.sub(rf"(^|=){callback}\b", rf"\1self._caller.relay({callback})", passed)
             return f"self._call_sync({target}{', ' if passed else ''}{passed})"
         call = {
-            "__getitem__": "self._own[key]",
-            "__contains__": "key in self._own",
-            "__len__": "len(self._own)",
-            "__iter__": "iter(self._own)",
-            "__reversed__": "reversed(self._own)",
+            "__getitem__": "self._wrapped[key]",
+            "__contains__": "key in self._wrapped",
+            "__len__": "len(self._wrapped)",
+            "__iter__": "iter(self._wrapped)",
+            "__reversed__": "reversed(self._wrapped)",
         }.get(member, f"{target}({passed})")
-        call = call.replace("self._own", "self._fresh()", 1)
-        if self.world.blocks and member in VIEWS:
+        call = call.replace("self._wrapped", "self._for_read()", 1)
+        if self.api.is_blocking and member in VIEWS:
             return f"{self.use('replikv.blocking.mapping', VIEWS[member])}(self, lambda: {call})"
         returns = str(signature.return_annotation)
-        face = returns.partition("[")[0]
-        if face in HOME:
-            timeout = ", timeout_s" if self.world.blocks and self.streams(function) else ""
-            return f"{face}(self._caller, {call}{timeout})"
+        wrapper = returns.partition("[")[0]
+        if wrapper in MODULE_OF:
+            timeout = ", timeout_s" if self.api.is_blocking and self.returns_iterator(function) else ""
+            return f"{wrapper}(self._caller, {call}{timeout})"
         return call
 
     def block(self, manager: str, value: str, timeout: str = "") -> str:
-        if self.world.blocks and not timeout:
+        if self.api.is_blocking and not timeout:
             timeout = "self._timeout_s, "
-        return f"self._block({timeout}{manager}{f', {value}' if value in HOME else ''})"
+        return f"self._block({timeout}{manager}{f', {value}' if value in MODULE_OF else ''})"
 
     # -- arguments -----------------------------------------------------------------------------------------------------
 
@@ -486,8 +494,8 @@ class Writer:
                 continue
             value = name
             if parameter.annotation in ("Claim", "Store", "Cluster"):
-                own = self.use(f"replikv.{self.world.name}.base", "own")
-                value = f"{own}({name}, {self.own(parameter.annotation)})"
+                unwrap = self.use(f"replikv.{self.api.name}.base", "unwrap")
+                value = f"{unwrap}({name}, {self.trio_name(parameter.annotation)})"
             if parameter.kind is parameter.KEYWORD_ONLY:
                 value = f"{name}={value}"
             if parameter.kind is parameter.VAR_POSITIONAL:
@@ -503,22 +511,22 @@ def exports(names: Iterable[str]) -> str:
     return f"__all__ = {[*constants, *classes, *sorted(name for name in names if name[0].islower())]}"
 
 
-def write_package(world: World) -> str:
+def write_package(api: Api) -> str:
     """The package itself: the same names as in ``replikv``."""
     imports: dict[str, set[str]] = {}
     for name in replikv.__all__:
-        module = OWN_NAMES.get(name) or HOME.get(name)
-        imports.setdefault(f"replikv.{world.name}.{module}" if module else "replikv", set()).add(name)
+        module = HANDWRITTEN_NAMES.get(name) or MODULE_OF.get(name)
+        imports.setdefault(f"replikv.{api.name}.{module}" if module else "replikv", set()).add(name)
     lines = [f"from {module} import {', '.join(sorted(names))}" for module, names in sorted(imports.items())]
-    start = "async with" if world.waits else "with"
-    return f'''"""replikv for programs on {world.habitat}: the names, arguments and results of ``replikv``.
+    start = "async with" if api.await_prefix else "with"
+    return f'''"""replikv for programs on {api.runs_on}: the names, arguments and results of ``replikv``.
 
 ::
 
-    from replikv.{world.name} import Cluster
+    from replikv.{api.name} import Cluster
 
     {start} Cluster("a") as cluster:
-        {world.waits}cluster.store.put("flags/dark-mode", True)
+        {api.await_prefix}cluster.store.put("flags/dark-mode", True)
 
 The peer runs in a thread of its own. So it works on while the application is busy. Written by tools/generate_apis.py.
 """
@@ -529,7 +537,7 @@ The peer runs in a thread of its own. So it works on while the application is bu
 '''
 
 
-def is_own(source: type, member: str) -> bool:
+def is_defined(source: type, member: str) -> bool:
     """Whether the class has a member that is not just object's."""
     return inspect.getattr_static(source, member) is not getattr(object, member, None)
 
@@ -583,10 +591,10 @@ def _indent(text: str) -> str:
 
 def modules() -> Iterator[tuple[Path, str]]:
     """Each module of the faces: where it is, and its text before it is formatted."""
-    for world in WORLDS:
-        yield PACKAGE / world.name / "__init__.py", write_package(world)
+    for api in APIS:
+        yield PACKAGE / api.name / "__init__.py", write_package(api)
         for module in MODULES:
-            yield PACKAGE / world.name / f"{module}.py", Writer(world, module).write()
+            yield PACKAGE / api.name / f"{module}.py", Writer(api, module).write()
 
 
 def main() -> None:

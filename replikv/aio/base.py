@@ -17,29 +17,38 @@ from replikv import recipes
 from replikv.aio.calls import AsyncioBlock, Caller, Cancellation
 from replikv.bridge.blocks import run_as
 from replikv.bridge.changes import Inbox, next_item
-from replikv.bridge.entries import Entry, OpenBlocks
-from replikv.bridge.wrappers import BaseFace
+from replikv.bridge.entries import BlockEntry, OpenBlocks
+from replikv.bridge.wrappers import BaseWrapper
 from replikv.errors import ConfigurationError, OutcomeUnknownError, UnavailableError
 from replikv.process.loop_thread import asyncio_task
 
 if TYPE_CHECKING:
     from replikv import etcd  # its dependency is optional
 
-__all__ = ["Entering", "Face", "Gateway", "LeaseFace", "Recipe", "Stream", "Taking", "own"]
+__all__ = [
+    "ContextManagerRecipe",
+    "GatewayBase",
+    "IteratorWrapper",
+    "LeaseBase",
+    "QueueBase",
+    "RecipeWrapper",
+    "Wrapper",
+    "unwrap",
+]
 
-Own = TypeVar("Own")
+WrappedT = TypeVar("WrappedT")
 P = ParamSpec("P")
 T = TypeVar("T")
 V = TypeVar("V")
 
 
-class Face(BaseFace[Caller, Own]):
+class Wrapper(BaseWrapper[Caller, WrappedT]):
     """An object for asyncio that stands for one of trio's."""
 
     __slots__ = ()
 
     def __repr__(self) -> str:
-        return f"<replikv.aio: {self._own!r}>"
+        return f"<replikv.aio: {self._wrapped!r}>"
 
     async def _call(self, function: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs) -> T:
         """Call an async method of the trio object, giving up on a stalled peer after the request timeout."""
@@ -50,9 +59,9 @@ class Face(BaseFace[Caller, Own]):
         return cast("T", await self._submit(function, args, kwargs, math.inf))
 
     def _submit(
-        self, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any], patience_s: float
+        self, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any], stall_timeout_s: float
     ) -> Awaitable[Any]:
-        return self._caller.call(function, args, kwargs, patience_s)
+        return self._caller.call(function, args, kwargs, stall_timeout_s)
 
     @overload
     def _block(self, manager: Callable[[], AbstractAsyncContextManager[V]]) -> AbstractAsyncContextManager[V]: ...
@@ -67,34 +76,34 @@ class Face(BaseFace[Caller, Own]):
         return AsyncioBlock(self._caller, manager, wrap)
 
 
-def own(face: Any, kind: type[Own]) -> Own:
+def unwrap(obj: Any, kind: type[WrappedT]) -> WrappedT:
     """The object of trio behind a face. Raises ConfigurationError if this is none, or one of another kind."""
-    if isinstance(face, Face) and isinstance(face._own, kind):
-        return face._own
+    if isinstance(obj, Wrapper) and isinstance(obj._wrapped, kind):
+        return obj._wrapped
     raise ConfigurationError(
-        f"expected a {kind.__name__} of replikv.aio, as its Cluster has it, not {face!r:.100}: import everything from"
+        f"expected a {kind.__name__} of replikv.aio, as its Cluster has it, not {obj!r:.100}: import everything from"
         " replikv.aio in a program that runs on asyncio"
     )
 
 
-class Recipe(Face[Own]):
+class RecipeWrapper(Wrapper[WrappedT]):
     """A face of a recipe. Recipes note which blocks hold them, so that a body does not wait for itself."""
 
     __slots__ = ()
 
     def _submit(
-        self, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any], patience_s: float
+        self, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any], stall_timeout_s: float
     ) -> Awaitable[Any]:
-        return self._caller.call(run_as, (Entry("task"), function, args, kwargs), patience_s=patience_s)
+        return self._caller.call(run_as, (BlockEntry("task"), function, args, kwargs), stall_timeout_s=stall_timeout_s)
 
 
-class Entering(Recipe[Own], Generic[Own, T]):
+class ContextManagerRecipe(RecipeWrapper[WrappedT], Generic[WrappedT, T]):
     """A recipe that is itself an ``async with`` block, for many tasks at a time."""
 
     __slots__ = ("_blocks",)
 
-    def __init__(self, caller: Caller, own: Own) -> None:
-        super().__init__(caller, own)
+    def __init__(self, caller: Caller, wrapped: WrappedT) -> None:
+        super().__init__(caller, wrapped)
         self._blocks: OpenBlocks[AbstractAsyncContextManager[T]] = OpenBlocks()
 
     async def __aenter__(self) -> T:
@@ -116,13 +125,13 @@ class Entering(Recipe[Own], Generic[Own, T]):
         raise NotImplementedError
 
 
-class Stream(Face[Own]):
+class IteratorWrapper(Wrapper[WrappedT]):
     """A face of an async iterator. A cancelled step loses nothing."""
 
     __slots__ = ("_inbox",)
 
-    def __init__(self, caller: Caller, own: Own) -> None:
-        super().__init__(caller, own)
+    def __init__(self, caller: Caller, wrapped: WrappedT) -> None:
+        super().__init__(caller, wrapped)
         self._inbox = Inbox()
 
     def __aiter__(self) -> Self:
@@ -132,17 +141,17 @@ class Stream(Face[Own]):
         return cast("T", await self._caller.next(self._inbox, next_item, function))
 
 
-class Gateway(Face["etcd.EtcdGateway"]):
+class GatewayBase(Wrapper["etcd.EtcdGateway"]):
     """The base of ``EtcdGateway``."""
 
     __slots__ = ("_entered",)
 
-    def __init__(self, caller: Caller, own: etcd.EtcdGateway) -> None:
-        super().__init__(caller, own)
+    def __init__(self, caller: Caller, wrapped: etcd.EtcdGateway) -> None:
+        super().__init__(caller, wrapped)
         self._entered: AbstractAsyncContextManager[etcd.EtcdGateway]
 
     async def __aenter__(self) -> Self:
-        self._entered = self._block(lambda: self._own)
+        self._entered = self._block(lambda: self._wrapped)
         await self._entered.__aenter__()
         return self
 
@@ -153,10 +162,10 @@ class Gateway(Face["etcd.EtcdGateway"]):
 
     async def run(self) -> None:
         """Serve clients until this is cancelled, or the cluster closes."""
-        await self._wait(self._own.run)
+        await self._wait(self._wrapped.run)
 
 
-class LeaseFace(Face[replikv.Lease]):
+class LeaseBase(Wrapper[replikv.Lease]):
     """The base of ``Lease``."""
 
     __slots__ = ()
@@ -176,11 +185,13 @@ class LeaseFace(Face[replikv.Lease]):
         """
         self._caller.check()
         try:
-            left_s = self._caller.peers.call_sync(lambda: self._own.cleanup().deadline - trio.current_time(), 0.0)
+            remaining_s = self._caller.peer_loop.call_sync(
+                lambda: self._wrapped.cleanup().deadline - trio.current_time(), 0.0
+            )
         except (UnavailableError, OutcomeUnknownError):  # the peers' loop is stalled
-            left_s = self._caller.settings.shutdown_timeout_s
+            remaining_s = self._caller.settings.shutdown_timeout_s
         cancellation = Cancellation()
-        timer = asyncio.get_running_loop().call_later(left_s, cancellation.cancel)
+        timer = asyncio.get_running_loop().call_later(remaining_s, cancellation.cancel)
         try:
             with cancellation:
                 yield
@@ -188,7 +199,7 @@ class LeaseFace(Face[replikv.Lease]):
             timer.cancel()
 
 
-class Taking(Recipe[recipes.Queue]):
+class QueueBase(RecipeWrapper[recipes.Queue]):
     """The base of ``Queue``: iteration takes one item after the other."""
 
     __slots__ = ()

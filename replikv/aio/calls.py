@@ -19,8 +19,8 @@ import trio
 
 from replikv.bridge.blocks import Block, BodyEnd
 from replikv.bridge.changes import BATCH_S, Inbox
-from replikv.bridge.entries import Entry
-from replikv.bridge.loop import LOOK_S, NO_ARGUMENTS, Call, PeerLoop
+from replikv.bridge.entries import BlockEntry
+from replikv.bridge.loop import NO_ARGUMENTS, POLL_INTERVAL_S, Call, PeerLoop
 from replikv.bridge.wrappers import BaseCaller
 from replikv.errors import ConfigurationError, ReplikvError, WrongThreadError
 from replikv.process.forked import forked_error, unstarted_error
@@ -48,9 +48,9 @@ def check_asyncio() -> asyncio.AbstractEventLoop:
 class Mailbox:
     """The way from one asyncio loop to the peers' loop, and back."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, peers: PeerLoop) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, peer_loop: PeerLoop) -> None:
         self.loop = loop
-        self.peers = peers
+        self.peer_loop = peer_loop
         self.users = 0
         """How often the cluster is open in this loop."""
         self.blocks: set[AsyncioBlock[Any]] = set()
@@ -68,27 +68,27 @@ class Mailbox:
         function: Callable[..., Awaitable[Any]],
         args: tuple[Any, ...] = (),
         kwargs: Mapping[str, Any] = NO_ARGUMENTS,
-        patience_s: float = math.inf,
+        stall_timeout_s: float = math.inf,
     ) -> Any:
         """Call an async function in the peers' loop. A cancelled caller waits until the function has ended.
 
-        After a cancellation, and after ``patience_s``, a stalled loop is not waited for.
+        After a cancellation, and after ``stall_timeout_s``, a stalled loop is not waited for.
         """
         loop = self.loop
-        call = _AsyncioCall(function, args, kwargs, patience_s)
+        call = _AsyncioCall(function, args, kwargs, stall_timeout_s)
         call.mailbox, call.ended = self, False
         waiter = call.waiter = loop.create_future()
-        self.peers.check_running()
+        self.peer_loop.check_running()
         if not self._calls:
             loop.call_soon(self._submit)
         self._calls.append(call)
         try:
-            if patience_s < math.inf:
+            if stall_timeout_s < math.inf:
                 self._watch(call)
             return await waiter
         except asyncio.CancelledError:
             self._submit()
-            self.peers.cancel(call)
+            self.peer_loop.cancel(call)
             self._watch(call)
             while not call.ended:
                 call.waiter = loop.create_future()
@@ -101,16 +101,16 @@ class Mailbox:
     def _watch(self, call: _AsyncioCall) -> None:
         self._watched.add(call)
         if self._watchdog is None:
-            self._watchdog = self.loop.call_later(LOOK_S, self._look)
+            self._watchdog = self.loop.call_later(POLL_INTERVAL_S, self._abandon_stalled_calls)
 
-    def _look(self) -> None:
+    def _abandon_stalled_calls(self) -> None:
         """End the calls whose time is up while the peers' loop is stalled. One timer for each would cost too much."""
-        self._watchdog = self.loop.call_later(LOOK_S, self._look) if self._watched else None
-        self.peers.give_turn()
+        self._watchdog = self.loop.call_later(POLL_INTERVAL_S, self._abandon_stalled_calls) if self._watched else None
+        self.peer_loop.yield_gil()
         for call in self._watched.copy():
             if not call.ended:
                 cancelled = call.cancelled
-                if (error := self.peers.abandon_if_stalled(call)) is not None:
+                if (error := self.peer_loop.abandon_if_stalled(call)) is not None:
                     call.end(None, None if cancelled else error)
 
     def _submit(self) -> None:
@@ -120,23 +120,23 @@ class Mailbox:
         """
         calls, self._calls = self._calls, []
         if calls:
-            self.peers.submit(*calls)
+            self.peer_loop.submit(*calls)
 
     def deliver(self, function: Callable[[], object]) -> None:
         """Call a function in the asyncio loop. From the peers' loop."""
         self._deliveries.append(function)
         if not self._woken:
             self._woken = True
-            self.peers.wake_later(self._wake)
+            self.peer_loop.wake_later(self._wake)
 
     def _wake(self) -> None:
         try:
             with without_sigpipe():  # a loop that is being closed closes the reading end of its wake-up socket first
-                self.loop.call_soon_threadsafe(self._take)
+                self.loop.call_soon_threadsafe(self._run_deliveries)
         except RuntimeError:  # the loop is closed: nothing waits in it
             self._deliveries.clear()
 
-    def _take(self) -> None:
+    def _run_deliveries(self) -> None:
         self._woken = False  # before the look at the deliveries: a later one wakes the loop again
         deliveries = self._deliveries
         while deliveries:
@@ -157,25 +157,25 @@ class Caller(BaseCaller):
 
         Raises ClusterClosedError if the parent of this process has begun.
         """
-        if self.forked and self.home().users:
+        if self.forked and self.callback_mailbox().users:
             raise forked_error()
         loop = check_asyncio()
         with self._opening:
-            self.peers = PeerLoop.acquire((self, loop))
+            self.peer_loop = PeerLoop.acquire((self, loop))
             mailboxes = {loop: mailbox for loop, mailbox in self._mailboxes.items() if mailbox.users}
-            mailbox = mailboxes.setdefault(loop, Mailbox(loop, self.peers))
+            mailbox = mailboxes.setdefault(loop, Mailbox(loop, self.peer_loop))
             mailbox.users += 1
-            self._mailboxes, self.has_opened, self.stall_detector = mailboxes, True, self.peers.stall_detector
+            self._mailboxes, self.has_opened, self.stall_detector = mailboxes, True, self.peer_loop.stall_detector
         return mailbox
 
     def close(self, mailbox: Mailbox) -> None:
         """The reverse of :meth:`open`."""
-        if not mailbox.peers.forked:
+        if not mailbox.peer_loop.forked:
             mailbox.users -= 1
             if not mailbox.users:
                 PeerLoop.release((self, mailbox.loop))
 
-    def home(self, loop: asyncio.AbstractEventLoop | None = None) -> Mailbox:
+    def callback_mailbox(self, loop: asyncio.AbstractEventLoop | None = None) -> Mailbox:
         """The mailbox for callbacks: that of this loop if the cluster is open in it, else of the first such loop."""
         return max(self._mailboxes.values(), key=lambda mailbox: (mailbox.users > 0, mailbox.loop is loop))
 
@@ -186,7 +186,7 @@ class Caller(BaseCaller):
         """
         if not self.has_opened:
             raise unstarted_error()
-        if self.peers.forked:
+        if self.peer_loop.forked:
             raise forked_error()
         mailbox = self._mailboxes.get(asyncio._get_running_loop())
         if mailbox is None:
@@ -202,10 +202,10 @@ class Caller(BaseCaller):
         function: Callable[..., Awaitable[Any]],
         args: tuple[Any, ...] = (),
         kwargs: Mapping[str, Any] = NO_ARGUMENTS,
-        patience_s: float = math.inf,
+        stall_timeout_s: float = math.inf,
     ) -> Awaitable[Any]:
         """As :meth:`Mailbox.call`, in the caller's loop."""
-        return self.check().call(function, args, kwargs, patience_s)
+        return self.check().call(function, args, kwargs, stall_timeout_s)
 
     async def next(self, inbox: Inbox, next_items: Callable[[Any], Awaitable[list[Any]]], source: Any) -> Any:
         """The next item of an iterator of changes."""
@@ -227,7 +227,7 @@ class Caller(BaseCaller):
         context, loop = contextvars.copy_context(), asyncio._get_running_loop()
 
         async def call_back(arguments: Iterator[object]) -> None:
-            await _Callback(self.home(loop), callback, arguments, context).run()
+            await _Callback(self.callback_mailbox(loop), callback, arguments, context).run()
 
         return Relay(call_back)
 
@@ -331,7 +331,7 @@ class _Callback:
     def _end(self, task: asyncio.Task[None] | None = None) -> None:
         if task is not None and not task.cancelled():
             task.exception()  # an exit has reached the program: asyncio need not report it as lost
-        self._mailbox.peers.call_soon(self._ended.set)
+        self._mailbox.peer_loop.call_soon(self._ended.set)
 
 
 class Cancellation:
@@ -340,15 +340,15 @@ class Cancellation:
     def __init__(self) -> None:
         check_asyncio()
         self._task = cast("asyncio.Task[Any]", asyncio.current_task())
-        self._before = self._task.cancelling()
-        self._begun = self._ended = False
+        self._cancelling_before = self._task.cancelling()
+        self._requested = self._ended = False
         self.cancelled_caught = False
         """Whether the block has ended because it was cancelled by this, and by nothing else."""
 
     def cancel(self) -> None:
         """Cancel the block, from outside of its task. Does nothing if it has ended."""
-        if not self._ended and not self._begun:
-            self._begun = True
+        if not self._ended and not self._requested:
+            self._requested = True
             if not self._task.cancel():
                 reason = "the task that entered the block has ended: use asyncio.timeout, and not wait_for, to enter it"
                 get_logger("cluster").error("a lost block cannot be cancelled", reason=reason)
@@ -360,7 +360,7 @@ class Cancellation:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool:
         self._ended = True
-        if self._begun and self._task.uncancel() <= self._before:
+        if self._requested and self._task.uncancel() <= self._cancelling_before:
             self.cancelled_caught = isinstance(error, asyncio.CancelledError)
         return self.cancelled_caught
 
@@ -387,13 +387,13 @@ class AsyncioBlock(AbstractAsyncContextManager[T], Generic[T]):
         self._cancellation: Cancellation | None = None
         self._lost = False
         self._timer: asyncio.TimerHandle | None = None
-        self._entry: Entry
+        self._entry: BlockEntry
         self.mailbox: Mailbox
 
     async def __aenter__(self) -> T:
         mailbox = self.mailbox = self._caller.check()
-        block = self._block = Block(mailbox.peers, self._manager, lambda: mailbox.deliver(self._lose))
-        self._entry, self._cancellation, self._lost = Entry("task"), None, False
+        block = self._block = Block(mailbox.peer_loop, self._manager, lambda: mailbox.deliver(self._lose))
+        self._entry, self._cancellation, self._lost = BlockEntry("task"), None, False
         try:
             value = await mailbox.call(block.enter, (self._entry,))
             if (expiry := block.expiry()) is not None:  # this loop got no turn in time
@@ -402,12 +402,12 @@ class AsyncioBlock(AbstractAsyncContextManager[T], Generic[T]):
             block.leave(BodyEnd.CANCELLED)
             if block.is_entered and not isinstance(exc, GeneratorExit):
                 with contextlib.suppress(ReplikvError):
-                    await mailbox.call(block.abandon, patience_s=0.0)
+                    await mailbox.call(block.abandon, stall_timeout_s=0.0)
             raise
         self._entry.begin()
         mailbox.blocks.add(self)
         self._cancellation = Cancellation()
-        self._set_timer(0.0 if self._lost else block.left_s())
+        self._set_timer(0.0 if self._lost else block.remaining_s())
         return cast("T", value) if self._wrap is None else self._wrap(self._caller, value)
 
     def drop_if_entered_by(self, task: object) -> None:
@@ -416,17 +416,19 @@ class AsyncioBlock(AbstractAsyncContextManager[T], Generic[T]):
             self._cancellation._ended = True
             self._block.leave(BodyEnd.CANCELLED)
 
-    def _set_timer(self, left_s: float) -> None:
-        if left_s < math.inf:
+    def _set_timer(self, remaining_s: float) -> None:
+        if remaining_s < math.inf:
             # Without a shorter switch interval, a busy loop gives the peers' thread its turns by these looks.
-            often = not self._caller.settings.shorten_switch_interval
-            self._timer = self.mailbox.loop.call_later(min(left_s, LOOK_S) if often else left_s, self._look)
+            must_poll = not self._caller.settings.shorten_switch_interval
+            self._timer = self.mailbox.loop.call_later(
+                min(remaining_s, POLL_INTERVAL_S) if must_poll else remaining_s, self._check_leases
+            )
 
-    def _look(self) -> None:
-        if self._lost or (left_s := self._block.left_s()) <= 0:
+    def _check_leases(self) -> None:
+        if self._lost or (remaining_s := self._block.remaining_s()) <= 0:
             self._lose()
         else:
-            self._set_timer(left_s)
+            self._set_timer(remaining_s)
 
     def _lose(self) -> None:
         self._lost = True
@@ -437,18 +439,18 @@ class AsyncioBlock(AbstractAsyncContextManager[T], Generic[T]):
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool:
         block, loop = self._block, asyncio._get_running_loop()
-        if block.peers.forked:
+        if block.peer_loop.forked:
             return False  # the parent is in the block
         assert self._cancellation is not None
         lost = self._cancellation.__exit__(kind, error, traceback)
-        with block.leaving(error, traceback, lost=lost) as patient:
+        with block.leaving(error, traceback, lost=lost) as needs_result:
             self._entry.end()
             self.mailbox.blocks.discard(self)
             if loop is None:  # the garbage collector closes a coroutine
                 return False
             if loop is self.mailbox.loop and self._timer is not None:
                 self._timer.cancel()
-            mailbox = self.mailbox if loop is self.mailbox.loop else Mailbox(loop, block.peers)
-            patience_s = self._caller.settings.request_timeout_s if patient else 0.0
-            return bool(await mailbox.call(block.wait_ended, patience_s=patience_s))
+            mailbox = self.mailbox if loop is self.mailbox.loop else Mailbox(loop, block.peer_loop)
+            stall_timeout_s = self._caller.settings.request_timeout_s if needs_result else 0.0
+            return bool(await mailbox.call(block.wait_ended, stall_timeout_s=stall_timeout_s))
         return False

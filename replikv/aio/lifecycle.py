@@ -9,7 +9,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Never, Self, TypeVar, cast
 
 import replikv
-from replikv.aio.base import Face
+from replikv.aio.base import Wrapper
 from replikv.aio.calls import AsyncioBlock, Caller, Mailbox, check_asyncio
 from replikv.aio.store import Store
 from replikv.bridge.entries import OpenBlocks
@@ -23,40 +23,40 @@ if TYPE_CHECKING:
     from replikv.aio.cluster import Cluster, Leadership
     from replikv.aio.recipes import Lock
 
-__all__ = ["Peer"]
+__all__ = ["ClusterBase"]
 
 T = TypeVar("T")
 
 
-class Peer(Face[replikv.Cluster]):
+class ClusterBase(Wrapper[replikv.Cluster]):
     """The base of ``Cluster``: the peer runs in a thread of its own."""
 
-    __slots__ = ("_awaited", "_blocks", "_life", "_run")
+    __slots__ = ("_awaited_task", "_blocks", "_peer_task", "_run")
 
-    def __init__(self, own: replikv.Cluster, caller: Caller | None = None) -> None:
-        super().__init__(caller or Caller(own._settings), own)
-        self._run = SharedRun(own, "await Cluster.shutdown_all()")
+    def __init__(self, wrapped: replikv.Cluster, caller: Caller | None = None) -> None:
+        super().__init__(caller or Caller(wrapped._settings), wrapped)
+        self._run = SharedRun(wrapped, "await Cluster.shutdown_all()")
         self._blocks: OpenBlocks[AsyncioBlock[object]] = OpenBlocks()
         # The task that runs the peer, after ``start``.
-        self._life: asyncio.Task[None] | None = None
+        self._peer_task: asyncio.Task[None] | None = None
         # The last one whose end ``run`` has reported, or will: the next call starts anew.
-        self._awaited: asyncio.Task[None] | None = None
+        self._awaited_task: asyncio.Task[None] | None = None
 
     @classmethod
-    def _of(cls, own: replikv.Cluster, caller: Caller | None = None) -> Self:
+    def _from_trio(cls, wrapped: replikv.Cluster, caller: Caller | None = None) -> Self:
         """The face of a cluster that exists: the constructor would make a new one."""
-        face = cls.__new__(cls)
-        Peer.__init__(face, own, caller)
-        return face
+        wrapper = cls.__new__(cls)
+        ClusterBase.__init__(wrapper, wrapped, caller)
+        return wrapper
 
     @classmethod
-    def _from_env(cls, own: replikv.Cluster) -> Self:
-        return cls._of(own)
+    def _from_env(cls, wrapped: replikv.Cluster) -> Self:
+        return cls._from_trio(wrapped)
 
     @property
     def store(self) -> Store:
         """The replicated map. Raises ClusterClosedError before the block begins."""
-        return Store(self._caller, self._own.store)
+        return Store(self._caller, self._wrapped.store)
 
     def lock(self, name: str, *, ttl_s: float = 10.0, owner: Any = None) -> Lock:
         """The lock with this name, for ``async with``: the same as ``Lock(cluster.store, name)`` of the recipes."""
@@ -85,7 +85,7 @@ class Peer(Face[replikv.Cluster]):
         If the peer fails, the server gets SIGTERM: it would serve on without the cluster.
         """
         async with self:
-            self._own._stops_server = True
+            self._wrapped._stops_server = True
             yield
 
     if not TYPE_CHECKING:  # type checkers report a plain ``with`` themselves
@@ -100,7 +100,7 @@ class Peer(Face[replikv.Cluster]):
 
     async def __aenter__(self) -> Self:
         mailbox = self._caller.open()
-        block: AsyncioBlock[object] = AsyncioBlock(self._caller, lambda: self._run.use(mailbox.peers))
+        block: AsyncioBlock[object] = AsyncioBlock(self._caller, lambda: self._run.use(mailbox.peer_loop))
         try:
             await block.__aenter__()
         except BaseException:
@@ -133,33 +133,33 @@ class Peer(Face[replikv.Cluster]):
         """
         if self._is_started:
             return
-        begun = asyncio.Event()
-        life = asyncio.create_task(self._live(begun), name="replikv peer")
+        started = asyncio.Event()
+        task = asyncio.create_task(self._run_peer(started), name="replikv peer")
         try:
-            await begun.wait()
+            await started.wait()
         except asyncio.CancelledError:
-            life.cancel()
-            await asyncio.wait([life])
+            task.cancel()
+            await asyncio.wait([task])
             raise
-        if life.done():
-            life.result()  # raises why the peer has not started
-        life.add_done_callback(_log_failure)
-        self._life = life
+        if task.done():
+            task.result()  # raises why the peer has not started
+        task.add_done_callback(_log_failure)
+        self._peer_task = task
 
     @property
     def _is_started(self) -> bool:
         """Whether the peer runs because of a call of :meth:`start` in this loop."""
-        loop, life = check_asyncio(), self._life
+        loop, task = check_asyncio(), self._peer_task
         running = not self._run.has_ended and not self._caller.forked
-        return running and life is not None and not life.done() and life.get_loop() is loop
+        return running and task is not None and not task.done() and task.get_loop() is loop
 
-    async def _live(self, begun: asyncio.Event) -> None:
+    async def _run_peer(self, started: asyncio.Event) -> None:
         """Run the peer. The event is set when it can be used, or has ended."""
         with contextlib.ExitStack() as stack:
-            stack.callback(begun.set)
+            stack.callback(started.set)
             mailbox = self._caller.open()
             stack.callback(self._caller.close, mailbox)
-            await mailbox.call(self._run.run, (mailbox.peers, lambda: mailbox.deliver(begun.set)))
+            await mailbox.call(self._run.run, (mailbox.peer_loop, lambda: mailbox.deliver(started.set)))
 
     async def run(self) -> None:
         """Run the peer until :meth:`shutdown` is called or this is cancelled, and raise the error that made it fail.
@@ -171,11 +171,11 @@ class Peer(Face[replikv.Cluster]):
                 group.create_task(cluster.run())
                 ...
         """
-        if self._life is None or self._life.cancelled() or self._life is self._awaited:
+        if self._peer_task is None or self._peer_task.cancelled() or self._peer_task is self._awaited_task:
             await self.start()
-        if (life := self._life) is not None:
-            self._awaited = life
-            await life
+        if (task := self._peer_task) is not None:
+            self._awaited_task = task
+            await task
 
     async def shutdown(self) -> None:
         """End the peer, and return when it has ended: all acknowledged writes are on disk.
@@ -185,15 +185,15 @@ class Peer(Face[replikv.Cluster]):
         """
         if self._caller.forked or not self._caller.has_opened:
             return
-        peers, loop = self._caller.peers, check_asyncio()
+        peer_loop, loop = self._caller.peer_loop, check_asyncio()
         with contextlib.suppress(ClusterClosedError):
-            patience_s = self._caller.settings.request_timeout_s
-            await Mailbox(loop, peers).call(self._run.shutdown, (peers,), patience_s=patience_s)
-        if (life := self._life) is not None and life.get_loop() is loop:
-            await asyncio.wait([life])
-            if not life.cancelled():
-                life.result()
-        self._life = None
+            stall_timeout_s = self._caller.settings.request_timeout_s
+            await Mailbox(loop, peer_loop).call(self._run.shutdown, (peer_loop,), stall_timeout_s=stall_timeout_s)
+        if (task := self._peer_task) is not None and task.get_loop() is loop:
+            await asyncio.wait([task])
+            if not task.cancelled():
+                task.result()
+        self._peer_task = None
 
     @staticmethod
     async def shutdown_all() -> None:
@@ -206,6 +206,6 @@ class Peer(Face[replikv.Cluster]):
             caller.close(mailbox)
 
 
-def _log_failure(life: asyncio.Task[None]) -> None:
-    if not life.cancelled() and (error := life.exception()) is not None:
+def _log_failure(task: asyncio.Task[None]) -> None:
+    if not task.cancelled() and (error := task.exception()) is not None:
         get_logger("cluster").error("the peer has failed", reason=str(error))

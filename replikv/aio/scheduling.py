@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 from replikv import recipes
-from replikv.aio.base import Face
+from replikv.aio.base import Wrapper
 from replikv.aio.calls import Caller
 
-__all__ = ["Scheduling"]
+__all__ = ["ScheduleBase"]
 
 
-class Scheduling(Face[recipes.Schedule]):
+class ScheduleBase(Wrapper[recipes.Schedule]):
     """The base of ``Schedule``: each run of an async job is a task in the loop that has opened the cluster."""
 
     __slots__ = ()
 
-    def __init__(self, caller: Caller, own: recipes.Schedule) -> None:
-        super().__init__(caller, own)
-        own._awaiter = lambda function: caller.relay(lambda _: function())(None)
+    def __init__(self, caller: Caller, wrapped: recipes.Schedule) -> None:
+        super().__init__(caller, wrapped)
+        wrapped._awaiter = lambda function: caller.relay(lambda _: function())(None)

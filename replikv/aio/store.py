@@ -22,7 +22,7 @@ from replikv import (
     TypedChange,
     TypedEntry,
 )
-from replikv.aio.base import Face, LeaseFace, own
+from replikv.aio.base import LeaseBase, Wrapper, unwrap
 from replikv.aio.watches import Watch
 from replikv.bridge.blocks import in_context
 from replikv.store.arguments import RAISE
@@ -40,7 +40,7 @@ T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
 
-class Store(Face[replikv.Store], Hints):
+class Store(Wrapper[replikv.Store], Hints):
     """One map, sorted by key, the same on every peer of the cluster: ``cluster.store``."""
 
     __slots__ = ()
@@ -48,32 +48,32 @@ class Store(Face[replikv.Store], Hints):
     def __getitem__(self, key: str) -> Any:
         """The value under a key, the caller's own copy. O(1). Raises KeyError."""
         if monotonic() < self._caller.stall_detector.due:
-            return self._own[key]
-        return self._fresh()[key]
+            return self._wrapped[key]
+        return self._for_read()[key]
 
     def __contains__(self, key: object) -> bool:
         """Whether the key is there. O(1)."""
-        return key in self._fresh()
+        return key in self._for_read()
 
     def __len__(self) -> int:
         """How many keys there are. O(log n); O(1) without a scope."""
-        return len(self._fresh())
+        return len(self._for_read())
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._fresh())
+        return iter(self._for_read())
 
     def __reversed__(self) -> Iterator[str]:
-        return reversed(self._fresh())
+        return reversed(self._for_read())
 
     def entry(self, key: str) -> Entry:
         """The value with its revisions. O(1). Raises KeyError."""
-        return self._fresh().entry(key)
+        return self._for_read().entry(key)
 
     def count(
         self, prefix: str = "", *, start: str | None = None, stop: str | None = None, revision: int | None = None
     ) -> int:
         """The number of keys that :meth:`keys` would return, without a step for each. O(log n)."""
-        return self._fresh().count(prefix, start=start, stop=stop, revision=revision)
+        return self._for_read().count(prefix, start=start, stop=stop, revision=revision)
 
     def keys(
         self,
@@ -86,7 +86,7 @@ class Store(Face[replikv.Store], Hints):
         revision: int | None = None,
     ) -> Iterator[str]:
         """The keys in order, as of this call: changes while the iterator is used make no difference."""
-        return self._fresh().keys(prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision)
+        return self._for_read().keys(prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision)
 
     def items(
         self,
@@ -99,7 +99,7 @@ class Store(Face[replikv.Store], Hints):
         revision: int | None = None,
     ) -> Iterator[tuple[str, Any]]:
         """As :meth:`keys`, with the values. Each value is decoded when the iterator reaches it."""
-        return self._fresh().items(prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision)
+        return self._for_read().items(prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision)
 
     def values(
         self,
@@ -112,7 +112,7 @@ class Store(Face[replikv.Store], Hints):
         revision: int | None = None,
     ) -> Iterator[Any]:
         """As :meth:`items`, the values only, in the order of their keys."""
-        return self._fresh().values(prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision)
+        return self._for_read().values(prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision)
 
     def entries(
         self,
@@ -125,23 +125,23 @@ class Store(Face[replikv.Store], Hints):
         revision: int | None = None,
     ) -> Iterator[Entry]:
         """As :meth:`items`, with the revisions: the :meth:`entry` of each key, all as of one revision of the map."""
-        return self._fresh().entries(prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision)
+        return self._for_read().entries(prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision)
 
     @property
     def revision(self) -> int:
         """The newest revision that this replica has applied, 0 before the first. Scopes have that of the whole map."""
-        return self._fresh().revision
+        return self._for_read().revision
 
     @property
     def local(self) -> LocalMap:
         """The same replica as a :class:`collections.abc.Mapping`, for code that takes one. Its ``get`` is
         synchronous.
         """
-        return self._fresh().local
+        return self._for_read().local
 
     def scoped(self, prefix: str) -> Store:
         """The same interface for the keys under a prefix, relative to it. Takes no time; scopes nest."""
-        return Store(self._caller, self._fresh().scoped(prefix))
+        return Store(self._caller, self._for_read().scoped(prefix))
 
     def typed(
         self,
@@ -155,7 +155,9 @@ class Store(Face[replikv.Store], Hints):
         """The keys under a prefix, with values of one class instead of plain data."""
         return TypedStore(
             self._caller,
-            self._fresh().typed(prefix, record_class, version=version, upgrade=upgrade, ignore_unknown=ignore_unknown),
+            self._for_read().typed(
+                prefix, record_class, version=version, upgrade=upgrade, ignore_unknown=ignore_unknown
+            ),
         )
 
     async def put(
@@ -163,32 +165,34 @@ class Store(Face[replikv.Store], Hints):
     ) -> int:
         """Set a key, and return the revision of the change."""
         if lease is None and ttl_s is None:  # for bridge/puts.py
-            patience_s = self._caller.settings.request_timeout_s
-            revision: int = await self._caller.call(replikv.Store.put, (self._own, key, value), patience_s=patience_s)
+            stall_timeout_s = self._caller.settings.request_timeout_s
+            revision: int = await self._caller.call(
+                replikv.Store.put, (self._wrapped, key, value), stall_timeout_s=stall_timeout_s
+            )
             return revision
-        return await self._call(self._own.put, key, value, lease=lease, ttl_s=ttl_s)
+        return await self._call(self._wrapped.put, key, value, lease=lease, ttl_s=ttl_s)
 
     async def delete(self, key: str) -> bool:
         """Delete a key, and return whether it was there. A delete of nothing takes no revision."""
-        return await self._call(self._own.delete, key)
+        return await self._call(self._wrapped.delete, key)
 
     async def pop(self, key: str, default: Any = RAISE) -> Any:
         """Delete a key and return its value, or ``default`` if it was not there. Without a default: KeyError."""
-        return await self._call(self._own.pop, key, default)
+        return await self._call(self._wrapped.pop, key, default)
 
     async def setdefault(self, key: str, value: Any, *, lease: HeldLease | int | None = None) -> Any:
         """Set a key unless it is there, and return its value after that, as a reader gets it."""
-        return await self._call(self._own.setdefault, key, value, lease=lease)
+        return await self._call(self._wrapped.setdefault, key, value, lease=lease)
 
     async def increment(self, key: str, by: int = 1) -> int:
         """Add to an int, 0 if the key is not there, and return the sum."""
-        return await self._call(self._own.increment, key, by)
+        return await self._call(self._wrapped.increment, key, by)
 
     async def compare_and_set(
         self, key: str, expected: Any | Absent, value: Any | Absent, *, lease: HeldLease | int | Keep | None = None
     ) -> bool:
         """Set a key if it holds a value equal to ``expected``, and return whether it did."""
-        return await self._call(self._own.compare_and_set, key, expected, value, lease=lease)
+        return await self._call(self._wrapped.compare_and_set, key, expected, value, lease=lease)
 
     async def replace(
         self, key: str, value: Any, *, revision: int, lease: HeldLease | int | Keep | None = None
@@ -196,37 +200,37 @@ class Store(Face[replikv.Store], Hints):
         """Set a key if its ``mod_revision`` is still ``revision`` (0: if it is not there), and return whether it
         was.
         """
-        return await self._call(self._own.replace, key, value, revision=revision, lease=lease)
+        return await self._call(self._wrapped.replace, key, value, revision=revision, lease=lease)
 
     async def update(self, mapping: Mapping[str, Any], *, lease: HeldLease | int | Keep | None = None) -> int:
         """Set many keys at one revision, and return it: no reader ever sees a part of the update."""
-        return await self._call(self._own.update, mapping, lease=lease)
+        return await self._call(self._wrapped.update, mapping, lease=lease)
 
     async def delete_prefix(self, prefix: str) -> int:
         """Delete all keys that begin with ``prefix`` (``""``: all keys), and return how many there were."""
-        return await self._call(self._own.delete_prefix, prefix)
+        return await self._call(self._wrapped.delete_prefix, prefix)
 
     async def txn(
         self, compares: Iterable[Compare], then: Iterable[Operation], otherwise: Iterable[Operation] = ()
     ) -> TxnResult:
         """Do ``then`` if all comparisons hold, otherwise ``otherwise``: atomically, in one round trip."""
-        return await self._call(self._own.txn, compares, then, otherwise)
+        return await self._call(self._wrapped.txn, compares, then, otherwise)
 
     async def transact(self, fn: Callable[[Transaction, *Ts], T], *args: *Ts) -> T:
         """Run ``fn(tx, *args)`` as one transaction, again after a conflict, and return what it returns."""
-        return await self._call(partial(self._own.transact, in_context(fn), *args))
+        return await self._call(partial(self._wrapped.transact, in_context(fn), *args))
 
     async def get(self, key: str, default: Any = None, *, revision: int | None = None) -> Any:
         """The value under a key, or ``default``: linearizable, from any peer."""
-        return await self._call(self._own.get, key, default, revision=revision)
+        return await self._call(self._wrapped.get, key, default, revision=revision)
 
     async def compact(self, revision: int) -> int:
         """Delete the history below a revision, on every peer, and return the oldest revision that can still be read."""
-        return await self._call(self._own.compact, revision)
+        return await self._call(self._wrapped.compact, revision)
 
     async def barrier(self) -> None:
         """Return when this replica has applied everything that was committed before the call."""
-        return await self._call(self._own.barrier)
+        return await self._call(self._wrapped.barrier)
 
     def watch(
         self,
@@ -246,7 +250,7 @@ class Store(Face[replikv.Store], Hints):
         """Every committed change of the keys that begin with ``prefix``: once, in revision order, without a gap."""
         return Watch(
             self._caller,
-            lambda: self._own.watch(
+            lambda: self._wrapped.watch(
                 prefix,
                 key=key,
                 start=start,
@@ -280,7 +284,7 @@ class Store(Face[replikv.Store], Hints):
     ) -> Subscription:
         """Call ``callback(change)`` for each change, as :meth:`watch` would give it, from this call on."""
         return self._call_sync(
-            self._own.subscribe,
+            self._wrapped.subscribe,
             self._caller.relay(callback),
             prefix=prefix,
             key=key,
@@ -298,40 +302,40 @@ class Store(Face[replikv.Store], Hints):
 
     def lease(self, ttl_s: float = 10.0) -> AbstractAsyncContextManager[Lease]:
         """Hold a lease for a block: keys that are put with it are deleted when the block ends or this process dies."""
-        return self._block(lambda: self._own.lease(ttl_s), Lease)
+        return self._block(lambda: self._wrapped.lease(ttl_s), Lease)
 
     async def grant_lease(self, ttl_s: float, *, id: int | None = None) -> int:
         """Grant a lease that you keep alive yourself by :meth:`keep_alive`, and return its id."""
-        return await self._call(self._own.grant_lease, ttl_s, id=id)
+        return await self._call(self._wrapped.grant_lease, ttl_s, id=id)
 
     async def keep_alive(self, lease: HeldLease | int) -> float:
         """Grant a lease its full time again, and return that, in seconds from the call."""
-        return await self._call(self._own.keep_alive, lease)
+        return await self._call(self._wrapped.keep_alive, lease)
 
     async def revoke_lease(self, lease: HeldLease | int) -> bool:
         """End a lease, delete the keys attached to it, and return whether it was there."""
-        return await self._call(self._own.revoke_lease, lease)
+        return await self._call(self._wrapped.revoke_lease, lease)
 
     async def time_to_live(self, lease: HeldLease | int) -> LeaseStatus:
         """The remaining time of a lease, as the leader counts, and its keys. Does not keep the lease alive."""
-        return await self._call(self._own.time_to_live, lease)
+        return await self._call(self._wrapped.time_to_live, lease)
 
     def leases(self) -> list[int]:
         """The ids of all leases, ascending. In scopes, too, those of the whole cluster."""
-        return self._fresh().leases()
+        return self._for_read().leases()
 
     async def attach(self, key: str, lease: HeldLease | int) -> bool:
         """Attach a key to this lease instead of its former one, and return whether the key was there. Its value
         stays.
         """
-        return await self._call(self._own.attach, key, lease)
+        return await self._call(self._wrapped.attach, key, lease)
 
     async def detach(self, key: str) -> bool:
         """Detach a key from its lease, so that the key stays when that ends. Returns whether the key was there."""
-        return await self._call(self._own.detach, key)
+        return await self._call(self._wrapped.detach, key)
 
 
-class TypedStore(Face[replikv.TypedStore[T]], Hints, Generic[T]):
+class TypedStore(Wrapper[replikv.TypedStore[T]], Hints, Generic[T]):
     """The keys under a prefix, with values of one class: made by :meth:`Store.typed`."""
 
     __slots__ = ()
@@ -339,32 +343,32 @@ class TypedStore(Face[replikv.TypedStore[T]], Hints, Generic[T]):
     def __getitem__(self, key: str) -> T:
         """The value under a key, the caller's own copy. Raises KeyError, SchemaError."""
         if monotonic() < self._caller.stall_detector.due:
-            return self._own[key]
-        return self._fresh()[key]
+            return self._wrapped[key]
+        return self._for_read()[key]
 
     def __contains__(self, key: object) -> bool:
         """Whether the key is there. O(1)."""
-        return key in self._fresh()
+        return key in self._for_read()
 
     def __len__(self) -> int:
         """How many keys there are. O(log n); O(1) without a scope."""
-        return len(self._fresh())
+        return len(self._for_read())
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._fresh())
+        return iter(self._for_read())
 
     def __reversed__(self) -> Iterator[str]:
-        return reversed(self._fresh())
+        return reversed(self._for_read())
 
     def entry(self, key: str) -> TypedEntry[T]:
         """The value with its revisions. Raises KeyError, SchemaError."""
-        return self._fresh().entry(key)
+        return self._for_read().entry(key)
 
     def count(
         self, prefix: str = "", *, start: str | None = None, stop: str | None = None, revision: int | None = None
     ) -> int:
         """The number of keys that :meth:`keys` would return, without a step for each. O(log n)."""
-        return self._fresh().count(prefix, start=start, stop=stop, revision=revision)
+        return self._for_read().count(prefix, start=start, stop=stop, revision=revision)
 
     def keys(
         self,
@@ -377,7 +381,7 @@ class TypedStore(Face[replikv.TypedStore[T]], Hints, Generic[T]):
         revision: int | None = None,
     ) -> Iterator[str]:
         """The keys in order, as of this call: changes while the iterator is used make no difference."""
-        return self._fresh().keys(prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision)
+        return self._for_read().keys(prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision)
 
     def items(
         self,
@@ -391,7 +395,7 @@ class TypedStore(Face[replikv.TypedStore[T]], Hints, Generic[T]):
         on_error: Callable[[SchemaError], object] | None = None,
     ) -> Iterator[tuple[str, T]]:
         """As :meth:`Store.items`. ``limit`` includes values that do not fit."""
-        return self._fresh().items(
+        return self._for_read().items(
             prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision, on_error=on_error
         )
 
@@ -407,7 +411,7 @@ class TypedStore(Face[replikv.TypedStore[T]], Hints, Generic[T]):
         on_error: Callable[[SchemaError], object] | None = None,
     ) -> Iterator[T]:
         """As :meth:`items`, the values only."""
-        return self._fresh().values(
+        return self._for_read().values(
             prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision, on_error=on_error
         )
 
@@ -423,44 +427,44 @@ class TypedStore(Face[replikv.TypedStore[T]], Hints, Generic[T]):
         on_error: Callable[[SchemaError], object] | None = None,
     ) -> Iterator[TypedEntry[T]]:
         """As :meth:`items`, with the revisions."""
-        return self._fresh().entries(
+        return self._for_read().entries(
             prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision, on_error=on_error
         )
 
     @property
     def revision(self) -> int:
         """The newest revision that this replica has applied, 0 before the first. Scopes have that of the whole map."""
-        return self._fresh().revision
+        return self._for_read().revision
 
     @property
     def local(self) -> LocalMap:
         """The same replica as a :class:`collections.abc.Mapping`, for code that takes one. Its ``get`` is
         synchronous.
         """
-        return self._fresh().local
+        return self._for_read().local
 
     @property
     def untyped(self) -> Store:
         """The same keys with plain data, as they are stored."""
-        return Store(self._caller, self._fresh().untyped)
+        return Store(self._caller, self._for_read().untyped)
 
     def scoped(self, prefix: str) -> TypedStore[T]:
         """The same class under a longer prefix."""
-        return TypedStore(self._caller, self._fresh().scoped(prefix))
+        return TypedStore(self._caller, self._for_read().scoped(prefix))
 
     async def put(
         self, key: str, value: T, *, lease: HeldLease | int | Keep | None = None, ttl_s: float | None = None
     ) -> int:
         """As :meth:`Store.put`."""
-        return await self._call(self._own.put, key, value, lease=lease, ttl_s=ttl_s)
+        return await self._call(self._wrapped.put, key, value, lease=lease, ttl_s=ttl_s)
 
     async def delete(self, key: str) -> bool:
         """As :meth:`Store.delete`. The stored value need not fit."""
-        return await self._call(self._own.delete, key)
+        return await self._call(self._wrapped.delete, key)
 
     async def delete_prefix(self, prefix: str) -> int:
         """As :meth:`Store.delete_prefix`. The stored values need not fit."""
-        return await self._call(self._own.delete_prefix, prefix)
+        return await self._call(self._wrapped.delete_prefix, prefix)
 
     @overload
     async def pop(self, key: str) -> T: ...
@@ -470,25 +474,25 @@ class TypedStore(Face[replikv.TypedStore[T]], Hints, Generic[T]):
 
     async def pop(self, key: str, default: Any = RAISE) -> Any:
         """As :meth:`Store.pop`. A value that does not fit is deleted, too: ``SchemaError.value`` has it."""
-        return await self._call(self._own.pop, key, default)
+        return await self._call(self._wrapped.pop, key, default)
 
     async def setdefault(self, key: str, value: T, *, lease: HeldLease | int | None = None) -> T:
         """As :meth:`Store.setdefault`."""
-        return await self._call(self._own.setdefault, key, value, lease=lease)
+        return await self._call(self._wrapped.setdefault, key, value, lease=lease)
 
     async def compare_and_set(
         self, key: str, expected: T | Absent, value: T | Absent, *, lease: HeldLease | int | Keep | None = None
     ) -> bool:
         """As :meth:`Store.compare_and_set`. Values are equal if their stored fields are."""
-        return await self._call(self._own.compare_and_set, key, expected, value, lease=lease)
+        return await self._call(self._wrapped.compare_and_set, key, expected, value, lease=lease)
 
     async def replace(self, key: str, value: T, *, revision: int, lease: HeldLease | int | Keep | None = None) -> bool:
         """As :meth:`Store.replace`."""
-        return await self._call(self._own.replace, key, value, revision=revision, lease=lease)
+        return await self._call(self._wrapped.replace, key, value, revision=revision, lease=lease)
 
     async def update(self, mapping: Mapping[str, T], *, lease: HeldLease | int | Keep | None = None) -> int:
         """As :meth:`Store.update`. If one value does not fit, none is put."""
-        return await self._call(self._own.update, mapping, lease=lease)
+        return await self._call(self._wrapped.update, mapping, lease=lease)
 
     @overload
     async def get(self, key: str, default: None = None, *, revision: int | None = None) -> T | None: ...
@@ -498,11 +502,11 @@ class TypedStore(Face[replikv.TypedStore[T]], Hints, Generic[T]):
 
     async def get(self, key: str, default: Any = None, *, revision: int | None = None) -> Any:
         """As :meth:`Store.get`."""
-        return await self._call(self._own.get, key, default, revision=revision)
+        return await self._call(self._wrapped.get, key, default, revision=revision)
 
     async def barrier(self) -> None:
         """As :meth:`Store.barrier`."""
-        return await self._call(self._own.barrier)
+        return await self._call(self._wrapped.barrier)
 
     def watch(
         self,
@@ -523,7 +527,7 @@ class TypedStore(Face[replikv.TypedStore[T]], Hints, Generic[T]):
         """As :meth:`Store.watch`."""
         return Watch(
             self._caller,
-            lambda: self._own.watch(
+            lambda: self._wrapped.watch(
                 prefix,
                 key=key,
                 start=start,
@@ -558,7 +562,7 @@ class TypedStore(Face[replikv.TypedStore[T]], Hints, Generic[T]):
     ) -> Subscription:
         """As :meth:`Store.subscribe`. ``on_error`` gets a SchemaError for each change whose value does not fit."""
         return self._call_sync(
-            self._own.subscribe,
+            self._wrapped.subscribe,
             self._caller.relay(callback),
             prefix=prefix,
             key=key,
@@ -575,7 +579,7 @@ class TypedStore(Face[replikv.TypedStore[T]], Hints, Generic[T]):
         )
 
 
-class Lease(LeaseFace):
+class Lease(LeaseBase):
     """A lease that this process holds, inside the block that ``store.lease()`` opens."""
 
     __slots__ = ()
@@ -583,24 +587,24 @@ class Lease(LeaseFace):
     @property
     def id(self) -> int:
         """The id, as in ``Entry.lease``. It is never granted again."""
-        return self._fresh().id
+        return self._for_read().id
 
     @property
     def ttl_s(self) -> float:
         """The time to live in seconds, which each keep-alive grants again."""
-        return self._fresh().ttl_s
+        return self._for_read().ttl_s
 
     @property
     def remaining_s(self) -> float:
         """How long the holder may rely on the lease without another answer; 0 when it is over. Works in any thread."""
-        return self._fresh().remaining_s
+        return self._for_read().remaining_s
 
     async def revoke(self) -> bool:
         """End the lease now, delete its keys, and return whether it was there."""
-        return await self._call(self._own.revoke)
+        return await self._call(self._wrapped.revoke)
 
 
-class Claim(Face[replikv.Claim]):
+class Claim(Wrapper[replikv.Claim]):
     """The claim of a contender, or of the holder of a lock: its key, with the fencing token and the fence."""
 
     __slots__ = ()
@@ -608,68 +612,68 @@ class Claim(Face[replikv.Claim]):
     @property
     def key(self) -> str:
         """As in :class:`replikv.Claim`."""
-        return self._fresh().key
+        return self._for_read().key
 
     @property
     def token(self) -> int:
         """The create revision of the key. Of two holders that exclude each other, the later one has the greater
         token.
         """
-        return self._fresh().token
+        return self._for_read().token
 
     @property
     def lease(self) -> Lease:
         """The lease of the key. The key stays for at least ``lease.remaining_s``, also if no renewal succeeds."""
-        return Lease(self._caller, self._fresh().lease)
+        return Lease(self._caller, self._for_read().lease)
 
     @property
     def fence(self) -> Compare:
         """A comparison that holds as long as the claim does, for transactions that must not come too late."""
-        return self._fresh().fence
+        return self._for_read().fence
 
 
-class Contenders(Face[replikv.Contenders]):
+class Contenders(Wrapper[replikv.Contenders]):
     """Processes that wait in line, each with a key under one prefix: the base of locks, for your own recipes."""
 
     __slots__ = ()
 
     def __init__(self, store: Store, prefix: str, ttl_s: float) -> None:
-        made = replikv.Contenders(own(store, replikv.Store), prefix, ttl_s)
+        made = replikv.Contenders(unwrap(store, replikv.Store), prefix, ttl_s)
         super().__init__(store._caller, made)
 
     @property
     def prefix(self) -> str:
         """The prefix of the keys of all contenders."""
-        return self._fresh().prefix
+        return self._for_read().prefix
 
     def all(self) -> list[Entry]:
         """All contenders, in the order in which they came. O(n log n)."""
-        return self._fresh().all()
+        return self._for_read().all()
 
     def ahead_of(self, claim: Claim) -> list[Entry]:
         """The earlier contenders, in order. Raises LeaseExpiredError if the claim is lost."""
-        return self._fresh().ahead_of(own(claim, replikv.Claim))
+        return self._for_read().ahead_of(unwrap(claim, replikv.Claim))
 
     def entry_of(self, claim: Claim) -> Entry:
         """The entry of a claim's key. Raises LeaseExpiredError if the claim is lost."""
-        return self._fresh().entry_of(own(claim, replikv.Claim))
+        return self._for_read().entry_of(unwrap(claim, replikv.Claim))
 
     def join(self, value: Any = None, *, kind: str = "") -> AbstractAsyncContextManager[Claim]:
         """Be a contender for a block: the last in line when the block is entered."""
-        return self._block(lambda: self._own.join(value, kind=kind), Claim)
+        return self._block(lambda: self._wrapped.join(value, kind=kind), Claim)
 
     def guard(self, claim: Claim) -> AbstractAsyncContextManager[Subscription]:
         """Run the block while the key of a claim is there. For keys that you have put yourself: :meth:`join` calls
         it.
         """
-        return self._block(lambda: self._own.guard(own(claim, replikv.Claim)))
+        return self._block(lambda: self._wrapped.guard(unwrap(claim, replikv.Claim)))
 
     nearest = staticmethod(replikv.Contenders.nearest)
 
     async def wait_turn(self, claim: Claim, rule: Rule = replikv.Contenders.nearest) -> None:
         """Return when the rule returns no contender to wait for: by default, when all earlier ones are gone."""
-        return await self._wait(self._own.wait_turn, own(claim, replikv.Claim), rule)
+        return await self._wait(self._wrapped.wait_turn, unwrap(claim, replikv.Claim), rule)
 
     async def wait_gone(self, keys: Collection[str]) -> None:
         """Return when one of these keys of contenders is gone. May return earlier: check again after it."""
-        return await self._wait(self._own.wait_gone, keys)
+        return await self._wait(self._wrapped.wait_gone, keys)

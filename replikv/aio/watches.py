@@ -34,7 +34,17 @@ class Watch(ProcessLocal, Generic[C_co]):
     A cancelled step loses no change. Several tasks may iterate over one watch: each change goes to one of them.
     """
 
-    __slots__ = ("__weakref__", "_block", "_caller", "_changes", "_drop", "_manager", "_on_error", "_opening", "_watch")
+    __slots__ = (
+        "__weakref__",
+        "_block",
+        "_caller",
+        "_changes",
+        "_finalize",
+        "_manager",
+        "_on_error",
+        "_opening",
+        "_watch",
+    )
 
     def __init__(
         self,
@@ -48,7 +58,7 @@ class Watch(ProcessLocal, Generic[C_co]):
         self._changes = Inbox()
         self._block: Block | None = None
         # Leaves the block. Not ``__del__``, which would run after each use, and swallow exceptions of signal handlers.
-        self._drop: Callable[[], object] = lambda: None
+        self._finalize: Callable[[], object] = lambda: None
         self._watch: Changes | None = None
         self._opening = asyncio.Lock()
 
@@ -56,9 +66,9 @@ class Watch(ProcessLocal, Generic[C_co]):
         self._caller.check()  # before the lock: in a forked child it may be held for ever
         async with self._opening:
             if self._watch is None:
-                self._drop()  # of an attempt that was cancelled
-                self._block = Block(self._caller.peers, self._manager, lambda: None)
-                self._drop = finalizer = weakref.finalize(self, self._block.leave)
+                self._finalize()  # of an attempt that was cancelled
+                self._block = Block(self._caller.peer_loop, self._manager, lambda: None)
+                self._finalize = finalizer = weakref.finalize(self, self._block.leave)
                 finalizer.atexit = False  # the loop ends it then, without an error in a daemon thread that waits
                 self._watch = await self._caller.call(self._block.enter)
         return self
@@ -67,21 +77,21 @@ class Watch(ProcessLocal, Generic[C_co]):
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         block = self._block
-        self._drop()
+        self._finalize()
         self._changes.items.clear()
-        if block is not None and not block.peers.ended:
+        if block is not None and not block.peer_loop.ended:
             with contextlib.suppress(ReplikvError):  # it ends all the same
-                await self._caller.call(block.wait_ended, patience_s=0.0)
+                await self._caller.call(block.wait_ended, stall_timeout_s=0.0)
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> C_co:
-        if self._watch is None or self._caller.peers.forked:
+        if self._watch is None or self._caller.peer_loop.forked:
             await self.__aenter__()
         while True:
             if not self._changes.items:
-                cast("Block", self._block).peers.check_running()  # a later start has another loop
+                cast("Block", self._block).peer_loop.check_running()  # a later start has another loop
             change = await self._caller.next(self._changes, next_changes, self._watch)
             if not isinstance(change, SchemaError):
                 return cast("C_co", change)
@@ -96,4 +106,4 @@ class Watch(ProcessLocal, Generic[C_co]):
         """
         self._caller.check()
         watch = cast("Any", self._watch)
-        self._caller.peers.call_sync(watch.request_progress, self._caller.settings.request_timeout_s)
+        self._caller.peer_loop.call_sync(watch.request_progress, self._caller.settings.request_timeout_s)

@@ -15,22 +15,33 @@ from replikv import recipes
 from replikv.blocking.calls import Caller, ThreadBlock
 from replikv.bridge.blocks import run_as
 from replikv.bridge.changes import Inbox, next_item
-from replikv.bridge.entries import Entry, OpenBlocks
-from replikv.bridge.wrappers import BaseFace
+from replikv.bridge.entries import BlockEntry, OpenBlocks
+from replikv.bridge.wrappers import BaseWrapper
 from replikv.errors import ConfigurationError, ReplikvError
 
 if TYPE_CHECKING:
     from replikv import etcd  # its dependency is optional
 
-__all__ = ["Entering", "Face", "Gateway", "Held", "LeaseFace", "Recipe", "SharedBlock", "Stream", "Taking", "own"]
+__all__ = [
+    "ContextManagerRecipe",
+    "GatewayBase",
+    "HeldWrapper",
+    "IteratorWrapper",
+    "LeaseBase",
+    "QueueBase",
+    "RecipeWrapper",
+    "SharedBlock",
+    "Wrapper",
+    "unwrap",
+]
 
-Own = TypeVar("Own")
+WrappedT = TypeVar("WrappedT")
 P = ParamSpec("P")
 T = TypeVar("T")
 V = TypeVar("V")
 
 
-class Face(BaseFace[Caller, Own]):
+class Wrapper(BaseWrapper[Caller, WrappedT]):
     """An object for threads that stands for one of trio's."""
 
     __slots__ = ()
@@ -38,7 +49,7 @@ class Face(BaseFace[Caller, Own]):
     __copy__ = None  # type: ignore[assignment]  # a copy of a mapping that changes the original would be a trap
 
     def __repr__(self) -> str:
-        return object.__repr__(self) if type(self._own).__repr__ is object.__repr__ else repr(self._own)
+        return object.__repr__(self) if type(self._wrapped).__repr__ is object.__repr__ else repr(self._wrapped)
 
     def _call(
         self, timeout_s: float | None, function: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs
@@ -58,9 +69,9 @@ class Face(BaseFace[Caller, Own]):
         function: Callable[..., Any],
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
-        patience_s: float,
+        stall_timeout_s: float,
     ) -> Any:
-        return self._caller.call(timeout_s, function, args, kwargs, patience_s)
+        return self._caller.call(timeout_s, function, args, kwargs, stall_timeout_s)
 
     @overload
     def _block(
@@ -83,43 +94,43 @@ class Face(BaseFace[Caller, Own]):
         return ThreadBlock(self._caller, timeout_s, manager, wrap)
 
 
-def own(face: Any, kind: type[Own]) -> Own:
+def unwrap(obj: Any, kind: type[WrappedT]) -> WrappedT:
     """The object of trio behind a face. Raises ConfigurationError if this is none, or one of another kind."""
-    if isinstance(face, Face) and isinstance(face._own, kind):
-        return face._own
+    if isinstance(obj, Wrapper) and isinstance(obj._wrapped, kind):
+        return obj._wrapped
     raise ConfigurationError(
-        f"expected a {kind.__name__} of replikv.blocking, as its Cluster has it, not {face!r:.100}: import everything"
+        f"expected a {kind.__name__} of replikv.blocking, as its Cluster has it, not {obj!r:.100}: import everything"
         " from replikv.blocking in a program without an event loop"
     )
 
 
-class Held(Face[Own]):
+class HeldWrapper(Wrapper[WrappedT]):
     """A face of what a ``with`` block holds."""
 
-    __slots__ = ("_body", "lost")
+    __slots__ = ("_body_thread", "lost")
 
-    def __init__(self, caller: Caller, own: Own, lost: threading.Event) -> None:
-        super().__init__(caller, own)
-        self._body = threading.current_thread()
+    def __init__(self, caller: Caller, wrapped: WrappedT, lost: threading.Event) -> None:
+        super().__init__(caller, wrapped)
+        self._body_thread = threading.current_thread()
         self.lost = lost
         """Set when this is lost, or the cluster closes: the body should end. The block then raises an error."""
 
     def _end(self, timeout_s: float | None, function: Callable[[], Awaitable[None]]) -> None:
         """Call a function that tells the body to end, and waits for the end of the block unless the body calls it."""
-        if threading.current_thread() is not self._body:
+        if threading.current_thread() is not self._body_thread:
             self._call(timeout_s, function)
             return
         with contextlib.suppress(TimeoutError):
             self._call(0.0, function)
 
 
-class LeaseFace(Held[replikv.Lease]):
+class LeaseBase(HeldWrapper[replikv.Lease]):
     """The base of ``Lease``."""
 
     __slots__ = ()
 
 
-class Recipe(Face[Own]):
+class RecipeWrapper(Wrapper[WrappedT]):
     """A face of a recipe. Recipes note which blocks hold them, so that a body does not wait for itself."""
 
     __slots__ = ()
@@ -130,18 +141,20 @@ class Recipe(Face[Own]):
         function: Callable[..., Any],
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
-        patience_s: float,
+        stall_timeout_s: float,
     ) -> Any:
-        return self._caller.call(timeout_s, run_as, (Entry("thread"), function, args, kwargs), patience_s=patience_s)
+        return self._caller.call(
+            timeout_s, run_as, (BlockEntry("thread"), function, args, kwargs), stall_timeout_s=stall_timeout_s
+        )
 
 
-class SharedBlock(Face[Own], Generic[Own, T]):
+class SharedBlock(Wrapper[WrappedT], Generic[WrappedT, T]):
     """An object that is itself a ``with`` block, for many threads at a time. A block may end in another thread."""
 
     __slots__ = ("_blocks",)
 
-    def __init__(self, caller: Caller, own: Own) -> None:
-        super().__init__(caller, own)
+    def __init__(self, caller: Caller, wrapped: WrappedT) -> None:
+        super().__init__(caller, wrapped)
         self._blocks: OpenBlocks[ThreadBlock[T]] = OpenBlocks()
 
     def __enter__(self) -> T:
@@ -178,24 +191,24 @@ class SharedBlock(Face[Own], Generic[Own, T]):
         raise RuntimeError(f"this process does not hold {self!r}: it was left more often than it was entered")
 
 
-class Entering(Recipe[Own], SharedBlock[Own, T]):
+class ContextManagerRecipe(RecipeWrapper[WrappedT], SharedBlock[WrappedT, T]):
     """A recipe that is itself a ``with`` block."""
 
     __slots__ = ("_timeout_s",)
 
-    def __init__(self, caller: Caller, own: Own, timeout_s: float | None) -> None:
-        super().__init__(caller, own)
+    def __init__(self, caller: Caller, wrapped: WrappedT, timeout_s: float | None) -> None:
+        super().__init__(caller, wrapped)
         self._timeout_s = timeout_s
         self._blocks = OpenBlocks(ThreadBlock.lose)
 
 
-class Stream(Face[Own]):
+class IteratorWrapper(Wrapper[WrappedT]):
     """A face of an async iterator. A step that was interrupted loses nothing."""
 
     __slots__ = ("_inbox", "_timeout_s")
 
-    def __init__(self, caller: Caller, own: Own, timeout_s: float | None) -> None:
-        super().__init__(caller, own)
+    def __init__(self, caller: Caller, wrapped: WrappedT, timeout_s: float | None) -> None:
+        super().__init__(caller, wrapped)
         self._timeout_s = timeout_s
         self._inbox = Inbox()
 
@@ -206,7 +219,7 @@ class Stream(Face[Own]):
         return cast("T", self._caller.next(self._timeout_s, self._inbox, next_item, function))
 
 
-class Taking(Recipe[recipes.Queue]):
+class QueueBase(RecipeWrapper[recipes.Queue]):
     """The base of ``Queue``: iteration takes one item after the other."""
 
     __slots__ = ()
@@ -230,17 +243,17 @@ class Taking(Recipe[recipes.Queue]):
         return self.take()
 
 
-class Gateway(Face["etcd.EtcdGateway"]):
+class GatewayBase(Wrapper["etcd.EtcdGateway"]):
     """The base of ``EtcdGateway``."""
 
     __slots__ = ("_entered",)
 
-    def __init__(self, caller: Caller, own: etcd.EtcdGateway) -> None:
-        super().__init__(caller, own)
+    def __init__(self, caller: Caller, wrapped: etcd.EtcdGateway) -> None:
+        super().__init__(caller, wrapped)
         self._entered: ThreadBlock[etcd.EtcdGateway]
 
     def __enter__(self) -> Self:
-        entered = self._entered = self._block(None, lambda: self._own)
+        entered = self._entered = self._block(None, lambda: self._wrapped)
         try:
             entered.__enter__()
         except BaseException:
@@ -255,4 +268,4 @@ class Gateway(Face["etcd.EtcdGateway"]):
 
     def run(self) -> None:
         """Serve clients in this thread until the cluster closes."""
-        self._wait(None, self._caller.until_closed, self._own.run)
+        self._wait(None, self._caller.until_closed, self._wrapped.run)

@@ -16,11 +16,11 @@ from typing import Any, Generic, TypeVar, cast, overload
 
 import trio
 
-from replikv.blocking.waiting import Lost, end_with_program, listening
+from replikv.blocking.waiting import LostEvent, exit_if_only_listeners_remain, listening
 from replikv.bridge.blocks import Block, BodyEnd
 from replikv.bridge.changes import Inbox
-from replikv.bridge.entries import Entry
-from replikv.bridge.loop import LOOK_S, NO_ARGUMENTS, Call, CallCancelledError, PeerLoop
+from replikv.bridge.entries import BlockEntry
+from replikv.bridge.loop import NO_ARGUMENTS, POLL_INTERVAL_S, Call, CallCancelledError, PeerLoop
 from replikv.bridge.wrappers import BaseCaller
 from replikv.errors import (
     ConfigurationError,
@@ -45,31 +45,31 @@ class Caller(BaseCaller):
     def __init__(self, settings: Settings | None = None) -> None:
         super().__init__(settings)
         self._users: set[object] = set()
-        self.first_use: Callable[..., object] | None = None
+        self.lazy_start: Callable[..., object] | None = None
         """Starts a cluster that starts by itself; None once it was started in this process."""
         self.starting = threading.local()
         """``now``: whether the calls of this thread are those of a start."""
         self.is_child = False
         """Whether such a cluster ran in the parent of this process."""
         # Of calls that last until the cluster has ended.
-        self._lasting: list[trio.CancelScope] = []
+        self._cancel_on_close: list[trio.CancelScope] = []
 
-    def use(self, timeout_s: float | None = None) -> None:
+    def ensure_started(self, timeout_s: float | None = None) -> None:
         """Start the cluster, if it starts at its first use."""
-        if (start := self.first_use) is not None:
+        if (start := self.lazy_start) is not None:
             start(timeout_s=timeout_s)
 
     def forget_parent(self) -> None:
         """This process is a forked child that will start the cluster itself."""
-        self.has_opened, self.is_child, self._users, self._lasting = False, True, set(), []
+        self.has_opened, self.is_child, self._users, self._cancel_on_close = False, True, set(), []
 
     def open(self, user: object = None) -> None:
         """Begin. Raises WrongThreadError in an event loop, and ClusterClosedError if the parent process has begun."""
         if self.forked and self._users:
             raise forked_error()
         self.check_thread()
-        self.peers = PeerLoop.acquire((self, user))
-        self.has_opened, self.stall_detector = True, self.peers.stall_detector
+        self.peer_loop = PeerLoop.acquire((self, user))
+        self.has_opened, self.stall_detector = True, self.peer_loop.stall_detector
         self._users.add(user)
 
     def close(self, user: object = None) -> None:
@@ -78,24 +78,24 @@ class Caller(BaseCaller):
             return
         self._users.discard(user)
         if not self._users:
-            lasting, self._lasting = self._lasting, []
-            for scope in lasting:
-                self.peers.call_soon(scope.cancel)
+            scopes, self._cancel_on_close = self._cancel_on_close, []
+            for scope in scopes:
+                self.peer_loop.call_soon(scope.cancel)
         PeerLoop.release((self, user))
 
     async def until_closed(self, function: Callable[[], Awaitable[None]]) -> None:
         """Run a function in the peers' loop, and cancel it when the cluster has ended."""
         with trio.CancelScope() as scope:
-            self._lasting.append(scope)
+            self._cancel_on_close.append(scope)
             await function()
 
     def check(self, timeout_s: float | None = None) -> None:
         """Raise ClusterClosedError before :meth:`open` and in a forked child, and WrongThreadError in an event loop."""
-        if self.first_use is not None and not getattr(self.starting, "now", False):
-            self.use(timeout_s)
+        if self.lazy_start is not None and not getattr(self.starting, "now", False):
+            self.ensure_started(timeout_s)
         if not self.has_opened:
             raise unstarted_error()
-        if self.peers.forked:
+        if self.peer_loop.forked:
             raise forked_error()
         self.check_thread()
 
@@ -119,35 +119,35 @@ class Caller(BaseCaller):
         function: Callable[..., Awaitable[Any]],
         args: tuple[Any, ...] = (),
         kwargs: Mapping[str, Any] = NO_ARGUMENTS,
-        patience_s: float = math.inf,
+        stall_timeout_s: float = math.inf,
     ) -> Any:
         """Call an async function in the peers' loop, and wait until it has ended.
 
         Raises TimeoutError if it was cancelled after ``timeout_s``. It is also cancelled if a signal handler raises an
-        exception meanwhile, such as KeyboardInterrupt. After that, and after ``patience_s``, a stalled loop is not
+        exception meanwhile, such as KeyboardInterrupt. After that, and after ``stall_timeout_s``, a stalled loop is not
         waited for.
         """
         self.check(timeout_s)
-        peers = self.peers
-        peers.check_running()
-        call = _ThreadCall(function, args, kwargs, patience_s)
+        peer_loop = self.peer_loop
+        peer_loop.check_running()
+        call = _ThreadCall(function, args, kwargs, stall_timeout_s)
         try:
-            peers.submit(call)
-            stalled = call.wait(peers, math.inf if timeout_s is None else timeout_s)
+            peer_loop.submit(call)
+            stalled = call.wait(peer_loop, math.inf if timeout_s is None else timeout_s)
             if not call.answered and stalled is None:
-                peers.cancel(call)
-                call.wait(peers, self.settings.shutdown_timeout_s + 1.0)  # a disk that hangs may hold it up
+                peer_loop.cancel(call)
+                call.wait(peer_loop, self.settings.shutdown_timeout_s + 1.0)  # a disk that hangs may hold it up
         except BaseException:
-            peers.cancel(call)
-            while not (peers.ended or call.answered or call.abandoned):
-                call.wait(peers, 1.0)
+            peer_loop.cancel(call)
+            while not (peer_loop.ended or call.answered or call.abandoned):
+                call.wait(peer_loop, 1.0)
             raise
         if call.answered and call.error is None:
             return call.value
         if stalled is not None:
             raise stalled
         if call.error is None or isinstance(call.error, CallCancelledError):
-            stall = peers.stall_detector.stall(timeout_s or 0.0)
+            stall = peer_loop.stall_detector.stall(timeout_s or 0.0)
             cause = f": {stall}" if stall else ""
             raise TimeoutError(f"no answer within {timeout_s:g} s{cause}; the operation may take effect all the same")
         raise call.error
@@ -202,9 +202,9 @@ class _ThreadCall(Call):
         function: Callable[..., Awaitable[Any]],
         args: tuple[Any, ...],
         kwargs: Mapping[str, Any],
-        patience_s: float,
+        stall_timeout_s: float,
     ) -> None:
-        super().__init__(function, args, kwargs, patience_s)
+        super().__init__(function, args, kwargs, stall_timeout_s)
         self.error: BaseException | None = None
         self._running = allocate_lock()
         self._running.acquire()
@@ -217,16 +217,16 @@ class _ThreadCall(Call):
         self.answered = True
         self._running.release()
 
-    def wait(self, peers: PeerLoop, timeout_s: float) -> Exception | None:
+    def wait(self, peer_loop: PeerLoop, timeout_s: float) -> Exception | None:
         """Wait for the answer, for this time at most. If the call is abandoned instead, return the error for that."""
         until = time.monotonic() + timeout_s
         while not self.answered and (now := time.monotonic()) < until:
-            if self._running.acquire(timeout=min(until - now, STEP_S if now < self.deadline else LOOK_S)):
+            if self._running.acquire(timeout=min(until - now, STEP_S if now < self.deadline else POLL_INTERVAL_S)):
                 break
-            if (stalled := peers.abandon_if_stalled(self)) is not None:
+            if (stalled := peer_loop.abandon_if_stalled(self)) is not None:
                 return stalled
             if not self.cancelled:
-                end_with_program()
+                exit_if_only_listeners_remain()
         return None
 
 
@@ -252,14 +252,14 @@ class ThreadBlock(AbstractContextManager[T], Generic[T]):
         self._wrap = wrap
         self._lost = lost
         self._block: Block | None = None
-        self._entry: Entry
+        self._entry: BlockEntry
 
     def __enter__(self) -> T:
         caller = self._caller
         caller.check(self._timeout_s)
-        lost = self._lost or Lost(lambda: block.left_s())  # noqa: PLW0108  # made in the next line
-        self._entry = Entry("thread")
-        block: Block = Block(caller.peers, self._manager, lost.set)
+        lost = self._lost or LostEvent(lambda: block.remaining_s())  # noqa: PLW0108  # made in the next line
+        self._entry = BlockEntry("thread")
+        block: Block = Block(caller.peer_loop, self._manager, lost.set)
         self._block = block
         try:
             value = caller.call(self._timeout_s, block.enter, (self._entry,))
@@ -284,22 +284,22 @@ class ThreadBlock(AbstractContextManager[T], Generic[T]):
             block.leave(BodyEnd.CANCELLED)
             if block.is_entered:
                 with contextlib.suppress(ReplikvError):
-                    self._caller.call(None, block.abandon, patience_s=0.0)
+                    self._caller.call(None, block.abandon, stall_timeout_s=0.0)
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool:
         block, caller = self._block, self._caller
-        if block is None or block.peers.forked:
+        if block is None or block.peer_loop.forked:
             return False  # the parent is in the block
         try:
-            with block.leaving(error, traceback) as patient:
+            with block.leaving(error, traceback) as needs_result:
                 self._entry.end()
-                if block.peers.exiting:
+                if block.peer_loop.exiting:
                     return False
-                block.peers.check_running()
-                patience_s = caller.settings.request_timeout_s if patient else 0.0
-                return bool(caller.call(None, block.wait_ended, patience_s=patience_s))
+                block.peer_loop.check_running()
+                stall_timeout_s = caller.settings.request_timeout_s if needs_result else 0.0
+                return bool(caller.call(None, block.wait_ended, stall_timeout_s=stall_timeout_s))
         except WrongThreadError:  # an event loop has closed a generator, and must not wait
             pass
         except ReplikvError:

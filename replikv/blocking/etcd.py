@@ -8,13 +8,13 @@ from typing import Any
 
 import replikv
 from replikv import etcd
-from replikv.blocking.base import Gateway, own
+from replikv.blocking.base import GatewayBase, unwrap
 from replikv.blocking.cluster import Cluster
 
 __all__ = ["EtcdGateway"]
 
 
-class EtcdGateway(Gateway):
+class EtcdGateway(GatewayBase):
     """Serves etcd's v3 API, so that etcdctl and etcd's clients in any language work on the map of this peer."""
 
     __slots__ = ()
@@ -33,7 +33,7 @@ class EtcdGateway(Gateway):
         hosts: Sequence[str] = (),
     ) -> None:
         made = etcd.EtcdGateway(
-            own(cluster, replikv.Cluster),
+            unwrap(cluster, replikv.Cluster),
             listen,
             tls=tls,
             prefix=prefix,
@@ -48,4 +48,4 @@ class EtcdGateway(Gateway):
     @property
     def address(self) -> str:
         """What the gateway listens at, for ``etcdctl --endpoints``; empty until it does."""
-        return self._fresh().address
+        return self._for_read().address

@@ -17,7 +17,7 @@ import replikv
 from replikv.blocking.base import SharedBlock
 from replikv.blocking.calls import Caller, ThreadBlock
 from replikv.blocking.store import Store
-from replikv.blocking.waiting import ClusterLost
+from replikv.blocking.waiting import ClusterLostEvent
 from replikv.bridge.runs import SharedRun, shut_down_all
 from replikv.errors import ClusterClosedError, ConfigurationError, ReplikvError
 from replikv.process.logs import get_logger
@@ -27,26 +27,26 @@ if TYPE_CHECKING:
     from replikv.blocking.cluster import Cluster, Leadership
     from replikv.blocking.recipes import Lock
 
-__all__ = ["Peer"]
+__all__ = ["ClusterBase"]
 
 T = TypeVar("T")
 
 AFTER_FORK_S: Final = 0.2
 """How long a forked child is left alone: it may be about to close all its files, or to run another program."""
 
-_of_environment: Final[weakref.WeakSet[Peer]] = weakref.WeakSet()
+_lazy_clusters: Final[weakref.WeakSet[ClusterBase]] = weakref.WeakSet()
 """The clusters of ``from_env``, which start at their first use in each process."""
 
 _inherited: Final[list[object]] = []
 """In a forked child: what runs in the parent. Its finalizers must not run here."""
 
 
-class _Use(ThreadBlock[object]):
+class _ClusterBlock(ThreadBlock[object]):
     """One block or start of a cluster. It may be left more than once: ``close`` ends all of them."""
 
-    def __init__(self, peer: Peer, timeout_s: float | None) -> None:
+    def __init__(self, peer: ClusterBase, timeout_s: float | None) -> None:
         caller, run = peer._caller, peer._run
-        super().__init__(caller, timeout_s, lambda: run.use(caller.peers), lambda *_: peer, lost=peer.lost)
+        super().__init__(caller, timeout_s, lambda: run.use(caller.peer_loop), lambda *_: peer, lost=peer.lost)
         self._once = threading.Lock()
         if run.has_ended:
             peer.lost.clear()
@@ -58,7 +58,7 @@ class _Use(ThreadBlock[object]):
             peer = super().__enter__()
         finally:
             self._caller.starting.now = False
-        self._caller.first_use = None
+        self._caller.lazy_start = None
         return peer
 
     def abandon(self) -> None:
@@ -70,7 +70,7 @@ class _Use(ThreadBlock[object]):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool:
-        if self._caller.peers.exiting or not self._once.acquire(blocking=False):
+        if self._caller.peer_loop.exiting or not self._once.acquire(blocking=False):
             return False
         try:
             return super().__exit__(kind, error, traceback)
@@ -78,61 +78,61 @@ class _Use(ThreadBlock[object]):
             self._caller.close(self)
 
 
-class Peer(SharedBlock[replikv.Cluster, Any]):
+class ClusterBase(SharedBlock[replikv.Cluster, Any]):
     """The base of ``Cluster``: the peer runs in a thread of its own."""
 
     __slots__ = ("_lost", "_run", "_starts")
 
-    def __init__(self, own: replikv.Cluster, caller: Caller | None = None) -> None:
-        super().__init__(caller or Caller(own._settings), own)
-        run = self._run = SharedRun(own, "Cluster.shutdown_all()")
-        self._lost = ClusterLost(lambda: run.has_ended)
-        self._starts: list[_Use] = []
+    def __init__(self, wrapped: replikv.Cluster, caller: Caller | None = None) -> None:
+        super().__init__(caller or Caller(wrapped._settings), wrapped)
+        run = self._run = SharedRun(wrapped, "Cluster.shutdown_all()")
+        self._lost = ClusterLostEvent(lambda: run.has_ended)
+        self._starts: list[_ClusterBlock] = []
 
     @classmethod
-    def _of(cls, own: replikv.Cluster, caller: Caller | None = None) -> Self:
+    def _from_trio(cls, wrapped: replikv.Cluster, caller: Caller | None = None) -> Self:
         """The face of a cluster that exists: the constructor would make a new one."""
-        face = cls.__new__(cls)
-        Peer.__init__(face, own, caller)
-        return face
+        wrapper = cls.__new__(cls)
+        ClusterBase.__init__(wrapper, wrapped, caller)
+        return wrapper
 
     @classmethod
-    def _from_env(cls, own: replikv.Cluster) -> Self:
-        face = cls._of(own)
-        face._caller.first_use = face.start
-        _of_environment.add(face)
-        return face
+    def _from_env(cls, wrapped: replikv.Cluster) -> Self:
+        wrapper = cls._from_trio(wrapped)
+        wrapper._caller.lazy_start = wrapper.start
+        _lazy_clusters.add(wrapper)
+        return wrapper
 
     def _continue_in_child(self) -> None:
         """This process is a forked child, and becomes a worker of its own."""
-        if not self._own._running and not (self._caller.is_child and self._caller.first_use):
+        if not self._wrapped._running and not (self._caller.is_child and self._caller.lazy_start):
             return
-        _inherited.append((vars(self._own).copy(), self._run, self._starts, self._blocks))
-        self._own._forget_run()
+        _inherited.append((vars(self._wrapped).copy(), self._run, self._starts, self._blocks))
+        self._wrapped._forget_run()
         self._caller.forget_parent()
-        Peer.__init__(self, self._own, self._caller)
-        self._caller.first_use = self.start
-        if self._own._bindings:  # a read of a setting is no use that could be noticed
+        ClusterBase.__init__(self, self._wrapped, self._caller)
+        self._caller.lazy_start = self.start
+        if self._wrapped._bindings:  # a read of a setting is no use that could be noticed
             timer = threading.Timer(AFTER_FORK_S, self._start_in_background)
             timer.daemon = True
             timer.start()
 
     def _start_in_background(self) -> None:
         try:
-            self._caller.use()
+            self._caller.ensure_started()
         except ReplikvError as exc:
             get_logger("cluster").error("the peer has failed", reason=str(exc))
 
-    def _fresh(self) -> replikv.Cluster:
+    def _for_read(self) -> replikv.Cluster:
         if self._caller.is_child:  # the application has started the cluster, in the parent
-            self._caller.use()
-        return super()._fresh()
+            self._caller.ensure_started()
+        return super()._for_read()
 
     @property
     def store(self) -> Store:
         """The replicated map. Raises ClusterClosedError before the block begins."""
-        self._caller.use()
-        return Store(self._caller, self._own.store)
+        self._caller.ensure_started()
+        return Store(self._caller, self._wrapped.store)
 
     @property
     def lost(self) -> threading.Event:
@@ -147,7 +147,7 @@ class Peer(SharedBlock[replikv.Cluster, Any]):
         """The lock with this name, for ``with``: the same as ``Lock(cluster.store, name)`` of the recipes."""
         from replikv.blocking.recipes import Lock  # noqa: PLC0415  # the recipes import this class
 
-        self._caller.use(timeout_s)
+        self._caller.ensure_started(timeout_s)
         return Lock(self.store, name, ttl_s=ttl_s, owner=owner, timeout_s=timeout_s)
 
     def lead(self, name: str, function: Callable[[Leadership], T] | Callable[[], T], *, ttl_s: float = 10.0) -> T:
@@ -178,7 +178,7 @@ class Peer(SharedBlock[replikv.Cluster, Any]):
             use.abandon()
             raise
         try:
-            self._own._stops_server = True
+            self._wrapped._stops_server = True
             yield
         finally:
             await asyncio.to_thread(use.__exit__, None, None, None)
@@ -198,8 +198,8 @@ class Peer(SharedBlock[replikv.Cluster, Any]):
         def __enter__(self) -> Self:
             return self
 
-    def _enter(self) -> _Use:
-        return _Use(self, None)
+    def _enter(self) -> _ClusterBlock:
+        return _ClusterBlock(self, None)
 
     def _exit_unentered(self) -> bool:
         self.close()  # ``ExitStack.push`` after ``start``
@@ -212,7 +212,7 @@ class Peer(SharedBlock[replikv.Cluster, Any]):
         nothing. End the cluster by :meth:`close`. If the peer fails before, every operation raises ClusterClosedError,
         and ``close`` raises the peer's error.
         """
-        if self in _of_environment and asyncio._get_running_loop() is not None:
+        if self in _lazy_clusters and asyncio._get_running_loop() is not None:
             with ThreadPoolExecutor(1) as pool:  # an ASGI server imports the application in its loop, before it serves
                 pool.submit(self.start, timeout_s=timeout_s).result()
             return
@@ -221,12 +221,12 @@ class Peer(SharedBlock[replikv.Cluster, Any]):
                 self._leave([])
         if self._starts and not self._caller.forked:
             return
-        use = _Use(self, timeout_s)
+        use = _ClusterBlock(self, timeout_s)
         try:
             use.__enter__()
             self._starts.append(use)
-            if self in _of_environment:
-                self._own._stops_server = True
+            if self in _lazy_clusters:
+                self._wrapped._stops_server = True
         except BaseException:
             use.abandon()
             raise
@@ -237,7 +237,7 @@ class Peer(SharedBlock[replikv.Cluster, Any]):
         A second call does nothing, and neither does a call before the start. The bodies of ``with`` blocks run on
         without the cluster.
         """
-        self._caller.first_use = None
+        self._caller.lazy_start = None
         self._leave([*self._blocks])
 
     def _leave(self, blocks: list[ThreadBlock[Any]]) -> None:
@@ -252,9 +252,9 @@ class Peer(SharedBlock[replikv.Cluster, Any]):
     def shutdown(self) -> None:
         """As :meth:`close`. Also ends :meth:`run`, or a start, which another thread has called."""
         self.close()
-        if self._caller.has_opened and not self._caller.peers.exiting and not self._run.has_ended:
+        if self._caller.has_opened and not self._caller.peer_loop.exiting and not self._run.has_ended:
             with contextlib.suppress(ClusterClosedError):
-                self._call(None, self._run.shutdown, self._caller.peers)
+                self._call(None, self._run.shutdown, self._caller.peer_loop)
 
     @staticmethod
     def shutdown_all() -> None:
@@ -268,15 +268,15 @@ class Peer(SharedBlock[replikv.Cluster, Any]):
         """Run the peer in this thread until another one calls :meth:`shutdown`. Raises the error that made it fail."""
         user = threading.current_thread()
         try:
-            self._caller.first_use = None
+            self._caller.lazy_start = None
             self._caller.open(user)
-            self._caller.call(None, self._run.run, (self._caller.peers, lambda: None))
+            self._caller.call(None, self._run.run, (self._caller.peer_loop, lambda: None))
         finally:
             self._caller.close(user)
 
 
 def _after_fork_in_child() -> None:
-    for peer in list(_of_environment):
+    for peer in list(_lazy_clusters):
         peer._continue_in_child()
 
 

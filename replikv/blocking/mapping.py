@@ -5,18 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, Mapping, MutableMapping, ValuesView
 from typing import Any, Generic, TypeVar, cast
 
-from replikv.blocking.base import Face
+from replikv.blocking.base import Wrapper
 from replikv.store.hints import Hints
 from replikv.store.leases import HeldLease, Keep
 
 __all__ = ["Items", "Keys", "Map", "Values"]
 
-Own = TypeVar("Own")
+WrappedT = TypeVar("WrappedT")
 T = TypeVar("T")
 V = TypeVar("V")
 
 
-class Map(Face[Own], Hints, MutableMapping[str, V], Generic[Own, V]):
+class Map(Wrapper[WrappedT], Hints, MutableMapping[str, V], Generic[WrappedT, V]):
     """The base of ``Store`` and ``TypedStore``: what a dict has, and a map of trio has not.
 
     ``store[key] = value`` and ``del store[key]`` return when a majority has the change on disk.
@@ -43,7 +43,7 @@ class Map(Face[Own], Hints, MutableMapping[str, V], Generic[Own, V]):
 
         Takes what ``dict.update`` takes. Keys named "lease" and "timeout_s" have to be in the mapping.
         """
-        update = cast("Any", self._own).update
+        update = cast("Any", self._wrapped).update
         return cast("int", self._call(timeout_s, update, {**dict(mapping), **values}, lease=lease))
 
     def setdefault(
@@ -55,7 +55,7 @@ class Map(Face[Own], Hints, MutableMapping[str, V], Generic[Own, V]):
         timeout_s: float | None = None,
     ) -> V:
         """Set a key unless it is there, and return its value after that, as a reader gets it."""
-        return cast("V", self._call(timeout_s, cast("Any", self._own).setdefault, key, value, lease=lease))
+        return cast("V", self._call(timeout_s, cast("Any", self._wrapped).setdefault, key, value, lease=lease))
 
     def clear(self) -> None:
         """Delete all keys, as ``delete_prefix("")``."""

@@ -8,10 +8,10 @@ from typing import Any
 
 import replikv
 from replikv import Compare, Operation, recipes
-from replikv.blocking.base import Entering, Held, Recipe, Stream, Taking, own
+from replikv.blocking.base import ContextManagerRecipe, HeldWrapper, IteratorWrapper, QueueBase, RecipeWrapper, unwrap
 from replikv.blocking.calls import ThreadBlock
 from replikv.blocking.cluster import Cluster
-from replikv.blocking.scheduling import Scheduling
+from replikv.blocking.scheduling import ScheduleBase
 from replikv.blocking.store import Claim, Store
 from replikv.recipes import DeadItem, Endpoint, Leader, NoEndpointError, Passage, QueueStatistics, Run
 from replikv.recipes.schedule import CutOff, JobFunction, Missed
@@ -42,7 +42,7 @@ __all__ = [
 ]
 
 
-class Lock(Entering[recipes.Lock, Claim]):
+class Lock(ContextManagerRecipe[recipes.Lock, Claim]):
     """A fair lock among all processes of the cluster, with fencing tokens."""
 
     __slots__ = ()
@@ -50,30 +50,30 @@ class Lock(Entering[recipes.Lock, Claim]):
     def __init__(
         self, store: Store, name: str, *, ttl_s: float = 10.0, owner: Any = None, timeout_s: float | None = None
     ) -> None:
-        made = recipes.Lock(own(store, replikv.Store), name, ttl_s=ttl_s, owner=owner)
+        made = recipes.Lock(unwrap(store, replikv.Store), name, ttl_s=ttl_s, owner=owner)
         super().__init__(store._caller, made, timeout_s)
 
     def acquire_nowait(self, *, timeout_s: float | None = None) -> AbstractContextManager[Claim]:
         """As the block itself, but raise trio.WouldBlock instead of waiting."""
-        return self._block(timeout_s, self._own.acquire_nowait, Claim)
+        return self._block(timeout_s, self._wrapped.acquire_nowait, Claim)
 
     def owners(self) -> list[Any]:
         """The ``owner`` of each holder, as far as this process's replica knows, in the order in which they came."""
-        return self._fresh().owners()
+        return self._for_read().owners()
 
     def locked(self) -> bool:
         """Whether the lock is held, as far as this process's replica knows. It may change at once."""
-        return self._fresh().locked()
+        return self._for_read().locked()
 
     def wait_released(self, *, timeout_s: float | None = None) -> None:
         """Wait, without taking the lock, until all present holders and waiting tasks have released it."""
-        return self._wait(timeout_s, self._own.wait_released)
+        return self._wait(timeout_s, self._wrapped.wait_released)
 
     def _enter(self) -> ThreadBlock[Claim]:
-        return self._block(self._timeout_s, lambda: self._own, Claim)
+        return self._block(self._timeout_s, lambda: self._wrapped, Claim)
 
 
-class Semaphore(Entering[recipes.Semaphore, Claim]):
+class Semaphore(ContextManagerRecipe[recipes.Semaphore, Claim]):
     """A semaphore that at most ``limit`` tasks of all processes hold at a time: for a licence, or a slow service."""
 
     __slots__ = ()
@@ -88,53 +88,53 @@ class Semaphore(Entering[recipes.Semaphore, Claim]):
         owner: Any = None,
         timeout_s: float | None = None,
     ) -> None:
-        made = recipes.Semaphore(own(store, replikv.Store), name, limit, ttl_s=ttl_s, owner=owner)
+        made = recipes.Semaphore(unwrap(store, replikv.Store), name, limit, ttl_s=ttl_s, owner=owner)
         super().__init__(store._caller, made, timeout_s)
 
     def acquire_nowait(self, *, timeout_s: float | None = None) -> AbstractContextManager[Claim]:
         """As the block itself, but raise trio.WouldBlock instead of waiting."""
-        return self._block(timeout_s, self._own.acquire_nowait, Claim)
+        return self._block(timeout_s, self._wrapped.acquire_nowait, Claim)
 
     def owners(self) -> list[Any]:
         """The ``owner`` of each holder, as far as this process's replica knows, in the order in which they came."""
-        return self._fresh().owners()
+        return self._for_read().owners()
 
     @property
     def limit(self) -> int:
         """The greatest number of holders at a time."""
-        return self._fresh().limit
+        return self._for_read().limit
 
     def _enter(self) -> ThreadBlock[Claim]:
-        return self._block(self._timeout_s, lambda: self._own, Claim)
+        return self._block(self._timeout_s, lambda: self._wrapped, Claim)
 
 
-class ReadWriteLock(Recipe[recipes.ReadWriteLock]):
+class ReadWriteLock(RecipeWrapper[recipes.ReadWriteLock]):
     """A lock that many readers or one writer hold, among the tasks of all processes of the cluster."""
 
     __slots__ = ()
 
     def __init__(self, store: Store, name: str, *, ttl_s: float = 10.0, owner: Any = None) -> None:
-        made = recipes.ReadWriteLock(own(store, replikv.Store), name, ttl_s=ttl_s, owner=owner)
+        made = recipes.ReadWriteLock(unwrap(store, replikv.Store), name, ttl_s=ttl_s, owner=owner)
         super().__init__(store._caller, made)
 
     def read(self, *, timeout_s: float | None = None) -> AbstractContextManager[Claim]:
         """Run the block while there is no writer."""
-        return self._block(timeout_s, self._own.read, Claim)
+        return self._block(timeout_s, self._wrapped.read, Claim)
 
     def write(self, *, timeout_s: float | None = None) -> AbstractContextManager[Claim]:
         """Run the block while there is no reader and no other writer."""
-        return self._block(timeout_s, self._own.write, Claim)
+        return self._block(timeout_s, self._wrapped.write, Claim)
 
     def read_nowait(self, *, timeout_s: float | None = None) -> AbstractContextManager[Claim]:
         """As :meth:`read`; raises trio.WouldBlock if a writer holds or waits. See :meth:`Lock.acquire_nowait`."""
-        return self._block(timeout_s, self._own.read_nowait, Claim)
+        return self._block(timeout_s, self._wrapped.read_nowait, Claim)
 
     def write_nowait(self, *, timeout_s: float | None = None) -> AbstractContextManager[Claim]:
         """As :meth:`write`; raises trio.WouldBlock if any other task holds or waits."""
-        return self._block(timeout_s, self._own.write_nowait, Claim)
+        return self._block(timeout_s, self._wrapped.write_nowait, Claim)
 
 
-class Barrier(Entering[recipes.Barrier, Passage]):
+class Barrier(ContextManagerRecipe[recipes.Barrier, Passage]):
     """Tasks of all processes wait until ``parties`` of them have come. Then they continue together, and it closes."""
 
     __slots__ = ()
@@ -142,81 +142,81 @@ class Barrier(Entering[recipes.Barrier, Passage]):
     def __init__(
         self, store: Store, name: str, parties: int, *, ttl_s: float = 10.0, timeout_s: float | None = None
     ) -> None:
-        made = recipes.Barrier(own(store, replikv.Store), name, parties, ttl_s=ttl_s)
+        made = recipes.Barrier(unwrap(store, replikv.Store), name, parties, ttl_s=ttl_s)
         super().__init__(store._caller, made, timeout_s)
 
     @property
     def parties(self) -> int:
         """The number of parties that pass together."""
-        return self._fresh().parties
+        return self._for_read().parties
 
     def waiting(self) -> int:
         """The number of waiting parties, as far as this process's replica knows."""
-        return self._fresh().waiting()
+        return self._for_read().waiting()
 
     def wait(self, *, timeout_s: float | None = None) -> Passage:
         """Return when all parties have come, this one included."""
-        return self._wait(timeout_s, self._own.wait)
+        return self._wait(timeout_s, self._wrapped.wait)
 
     def _enter(self) -> ThreadBlock[Passage]:
-        return self._block(self._timeout_s, lambda: self._own)
+        return self._block(self._timeout_s, lambda: self._wrapped)
 
 
-class Counter(Recipe[recipes.Counter]):
+class Counter(RecipeWrapper[recipes.Counter]):
     """An integer to which all processes can add. No increment is lost."""
 
     __slots__ = ()
 
     def __init__(self, store: Store, name: str) -> None:
-        made = recipes.Counter(own(store, replikv.Store), name)
+        made = recipes.Counter(unwrap(store, replikv.Store), name)
         super().__init__(store._caller, made)
 
     @property
     def key(self) -> str:
         """The key of the number, for transactions and watches. Absent before the first increment."""
-        return self._fresh().key
+        return self._for_read().key
 
     def increment(self, by: int = 1, *, timeout_s: float | None = None) -> int:
         """Add, and return the sum. EncodingError unless ``by`` is an int."""
-        return self._call(timeout_s, self._own.increment, by)
+        return self._call(timeout_s, self._wrapped.increment, by)
 
     def get(self, *, timeout_s: float | None = None) -> int:
         """The number, by a linearizable read: it includes all increments that returned before this call."""
-        return self._call(timeout_s, self._own.get)
+        return self._call(timeout_s, self._wrapped.get)
 
     @property
     def local(self) -> int:
         """The number in this process's replica, without a request to other peers."""
-        return self._fresh().local
+        return self._for_read().local
 
     def reset(self, *, timeout_s: float | None = None) -> int:
         """Set the number to zero, and return the last sum. Later increments may return the same sums again."""
-        return self._call(timeout_s, self._own.reset)
+        return self._call(timeout_s, self._wrapped.reset)
 
 
-class Election(Recipe[recipes.Election]):
+class Election(RecipeWrapper[recipes.Election]):
     """An election among candidates of all processes. The candidate that has waited longest leads."""
 
     __slots__ = ()
 
     def __init__(self, store: Store, name: str, *, ttl_s: float = 10.0) -> None:
-        made = recipes.Election(own(store, replikv.Store), name, ttl_s=ttl_s)
+        made = recipes.Election(unwrap(store, replikv.Store), name, ttl_s=ttl_s)
         super().__init__(store._caller, made)
 
     def campaign(self, value: Any = None, *, timeout_s: float | None = None) -> AbstractContextManager[Elected]:
         """Wait until this candidate leads, then run the block and publish ``value``. Leaving the block resigns."""
-        return self._block(timeout_s, lambda: self._own.campaign(value), Elected)
+        return self._block(timeout_s, lambda: self._wrapped.campaign(value), Elected)
 
     def observe(self, *, timeout_s: float | None = None) -> Leaders:
         """Iterate over the leaders and their values: the present one, and each change that this replica applies."""
-        return Leaders(self._caller, self._fresh().observe(), timeout_s)
+        return Leaders(self._caller, self._for_read().observe(), timeout_s)
 
     def leader(self, *, timeout_s: float | None = None) -> Leader | None:
         """The present leader, or None, by a linearizable read."""
-        return self._call(timeout_s, self._own.leader)
+        return self._call(timeout_s, self._wrapped.leader)
 
 
-class Elected(Held[recipes.Elected]):
+class Elected(HeldWrapper[recipes.Elected]):
     """The leadership in the block of :meth:`Election.campaign`."""
 
     __slots__ = ()
@@ -224,34 +224,34 @@ class Elected(Held[recipes.Elected]):
     @property
     def claim(self) -> Claim:
         """The key of this leadership, with its token and its fence."""
-        return Claim(self._caller, self._fresh().claim, self.lost)
+        return Claim(self._caller, self._for_read().claim, self.lost)
 
     @property
     def token(self) -> int:
         """The fencing token: greater than those of all earlier leaders."""
-        return self._fresh().token
+        return self._for_read().token
 
     def proclaim(self, value: Any, *, timeout_s: float | None = None) -> int:
         """Replace the published value, and return the revision."""
-        return self._call(timeout_s, self._own.proclaim, value)
+        return self._call(timeout_s, self._wrapped.proclaim, value)
 
     def resign(self, *, timeout_s: float | None = None) -> None:
         """Give up the leadership: the body is cancelled, the block ends without an error, and the next candidate
         leads.
         """
-        return self._end(timeout_s, self._own.resign)
+        return self._end(timeout_s, self._wrapped.resign)
 
 
-class Leaders(Stream[recipes.Leaders]):
+class Leaders(IteratorWrapper[recipes.Leaders]):
     """An async iterator of the present leader, and then of each new leader or new value; None if there is no leader."""
 
     __slots__ = ()
 
     def __next__(self) -> Leader | None:
-        return self._next(self._own.__anext__)
+        return self._next(self._wrapped.__anext__)
 
 
-class Queue(Taking):
+class Queue(QueueBase):
     """A work queue: any process puts items, any process takes them, and each item goes to one consumer at a time."""
 
     __slots__ = ()
@@ -266,7 +266,7 @@ class Queue(Taking):
         retry_after_s: float = 1.0,
     ) -> None:
         made = recipes.Queue(
-            own(store, replikv.Store),
+            unwrap(store, replikv.Store),
             name,
             visibility_s=visibility_s,
             max_deliveries=max_deliveries,
@@ -277,67 +277,67 @@ class Queue(Taking):
     @property
     def name(self) -> str:
         """As in :class:`replikv.recipes.Queue`."""
-        return self._fresh().name
+        return self._for_read().name
 
     def put(self, item: Any, *, timeout_s: float | None = None) -> int:
         """Append an item, once, and return its number in the queue."""
-        return self._call(timeout_s, self._own.put, item)
+        return self._call(timeout_s, self._wrapped.put, item)
 
     def put_many(self, items: Iterable[Any], *, timeout_s: float | None = None) -> range:
         """Append items at one revision, with consecutive numbers, and return the numbers. Errors as :meth:`put`."""
-        return self._call(timeout_s, self._own.put_many, items)
+        return self._call(timeout_s, self._wrapped.put_many, items)
 
     def take(self, *, timeout_s: float | None = None) -> AbstractContextManager[Any]:
         """Wait for an item, and hold it while the block runs. Leaving the block without an exception acknowledges
         it.
         """
-        return self._block(timeout_s, self._own.take)
+        return self._block(timeout_s, self._wrapped.take)
 
     def take_nowait(self, *, timeout_s: float | None = None) -> AbstractContextManager[Any]:
         """As :meth:`take`, but raises trio.WouldBlock if there is no item to take."""
-        return self._block(timeout_s, self._own.take_nowait)
+        return self._block(timeout_s, self._wrapped.take_nowait)
 
     def receive(self, *, timeout_s: float | None = None) -> AbstractContextManager[Delivery]:
         """As :meth:`take`, but with a :class:`Delivery`: the item, its number, its fence and more."""
-        return self._block(timeout_s, self._own.receive, Delivery)
+        return self._block(timeout_s, self._wrapped.receive, Delivery)
 
     def receive_nowait(self, *, timeout_s: float | None = None) -> AbstractContextManager[Delivery]:
         """As :meth:`take_nowait`, but with a :class:`Delivery`."""
-        return self._block(timeout_s, self._own.receive_nowait, Delivery)
+        return self._block(timeout_s, self._wrapped.receive_nowait, Delivery)
 
     @property
     def size(self) -> int:
         """The number of items that are not acknowledged, held ones included, as this process's replica has them.
         O(log n).
         """
-        return self._fresh().size
+        return self._for_read().size
 
     def statistics(self) -> QueueStatistics:
         """The numbers of items, as this process's replica has them. O(log n), plus O(1) per held or delayed item."""
-        return self._fresh().statistics()
+        return self._for_read().statistics()
 
     def peek(self, default: Any = None) -> Any:
         """The item that would be delivered next, as this process's replica has it. It stays in the queue."""
-        return self._fresh().peek(default)
+        return self._for_read().peek(default)
 
     def dead_items(self) -> list[DeadItem]:
         """The items that were set aside, in the order of the queue, as this process's replica has them."""
-        return self._fresh().dead_items()
+        return self._for_read().dead_items()
 
     def dead_letters(self) -> dict[int, Any]:
         """The dead items by number. :meth:`dead_items` also has their deliveries and errors."""
-        return self._fresh().dead_letters()
+        return self._for_read().dead_letters()
 
     def revive(self, number: int, *, timeout_s: float | None = None) -> bool:
         """Put a dead item back at its old place, with no deliveries. Returns False if there is no such dead item."""
-        return self._call(timeout_s, self._own.revive, number)
+        return self._call(timeout_s, self._wrapped.revive, number)
 
     def discard(self, number: int, *, timeout_s: float | None = None) -> bool:
         """Delete a dead item. Returns False if there is no such dead item."""
-        return self._call(timeout_s, self._own.discard, number)
+        return self._call(timeout_s, self._wrapped.discard, number)
 
 
-class Delivery(Held[recipes.Delivery]):
+class Delivery(HeldWrapper[recipes.Delivery]):
     """An item that is delivered to a consumer: the result of ``async with queue.receive()``."""
 
     __slots__ = ()
@@ -345,68 +345,68 @@ class Delivery(Held[recipes.Delivery]):
     @property
     def number(self) -> int:
         """The unique number of the item, which ``put`` returned. Use it to record which items are done."""
-        return self._fresh().number
+        return self._for_read().number
 
     @property
     def item(self) -> Any:
         """The item that was put: a copy for this consumer."""
-        return self._fresh().item
+        return self._for_read().item
 
     @property
     def count(self) -> int:
         """The number of deliveries, this one included. Above 1, an earlier consumer may have done the work."""
-        return self._fresh().count
+        return self._for_read().count
 
     @property
     def fence(self) -> Compare:
         """A comparison that is true while the claim is held: ``store.txn([delivery.fence], [Put(...)])`` does
         nothing after the claim was lost.
         """
-        return self._fresh().fence
+        return self._for_read().fence
 
     @property
     def acknowledged(self) -> bool:
         """As in :class:`replikv.recipes.Delivery`."""
-        return self._fresh().acknowledged
+        return self._for_read().acknowledged
 
     def acknowledge(self, *operations: Operation, timeout_s: float | None = None) -> None:
         """Remove the item from the queue, and apply ``operations``, both at one revision or not at all."""
-        return self._call(timeout_s, self._own.acknowledge, *operations)
+        return self._call(timeout_s, self._wrapped.acknowledge, *operations)
 
 
-class ServiceRegistry(Recipe[recipes.ServiceRegistry]):
+class ServiceRegistry(RecipeWrapper[recipes.ServiceRegistry]):
     """Services and their endpoints."""
 
     __slots__ = ()
 
     def __init__(self, store: Store, *, ttl_s: float = 10.0) -> None:
-        made = recipes.ServiceRegistry(own(store, replikv.Store), ttl_s=ttl_s)
+        made = recipes.ServiceRegistry(unwrap(store, replikv.Store), ttl_s=ttl_s)
         super().__init__(store._caller, made)
 
     def register(
         self, service: str, address: str, *, metadata: dict[str, Any] | None = None, timeout_s: float | None = None
     ) -> AbstractContextManager[Registration]:
         """Offer a service while the block runs."""
-        return self._block(timeout_s, lambda: self._own.register(service, address, metadata=metadata), Registration)
+        return self._block(timeout_s, lambda: self._wrapped.register(service, address, metadata=metadata), Registration)
 
     def resolve(self, service: str) -> list[Endpoint]:
         """The endpoints of a service, by address, as this process's replica has them; empty if there are none. O(n)."""
-        return self._fresh().resolve(service)
+        return self._for_read().resolve(service)
 
     def services(self) -> list[str]:
         """The names of the services that have endpoints, as this process's replica has them."""
-        return self._fresh().services()
+        return self._for_read().services()
 
     def watch(self, service: str, *, timeout_s: float | None = None) -> EndpointWatch:
         """Iterate over the lists of endpoints: first the present list, then a new one after each change."""
-        return EndpointWatch(self._caller, self._fresh().watch(service), timeout_s)
+        return EndpointWatch(self._caller, self._for_read().watch(service), timeout_s)
 
     def balancer(self, service: str, *, retry_after_s: float = 5.0) -> Balancer:
         """A :class:`Balancer`, which picks the endpoints in turn and avoids those that have just failed."""
-        return Balancer(self._caller, self._fresh().balancer(service, retry_after_s=retry_after_s))
+        return Balancer(self._caller, self._for_read().balancer(service, retry_after_s=retry_after_s))
 
 
-class Registration(Held[recipes.Registration]):
+class Registration(HeldWrapper[recipes.Registration]):
     """A registered service: the result of ``async with registry.register(...)``."""
 
     __slots__ = ()
@@ -414,61 +414,61 @@ class Registration(Held[recipes.Registration]):
     @property
     def service(self) -> str:
         """As in :class:`replikv.recipes.Registration`."""
-        return self._fresh().service
+        return self._for_read().service
 
     @property
     def address(self) -> str:
         """As in :class:`replikv.recipes.Registration`."""
-        return self._fresh().address
+        return self._for_read().address
 
     @property
     def metadata(self) -> dict[str, Any]:
         """The metadata that was given last."""
-        return self._fresh().metadata
+        return self._for_read().metadata
 
     def update(self, metadata: dict[str, Any], *, timeout_s: float | None = None) -> None:
         """Replace the metadata. Watches receive the change."""
-        return self._call(timeout_s, self._own.update, metadata)
+        return self._call(timeout_s, self._wrapped.update, metadata)
 
 
-class EndpointWatch(Stream[recipes.EndpointWatch]):
+class EndpointWatch(IteratorWrapper[recipes.EndpointWatch]):
     """An async iterator of lists of endpoints, made by ``registry.watch(service)``."""
 
     __slots__ = ()
 
     def __next__(self) -> list[Endpoint]:
-        return self._next(self._own.__anext__)
+        return self._next(self._wrapped.__anext__)
 
 
-class Balancer(Recipe[recipes.Balancer]):
+class Balancer(RecipeWrapper[recipes.Balancer]):
     """Picks the endpoints of a service in turn. Made by ``registry.balancer(service)``: one per process and service."""
 
     __slots__ = ()
 
     def pick(self) -> Endpoint:
         """The next endpoint. O(n). Raises NoEndpointError if there is none."""
-        return self._call_sync(self._own.pick)
+        return self._call_sync(self._wrapped.pick)
 
     def report_failure(self, endpoint: Endpoint) -> None:
         """Avoid an endpoint for ``retry_after_s``."""
-        return self._call_sync(self._own.report_failure, endpoint)
+        return self._call_sync(self._wrapped.report_failure, endpoint)
 
     def report_success(self, endpoint: Endpoint) -> None:
         """Use an endpoint again at once, also after a reported failure."""
-        return self._call_sync(self._own.report_success, endpoint)
+        return self._call_sync(self._wrapped.report_success, endpoint)
 
     def endpoint(self, *, timeout_s: float | None = None) -> AbstractContextManager[Endpoint]:
         """The next endpoint, for a call. Waits while there is none."""
-        return self._block(timeout_s, self._own.endpoint)
+        return self._block(timeout_s, self._wrapped.endpoint)
 
 
-class Schedule(Scheduling):
+class Schedule(ScheduleBase):
     """Jobs that run in one process of the cluster, for as long as the cluster runs."""
 
     __slots__ = ()
 
     def __init__(self, cluster: Cluster, *, ttl_s: float = 5.0) -> None:
-        made = recipes.Schedule(own(cluster, replikv.Cluster), ttl_s=ttl_s)
+        made = recipes.Schedule(unwrap(cluster, replikv.Cluster), ttl_s=ttl_s)
         super().__init__(cluster._caller, made)
 
     def every(
@@ -483,7 +483,7 @@ class Schedule(Scheduling):
         cut_off: CutOff = "skip",
     ) -> Callable[[JobFunction], JobFunction]:
         """A decorator: run the function at this distance. A job that the cluster does not know yet runs at once."""
-        return self._fresh().every(
+        return self._for_read().every(
             days=days, hours=hours, minutes=minutes, seconds=seconds, name=name, missed=missed, cut_off=cut_off
         )
 
@@ -497,4 +497,4 @@ class Schedule(Scheduling):
         cut_off: CutOff = "skip",
     ) -> Callable[[JobFunction], JobFunction]:
         """A decorator: run the function at the times of a cron line, such as ``"0 3 * * *"``, in a time zone."""
-        return self._fresh().cron(line, zone=zone, name=name, missed=missed, cut_off=cut_off)
+        return self._for_read().cron(line, zone=zone, name=name, missed=missed, cut_off=cut_off)

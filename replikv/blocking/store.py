@@ -23,7 +23,7 @@ from replikv import (
     TypedChange,
     TypedEntry,
 )
-from replikv.blocking.base import Face, Held, LeaseFace, own
+from replikv.blocking.base import HeldWrapper, LeaseBase, Wrapper, unwrap
 from replikv.blocking.mapping import Items, Keys, Map, Values
 from replikv.blocking.watches import Watch
 from replikv.bridge.blocks import in_context
@@ -49,32 +49,32 @@ class Store(Map[replikv.Store, Any]):
     def __getitem__(self, key: str) -> Any:
         """The value under a key, the caller's own copy. O(1). Raises KeyError."""
         if monotonic() < self._caller.stall_detector.due:
-            return self._own[key]
-        return self._fresh()[key]
+            return self._wrapped[key]
+        return self._for_read()[key]
 
     def __contains__(self, key: object) -> bool:
         """Whether the key is there. O(1)."""
-        return key in self._fresh()
+        return key in self._for_read()
 
     def __len__(self) -> int:
         """How many keys there are. O(log n); O(1) without a scope."""
-        return len(self._fresh())
+        return len(self._for_read())
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._fresh())
+        return iter(self._for_read())
 
     def __reversed__(self) -> Iterator[str]:
-        return reversed(self._fresh())
+        return reversed(self._for_read())
 
     def entry(self, key: str) -> Entry:
         """The value with its revisions. O(1). Raises KeyError."""
-        return self._fresh().entry(key)
+        return self._for_read().entry(key)
 
     def count(
         self, prefix: str = "", *, start: str | None = None, stop: str | None = None, revision: int | None = None
     ) -> int:
         """The number of keys that :meth:`keys` would return, without a step for each. O(log n)."""
-        return self._fresh().count(prefix, start=start, stop=stop, revision=revision)
+        return self._for_read().count(prefix, start=start, stop=stop, revision=revision)
 
     def keys(
         self,
@@ -89,7 +89,9 @@ class Store(Map[replikv.Store, Any]):
         """The keys in order, as of this call: changes while the iterator is used make no difference."""
         return Keys(
             self,
-            lambda: self._fresh().keys(prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision),
+            lambda: self._for_read().keys(
+                prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision
+            ),
         )
 
     def items(
@@ -105,7 +107,7 @@ class Store(Map[replikv.Store, Any]):
         """As :meth:`keys`, with the values. Each value is decoded when the iterator reaches it."""
         return Items(
             self,
-            lambda: self._fresh().items(
+            lambda: self._for_read().items(
                 prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision
             ),
         )
@@ -123,7 +125,7 @@ class Store(Map[replikv.Store, Any]):
         """As :meth:`items`, the values only, in the order of their keys."""
         return Values(
             self,
-            lambda: self._fresh().values(
+            lambda: self._for_read().values(
                 prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision
             ),
         )
@@ -139,23 +141,23 @@ class Store(Map[replikv.Store, Any]):
         revision: int | None = None,
     ) -> Iterator[Entry]:
         """As :meth:`items`, with the revisions: the :meth:`entry` of each key, all as of one revision of the map."""
-        return self._fresh().entries(prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision)
+        return self._for_read().entries(prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision)
 
     @property
     def revision(self) -> int:
         """The newest revision that this replica has applied, 0 before the first. Scopes have that of the whole map."""
-        return self._fresh().revision
+        return self._for_read().revision
 
     @property
     def local(self) -> LocalMap:
         """The same replica as a :class:`collections.abc.Mapping`, for code that takes one. Its ``get`` is
         synchronous.
         """
-        return self._fresh().local
+        return self._for_read().local
 
     def scoped(self, prefix: str) -> Store:
         """The same interface for the keys under a prefix, relative to it. Takes no time; scopes nest."""
-        return Store(self._caller, self._fresh().scoped(prefix))
+        return Store(self._caller, self._for_read().scoped(prefix))
 
     def typed(
         self,
@@ -169,7 +171,9 @@ class Store(Map[replikv.Store, Any]):
         """The keys under a prefix, with values of one class instead of plain data."""
         return TypedStore(
             self._caller,
-            self._fresh().typed(prefix, record_class, version=version, upgrade=upgrade, ignore_unknown=ignore_unknown),
+            self._for_read().typed(
+                prefix, record_class, version=version, upgrade=upgrade, ignore_unknown=ignore_unknown
+            ),
         )
 
     def put(
@@ -183,24 +187,24 @@ class Store(Map[replikv.Store, Any]):
     ) -> int:
         """Set a key, and return the revision of the change."""
         if lease is None and ttl_s is None:  # for bridge/puts.py
-            patience_s = self._caller.settings.request_timeout_s
+            stall_timeout_s = self._caller.settings.request_timeout_s
             revision: int = self._caller.call(
-                timeout_s, replikv.Store.put, (self._own, key, value), patience_s=patience_s
+                timeout_s, replikv.Store.put, (self._wrapped, key, value), stall_timeout_s=stall_timeout_s
             )
             return revision
-        return self._call(timeout_s, self._own.put, key, value, lease=lease, ttl_s=ttl_s)
+        return self._call(timeout_s, self._wrapped.put, key, value, lease=lease, ttl_s=ttl_s)
 
     def delete(self, key: str, *, timeout_s: float | None = None) -> bool:
         """Delete a key, and return whether it was there. A delete of nothing takes no revision."""
-        return self._call(timeout_s, self._own.delete, key)
+        return self._call(timeout_s, self._wrapped.delete, key)
 
     def pop(self, key: str, default: Any = RAISE, *, timeout_s: float | None = None) -> Any:
         """Delete a key and return its value, or ``default`` if it was not there. Without a default: KeyError."""
-        return self._call(timeout_s, self._own.pop, key, default)
+        return self._call(timeout_s, self._wrapped.pop, key, default)
 
     def increment(self, key: str, by: int = 1, *, timeout_s: float | None = None) -> int:
         """Add to an int, 0 if the key is not there, and return the sum."""
-        return self._call(timeout_s, self._own.increment, key, by)
+        return self._call(timeout_s, self._wrapped.increment, key, by)
 
     def compare_and_set(
         self,
@@ -212,7 +216,7 @@ class Store(Map[replikv.Store, Any]):
         timeout_s: float | None = None,
     ) -> bool:
         """Set a key if it holds a value equal to ``expected``, and return whether it did."""
-        return self._call(timeout_s, self._own.compare_and_set, key, expected, value, lease=lease)
+        return self._call(timeout_s, self._wrapped.compare_and_set, key, expected, value, lease=lease)
 
     def replace(
         self,
@@ -226,11 +230,11 @@ class Store(Map[replikv.Store, Any]):
         """Set a key if its ``mod_revision`` is still ``revision`` (0: if it is not there), and return whether it
         was.
         """
-        return self._call(timeout_s, self._own.replace, key, value, revision=revision, lease=lease)
+        return self._call(timeout_s, self._wrapped.replace, key, value, revision=revision, lease=lease)
 
     def delete_prefix(self, prefix: str, *, timeout_s: float | None = None) -> int:
         """Delete all keys that begin with ``prefix`` (``""``: all keys), and return how many there were."""
-        return self._call(timeout_s, self._own.delete_prefix, prefix)
+        return self._call(timeout_s, self._wrapped.delete_prefix, prefix)
 
     def txn(
         self,
@@ -241,23 +245,23 @@ class Store(Map[replikv.Store, Any]):
         timeout_s: float | None = None,
     ) -> TxnResult:
         """Do ``then`` if all comparisons hold, otherwise ``otherwise``: atomically, in one round trip."""
-        return self._call(timeout_s, self._own.txn, compares, then, otherwise)
+        return self._call(timeout_s, self._wrapped.txn, compares, then, otherwise)
 
     def transact(self, fn: Callable[[Transaction, *Ts], T], *args: *Ts, timeout_s: float | None = None) -> T:
         """Run ``fn(tx, *args)`` as one transaction, again after a conflict, and return what it returns."""
-        return self._call(timeout_s, partial(self._own.transact, in_context(fn), *args))
+        return self._call(timeout_s, partial(self._wrapped.transact, in_context(fn), *args))
 
     def get(self, key: str, default: Any = None, *, revision: int | None = None, timeout_s: float | None = None) -> Any:
         """The value under a key, or ``default``: linearizable, from any peer."""
-        return self._call(timeout_s, self._own.get, key, default, revision=revision)
+        return self._call(timeout_s, self._wrapped.get, key, default, revision=revision)
 
     def compact(self, revision: int, *, timeout_s: float | None = None) -> int:
         """Delete the history below a revision, on every peer, and return the oldest revision that can still be read."""
-        return self._call(timeout_s, self._own.compact, revision)
+        return self._call(timeout_s, self._wrapped.compact, revision)
 
     def barrier(self, *, timeout_s: float | None = None) -> None:
         """Return when this replica has applied everything that was committed before the call."""
-        return self._call(timeout_s, self._own.barrier)
+        return self._call(timeout_s, self._wrapped.barrier)
 
     def watch(
         self,
@@ -279,7 +283,7 @@ class Store(Map[replikv.Store, Any]):
         return Watch(
             self._caller,
             timeout_s,
-            lambda: self._own.watch(
+            lambda: self._wrapped.watch(
                 prefix,
                 key=key,
                 start=start,
@@ -313,7 +317,7 @@ class Store(Map[replikv.Store, Any]):
     ) -> Subscription:
         """Call ``callback(change)`` for each change, as :meth:`watch` would give it, from this call on."""
         return self._call_sync(
-            self._own.subscribe,
+            self._wrapped.subscribe,
             self._caller.relay(callback),
             prefix=prefix,
             key=key,
@@ -331,37 +335,37 @@ class Store(Map[replikv.Store, Any]):
 
     def lease(self, ttl_s: float = 10.0, *, timeout_s: float | None = None) -> AbstractContextManager[Lease]:
         """Hold a lease for a block: keys that are put with it are deleted when the block ends or this process dies."""
-        return self._block(timeout_s, lambda: self._own.lease(ttl_s), Lease)
+        return self._block(timeout_s, lambda: self._wrapped.lease(ttl_s), Lease)
 
     def grant_lease(self, ttl_s: float, *, id: int | None = None, timeout_s: float | None = None) -> int:
         """Grant a lease that you keep alive yourself by :meth:`keep_alive`, and return its id."""
-        return self._call(timeout_s, self._own.grant_lease, ttl_s, id=id)
+        return self._call(timeout_s, self._wrapped.grant_lease, ttl_s, id=id)
 
     def keep_alive(self, lease: HeldLease | int, *, timeout_s: float | None = None) -> float:
         """Grant a lease its full time again, and return that, in seconds from the call."""
-        return self._call(timeout_s, self._own.keep_alive, lease)
+        return self._call(timeout_s, self._wrapped.keep_alive, lease)
 
     def revoke_lease(self, lease: HeldLease | int, *, timeout_s: float | None = None) -> bool:
         """End a lease, delete the keys attached to it, and return whether it was there."""
-        return self._call(timeout_s, self._own.revoke_lease, lease)
+        return self._call(timeout_s, self._wrapped.revoke_lease, lease)
 
     def time_to_live(self, lease: HeldLease | int, *, timeout_s: float | None = None) -> LeaseStatus:
         """The remaining time of a lease, as the leader counts, and its keys. Does not keep the lease alive."""
-        return self._call(timeout_s, self._own.time_to_live, lease)
+        return self._call(timeout_s, self._wrapped.time_to_live, lease)
 
     def leases(self) -> list[int]:
         """The ids of all leases, ascending. In scopes, too, those of the whole cluster."""
-        return self._fresh().leases()
+        return self._for_read().leases()
 
     def attach(self, key: str, lease: HeldLease | int, *, timeout_s: float | None = None) -> bool:
         """Attach a key to this lease instead of its former one, and return whether the key was there. Its value
         stays.
         """
-        return self._call(timeout_s, self._own.attach, key, lease)
+        return self._call(timeout_s, self._wrapped.attach, key, lease)
 
     def detach(self, key: str, *, timeout_s: float | None = None) -> bool:
         """Detach a key from its lease, so that the key stays when that ends. Returns whether the key was there."""
-        return self._call(timeout_s, self._own.detach, key)
+        return self._call(timeout_s, self._wrapped.detach, key)
 
 
 class TypedStore(Map[replikv.TypedStore[T], T]):
@@ -372,32 +376,32 @@ class TypedStore(Map[replikv.TypedStore[T], T]):
     def __getitem__(self, key: str) -> T:
         """The value under a key, the caller's own copy. Raises KeyError, SchemaError."""
         if monotonic() < self._caller.stall_detector.due:
-            return self._own[key]
-        return self._fresh()[key]
+            return self._wrapped[key]
+        return self._for_read()[key]
 
     def __contains__(self, key: object) -> bool:
         """Whether the key is there. O(1)."""
-        return key in self._fresh()
+        return key in self._for_read()
 
     def __len__(self) -> int:
         """How many keys there are. O(log n); O(1) without a scope."""
-        return len(self._fresh())
+        return len(self._for_read())
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._fresh())
+        return iter(self._for_read())
 
     def __reversed__(self) -> Iterator[str]:
-        return reversed(self._fresh())
+        return reversed(self._for_read())
 
     def entry(self, key: str) -> TypedEntry[T]:
         """The value with its revisions. Raises KeyError, SchemaError."""
-        return self._fresh().entry(key)
+        return self._for_read().entry(key)
 
     def count(
         self, prefix: str = "", *, start: str | None = None, stop: str | None = None, revision: int | None = None
     ) -> int:
         """The number of keys that :meth:`keys` would return, without a step for each. O(log n)."""
-        return self._fresh().count(prefix, start=start, stop=stop, revision=revision)
+        return self._for_read().count(prefix, start=start, stop=stop, revision=revision)
 
     def keys(
         self,
@@ -412,7 +416,9 @@ class TypedStore(Map[replikv.TypedStore[T], T]):
         """The keys in order, as of this call: changes while the iterator is used make no difference."""
         return Keys(
             self,
-            lambda: self._fresh().keys(prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision),
+            lambda: self._for_read().keys(
+                prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision
+            ),
         )
 
     def items(
@@ -429,7 +435,7 @@ class TypedStore(Map[replikv.TypedStore[T], T]):
         """As :meth:`Store.items`. ``limit`` includes values that do not fit."""
         return Items(
             self,
-            lambda: self._fresh().items(
+            lambda: self._for_read().items(
                 prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision, on_error=on_error
             ),
         )
@@ -448,7 +454,7 @@ class TypedStore(Map[replikv.TypedStore[T], T]):
         """As :meth:`items`, the values only."""
         return Values(
             self,
-            lambda: self._fresh().values(
+            lambda: self._for_read().values(
                 prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision, on_error=on_error
             ),
         )
@@ -465,30 +471,30 @@ class TypedStore(Map[replikv.TypedStore[T], T]):
         on_error: Callable[[SchemaError], object] | None = None,
     ) -> Iterator[TypedEntry[T]]:
         """As :meth:`items`, with the revisions."""
-        return self._fresh().entries(
+        return self._for_read().entries(
             prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision, on_error=on_error
         )
 
     @property
     def revision(self) -> int:
         """The newest revision that this replica has applied, 0 before the first. Scopes have that of the whole map."""
-        return self._fresh().revision
+        return self._for_read().revision
 
     @property
     def local(self) -> LocalMap:
         """The same replica as a :class:`collections.abc.Mapping`, for code that takes one. Its ``get`` is
         synchronous.
         """
-        return self._fresh().local
+        return self._for_read().local
 
     @property
     def untyped(self) -> Store:
         """The same keys with plain data, as they are stored."""
-        return Store(self._caller, self._fresh().untyped)
+        return Store(self._caller, self._for_read().untyped)
 
     def scoped(self, prefix: str) -> TypedStore[T]:
         """The same class under a longer prefix."""
-        return TypedStore(self._caller, self._fresh().scoped(prefix))
+        return TypedStore(self._caller, self._for_read().scoped(prefix))
 
     def put(
         self,
@@ -500,15 +506,15 @@ class TypedStore(Map[replikv.TypedStore[T], T]):
         timeout_s: float | None = None,
     ) -> int:
         """As :meth:`Store.put`."""
-        return self._call(timeout_s, self._own.put, key, value, lease=lease, ttl_s=ttl_s)
+        return self._call(timeout_s, self._wrapped.put, key, value, lease=lease, ttl_s=ttl_s)
 
     def delete(self, key: str, *, timeout_s: float | None = None) -> bool:
         """As :meth:`Store.delete`. The stored value need not fit."""
-        return self._call(timeout_s, self._own.delete, key)
+        return self._call(timeout_s, self._wrapped.delete, key)
 
     def delete_prefix(self, prefix: str, *, timeout_s: float | None = None) -> int:
         """As :meth:`Store.delete_prefix`. The stored values need not fit."""
-        return self._call(timeout_s, self._own.delete_prefix, prefix)
+        return self._call(timeout_s, self._wrapped.delete_prefix, prefix)
 
     @overload
     def pop(self, key: str, *, timeout_s: float | None = None) -> T: ...
@@ -518,7 +524,7 @@ class TypedStore(Map[replikv.TypedStore[T], T]):
 
     def pop(self, key: str, default: Any = RAISE, *, timeout_s: float | None = None) -> Any:
         """As :meth:`Store.pop`. A value that does not fit is deleted, too: ``SchemaError.value`` has it."""
-        return self._call(timeout_s, self._own.pop, key, default)
+        return self._call(timeout_s, self._wrapped.pop, key, default)
 
     def compare_and_set(
         self,
@@ -530,7 +536,7 @@ class TypedStore(Map[replikv.TypedStore[T], T]):
         timeout_s: float | None = None,
     ) -> bool:
         """As :meth:`Store.compare_and_set`. Values are equal if their stored fields are."""
-        return self._call(timeout_s, self._own.compare_and_set, key, expected, value, lease=lease)
+        return self._call(timeout_s, self._wrapped.compare_and_set, key, expected, value, lease=lease)
 
     def replace(
         self,
@@ -542,7 +548,7 @@ class TypedStore(Map[replikv.TypedStore[T], T]):
         timeout_s: float | None = None,
     ) -> bool:
         """As :meth:`Store.replace`."""
-        return self._call(timeout_s, self._own.replace, key, value, revision=revision, lease=lease)
+        return self._call(timeout_s, self._wrapped.replace, key, value, revision=revision, lease=lease)
 
     @overload
     def get(
@@ -554,11 +560,11 @@ class TypedStore(Map[replikv.TypedStore[T], T]):
 
     def get(self, key: str, default: Any = None, *, revision: int | None = None, timeout_s: float | None = None) -> Any:
         """As :meth:`Store.get`."""
-        return self._call(timeout_s, self._own.get, key, default, revision=revision)
+        return self._call(timeout_s, self._wrapped.get, key, default, revision=revision)
 
     def barrier(self, *, timeout_s: float | None = None) -> None:
         """As :meth:`Store.barrier`."""
-        return self._call(timeout_s, self._own.barrier)
+        return self._call(timeout_s, self._wrapped.barrier)
 
     def watch(
         self,
@@ -581,7 +587,7 @@ class TypedStore(Map[replikv.TypedStore[T], T]):
         return Watch(
             self._caller,
             timeout_s,
-            lambda: self._own.watch(
+            lambda: self._wrapped.watch(
                 prefix,
                 key=key,
                 start=start,
@@ -616,7 +622,7 @@ class TypedStore(Map[replikv.TypedStore[T], T]):
     ) -> Subscription:
         """As :meth:`Store.subscribe`. ``on_error`` gets a SchemaError for each change whose value does not fit."""
         return self._call_sync(
-            self._own.subscribe,
+            self._wrapped.subscribe,
             self._caller.relay(callback),
             prefix=prefix,
             key=key,
@@ -633,7 +639,7 @@ class TypedStore(Map[replikv.TypedStore[T], T]):
         )
 
 
-class Lease(LeaseFace):
+class Lease(LeaseBase):
     """A lease that this process holds, inside the block that ``store.lease()`` opens."""
 
     __slots__ = ()
@@ -641,24 +647,24 @@ class Lease(LeaseFace):
     @property
     def id(self) -> int:
         """The id, as in ``Entry.lease``. It is never granted again."""
-        return self._fresh().id
+        return self._for_read().id
 
     @property
     def ttl_s(self) -> float:
         """The time to live in seconds, which each keep-alive grants again."""
-        return self._fresh().ttl_s
+        return self._for_read().ttl_s
 
     @property
     def remaining_s(self) -> float:
         """How long the holder may rely on the lease without another answer; 0 when it is over. Works in any thread."""
-        return self._fresh().remaining_s
+        return self._for_read().remaining_s
 
     def revoke(self, *, timeout_s: float | None = None) -> bool:
         """End the lease now, delete its keys, and return whether it was there."""
-        return self._call(timeout_s, self._own.revoke)
+        return self._call(timeout_s, self._wrapped.revoke)
 
 
-class Claim(Held[replikv.Claim]):
+class Claim(HeldWrapper[replikv.Claim]):
     """The claim of a contender, or of the holder of a lock: its key, with the fencing token and the fence."""
 
     __slots__ = ()
@@ -666,63 +672,63 @@ class Claim(Held[replikv.Claim]):
     @property
     def key(self) -> str:
         """As in :class:`replikv.Claim`."""
-        return self._fresh().key
+        return self._for_read().key
 
     @property
     def token(self) -> int:
         """The create revision of the key. Of two holders that exclude each other, the later one has the greater
         token.
         """
-        return self._fresh().token
+        return self._for_read().token
 
     @property
     def lease(self) -> Lease:
         """The lease of the key. The key stays for at least ``lease.remaining_s``, also if no renewal succeeds."""
-        return Lease(self._caller, self._fresh().lease, self.lost)
+        return Lease(self._caller, self._for_read().lease, self.lost)
 
     @property
     def fence(self) -> Compare:
         """A comparison that holds as long as the claim does, for transactions that must not come too late."""
-        return self._fresh().fence
+        return self._for_read().fence
 
 
-class Contenders(Face[replikv.Contenders]):
+class Contenders(Wrapper[replikv.Contenders]):
     """Processes that wait in line, each with a key under one prefix: the base of locks, for your own recipes."""
 
     __slots__ = ()
 
     def __init__(self, store: Store, prefix: str, ttl_s: float) -> None:
-        made = replikv.Contenders(own(store, replikv.Store), prefix, ttl_s)
+        made = replikv.Contenders(unwrap(store, replikv.Store), prefix, ttl_s)
         super().__init__(store._caller, made)
 
     @property
     def prefix(self) -> str:
         """The prefix of the keys of all contenders."""
-        return self._fresh().prefix
+        return self._for_read().prefix
 
     def all(self) -> list[Entry]:
         """All contenders, in the order in which they came. O(n log n)."""
-        return self._fresh().all()
+        return self._for_read().all()
 
     def ahead_of(self, claim: Claim) -> list[Entry]:
         """The earlier contenders, in order. Raises LeaseExpiredError if the claim is lost."""
-        return self._fresh().ahead_of(own(claim, replikv.Claim))
+        return self._for_read().ahead_of(unwrap(claim, replikv.Claim))
 
     def entry_of(self, claim: Claim) -> Entry:
         """The entry of a claim's key. Raises LeaseExpiredError if the claim is lost."""
-        return self._fresh().entry_of(own(claim, replikv.Claim))
+        return self._for_read().entry_of(unwrap(claim, replikv.Claim))
 
     def join(
         self, value: Any = None, *, kind: str = "", timeout_s: float | None = None
     ) -> AbstractContextManager[Claim]:
         """Be a contender for a block: the last in line when the block is entered."""
-        return self._block(timeout_s, lambda: self._own.join(value, kind=kind), Claim)
+        return self._block(timeout_s, lambda: self._wrapped.join(value, kind=kind), Claim)
 
     def guard(self, claim: Claim, *, timeout_s: float | None = None) -> AbstractContextManager[Subscription]:
         """Run the block while the key of a claim is there. For keys that you have put yourself: :meth:`join` calls
         it.
         """
-        return self._block(timeout_s, lambda: self._own.guard(own(claim, replikv.Claim)))
+        return self._block(timeout_s, lambda: self._wrapped.guard(unwrap(claim, replikv.Claim)))
 
     nearest = staticmethod(replikv.Contenders.nearest)
 
@@ -730,8 +736,8 @@ class Contenders(Face[replikv.Contenders]):
         self, claim: Claim, rule: Rule = replikv.Contenders.nearest, *, timeout_s: float | None = None
     ) -> None:
         """Return when the rule returns no contender to wait for: by default, when all earlier ones are gone."""
-        return self._wait(timeout_s, self._own.wait_turn, own(claim, replikv.Claim), rule)
+        return self._wait(timeout_s, self._wrapped.wait_turn, unwrap(claim, replikv.Claim), rule)
 
     def wait_gone(self, keys: Collection[str], *, timeout_s: float | None = None) -> None:
         """Return when one of these keys of contenders is gone. May return earlier: check again after it."""
-        return self._wait(timeout_s, self._own.wait_gone, keys)
+        return self._wait(timeout_s, self._wrapped.wait_gone, keys)

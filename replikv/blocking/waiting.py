@@ -11,7 +11,7 @@ from typing import Final
 from replikv.process.expiring import STEP_S, ExpiringEvent
 from replikv.process.logs import get_logger
 
-__all__ = ["ClusterLost", "Lost", "end_with_program", "listening"]
+__all__ = ["ClusterLostEvent", "LostEvent", "exit_if_only_listeners_remain", "listening"]
 
 _listeners: Final[set[threading.Thread]] = set()
 """The threads that wait for a loss or for changes, without a time limit."""
@@ -22,17 +22,17 @@ _alone_since: Final[dict[threading.Thread, float]] = {}
 
 @contextlib.contextmanager
 def listening() -> Iterator[None]:
-    """During the block, this thread only waits for news, and calls :func:`end_with_program` now and then."""
+    """In the block, this thread only waits for news, and calls :func:`exit_if_only_listeners_remain` now and then."""
     thread = threading.current_thread()
     _listeners.add(thread)
     try:
-        end_with_program()
+        exit_if_only_listeners_remain()
         yield
     finally:
         _listeners.discard(thread)
 
 
-def end_with_program() -> None:
+def exit_if_only_listeners_remain() -> None:
     """Raise SystemExit in a listening thread if Python waits for nothing but such threads at the end of the program.
 
     The thread gets one more step, for the last changes that the program has made.
@@ -49,7 +49,7 @@ def end_with_program() -> None:
         raise SystemExit
 
 
-class Lost(ExpiringEvent):
+class LostEvent(ExpiringEvent):
     """The event ``lost``. A wait for it without a time limit does not keep the program from ending."""
 
     def wait(self, timeout: float | None = None) -> bool:
@@ -58,17 +58,17 @@ class Lost(ExpiringEvent):
             return super().wait(timeout)
         with listening():
             while not super().wait(STEP_S):
-                if self._is_pointless():
+                if self._should_stop_waiting():
                     return self.is_set()
-                end_with_program()
+                exit_if_only_listeners_remain()
         return True
 
-    def _is_pointless(self) -> bool:
+    def _should_stop_waiting(self) -> bool:
         """Whether a wait without a time limit should end although nothing is lost."""
         return False
 
 
-class ClusterLost(Lost):
+class ClusterLostEvent(LostEvent):
     """Set when the peer has failed. After a clean end it releases the threads that would keep the program running.
 
     Daemon threads wait on: programs use one to end the process when the peer fails.
@@ -80,7 +80,9 @@ class ClusterLost(Lost):
 
     def is_set(self) -> bool:
         """Whether the peer has failed; in a thread that Python waits for at its end, whether the peer has ended."""
-        return super().is_set() or (self._is_pointless() and threading.current_thread() is not threading.main_thread())
+        return super().is_set() or (
+            self._should_stop_waiting() and threading.current_thread() is not threading.main_thread()
+        )
 
-    def _is_pointless(self) -> bool:
+    def _should_stop_waiting(self) -> bool:
         return self._has_ended() and not threading.current_thread().daemon

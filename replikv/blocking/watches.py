@@ -40,7 +40,7 @@ class Watch(ProcessLocal, Generic[C_co]):
         "_block",
         "_caller",
         "_changes",
-        "_drop",
+        "_finalize",
         "_manager",
         "_on_error",
         "_opening",
@@ -57,7 +57,7 @@ class Watch(ProcessLocal, Generic[C_co]):
     ) -> None:
         self._block: Block | None = None
         # Leaves the block. Not ``__del__``, which would run after each use, and swallow exceptions of signal handlers.
-        self._drop: Callable[[], object] = lambda: None
+        self._finalize: Callable[[], object] = lambda: None
         self._caller = caller
         self._timeout_s = timeout_s
         caller.check()
@@ -71,9 +71,9 @@ class Watch(ProcessLocal, Generic[C_co]):
         self._caller.check()  # before the lock: in a forked child it may be held for ever
         with self._opening:
             if self._watch is None:
-                self._drop()  # of an attempt that was interrupted
-                self._block = Block(self._caller.peers, self._manager, lambda: None)
-                self._drop = finalizer = weakref.finalize(self, self._block.leave)
+                self._finalize()  # of an attempt that was interrupted
+                self._block = Block(self._caller.peer_loop, self._manager, lambda: None)
+                self._finalize = finalizer = weakref.finalize(self, self._block.leave)
                 finalizer.atexit = False  # the loop ends it then, without an error in a daemon thread that waits
                 self._watch = self._caller.call(self._timeout_s, self._block.enter)
         return self
@@ -82,20 +82,20 @@ class Watch(ProcessLocal, Generic[C_co]):
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         block = self._block
-        self._drop()
-        if block is not None and not block.peers.ended and not block.peers.exiting:
+        self._finalize()
+        if block is not None and not block.peer_loop.ended and not block.peer_loop.exiting:
             with contextlib.suppress(ReplikvError):  # it ends all the same
-                self._caller.call(None, block.wait_ended, patience_s=0.0)
+                self._caller.call(None, block.wait_ended, stall_timeout_s=0.0)
 
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> C_co:
-        if self._watch is None or self._caller.peers.forked:
+        if self._watch is None or self._caller.peer_loop.forked:
             self.__enter__()
         while True:
             if not self._changes.items:
-                cast("Block", self._block).peers.check_running()  # a later start has another loop
+                cast("Block", self._block).peer_loop.check_running()  # a later start has another loop
             change = self._caller.next(self._timeout_s, self._changes, next_changes, self._watch)
             if not isinstance(change, SchemaError):
                 return cast("C_co", change)
@@ -110,4 +110,6 @@ class Watch(ProcessLocal, Generic[C_co]):
         """
         self._caller.check()
         self.__enter__()
-        self._caller.peers.call_sync(cast("Any", self._watch).request_progress, self._caller.settings.request_timeout_s)
+        self._caller.peer_loop.call_sync(
+            cast("Any", self._watch).request_progress, self._caller.settings.request_timeout_s
+        )

@@ -14,7 +14,7 @@ from typing import Any, ParamSpec, TypeVar
 
 import trio
 
-from replikv.bridge.entries import Entry
+from replikv.bridge.entries import BlockEntry
 from replikv.bridge.loop import PeerLoop
 from replikv.errors import ClusterClosedError, OutcomeUnknownError, ReplikvError, UnavailableError
 from replikv.recipes.acquiring import current_user
@@ -38,7 +38,7 @@ def in_context(function: Callable[P, T]) -> Callable[P, T]:
 
 
 async def run_as(
-    user: Entry, function: Callable[..., Awaitable[T]], args: tuple[Any, ...], kwargs: Mapping[str, Any]
+    user: BlockEntry, function: Callable[..., Awaitable[T]], args: tuple[Any, ...], kwargs: Mapping[str, Any]
 ) -> T:
     """Call a function of a recipe for a task or thread."""
     token = current_user.set(user)
@@ -66,22 +66,22 @@ class Block:
 
     When trio would cancel the body, the block calls ``lose()`` in the peers' loop, once. Like a body in trio, the other
     one may then clean up first: the block waits for its end. That loop may get no turn, so the body's own thread also
-    judges the leases of the block, by :meth:`left_s`.
+    judges the leases of the block, by :meth:`remaining_s`.
     """
 
     def __init__(
         self,
-        peers: PeerLoop,
+        peer_loop: PeerLoop,
         manager: Callable[[], AbstractAsyncContextManager[Any]],
         lose: Callable[[], None],
     ) -> None:
-        self.peers = peers
+        self.peer_loop = peer_loop
         self._manager = manager
         self.lose = lose
         self._scope = trio.CancelScope()
         self._running = False
         # Set when the block is entered or has failed, when its body has ended, and when the block has.
-        self._begun = trio.Event()
+        self._started = trio.Event()
         self._left = trio.Event()
         self._ended = trio.Event()
         self._value: Any = None
@@ -90,15 +90,15 @@ class Block:
         self._end: BodyEnd | None = None
         self._body_error: BaseException | None = None
 
-    async def enter(self, user: Entry | None = None) -> Any:
+    async def enter(self, user: BlockEntry | None = None) -> Any:
         """Enter the block for a task or thread, and return the block's value.
 
         If this raises or is cancelled, there is nothing to leave.
         """
         self._running = True
-        self.peers.nursery.start_soon(self._run, user)
+        self.peer_loop.nursery.start_soon(self._run, user)
         try:
-            await self._begun.wait()
+            await self._started.wait()
         except trio.Cancelled:
             await self.abandon()
             raise
@@ -109,17 +109,17 @@ class Block:
     @property
     def is_entered(self) -> bool:
         """Whether the body may run, or the block is still ending. From any thread."""
-        return self._begun.is_set() and not self._ended.is_set()
+        return self._started.is_set() and not self._ended.is_set()
 
-    def left_s(self) -> float:
+    def remaining_s(self) -> float:
         """The time until the body has to end, unless a lease is renewed; infinite without one. From any thread."""
-        if self.peers.forked or self.peers.exiting:  # only the parent holds them, or they are being revoked
+        if self.peer_loop.forked or self.peer_loop.exiting:  # only the parent holds them, or they are being revoked
             return 0.0 if self._leases else math.inf
-        self.peers.give_turn()
-        left_s = math.inf
+        self.peer_loop.yield_gil()
+        remaining_s = math.inf
         for lease in self._leases:
-            left_s = min(left_s, lease._left_s())
-        return left_s
+            remaining_s = min(remaining_s, lease._left_s())
+        return remaining_s
 
     def expiry(self) -> ReplikvError | None:
         """The error of a lease whose time is up. From any thread."""
@@ -129,7 +129,7 @@ class Block:
         """The body has ended. From any thread. This cannot fail: the block ends even if nobody waits for that."""
         if self._end is None:
             self._end, self._body_error, self._leases = end, error, ()
-        self.peers.call_soon(self._left.set)
+        self.peer_loop.call_soon(self._left.set)
 
     @contextlib.contextmanager
     def leaving(
@@ -147,14 +147,14 @@ class Block:
             self.leave(BodyEnd.FAILED, error)
         else:
             self.leave(BodyEnd.DONE if error is None else BodyEnd.CANCELLED)
-        patient = expiry is None and (error is None or lost)
+        needs_result = expiry is None and (error is None or lost)
         try:
-            yield patient
+            yield needs_result
         except (UnavailableError, OutcomeUnknownError, ClusterClosedError) as exc:
-            if exc is self._error or (patient and not isinstance(exc, UnavailableError)):
+            if exc is self._error or (needs_result and not isinstance(exc, UnavailableError)):
                 raise
-            if patient:  # only the wait was not begun
-                stall = self.peers.stall_detector.stall(math.inf)
+            if needs_result:  # only the wait was not begun
+                stall = self.peer_loop.stall_detector.stall(math.inf)
                 raise OutcomeUnknownError(f"the block was left, and has not ended yet: {stall}", (0, 0)) from None
             if expiry is not None:
                 raise expiry from None
@@ -186,13 +186,13 @@ class Block:
         with trio.CancelScope(shield=True):
             await self._ended.wait()
 
-    async def _run(self, user: Entry | None) -> None:
+    async def _run(self, user: BlockEntry | None) -> None:
         current_user.set(user)
         try:
             with self._scope:
                 async with self._manager() as self._value:
                     self._leases = tuple(held_leases().get(trio.lowlevel.current_task(), ()))
-                    self._begun.set()
+                    self._started.set()
                     await self._run_body()
         except trio.Cancelled:  # the process ends
             raise
@@ -200,20 +200,20 @@ class Block:
             self._error = exc
         finally:
             self._ended.set()
-            self._begun.set()
+            self._started.set()
 
     async def _run_body(self) -> None:
         """Do in the peers' loop what the body does: last as long, and end in the same way."""
         try:
             await self._left.wait()
         except trio.Cancelled:
-            if not self.peers.exiting:
+            if not self.peer_loop.exiting:
                 self.lose()
-                self.peers.awaited_bodies.add(self._left)
+                self.peer_loop.awaited_bodies.add(self._left)
                 with trio.CancelScope(shield=True):
                     await self._left.wait()
-                self.peers.awaited_bodies.remove(self._left)
-            if self._end is BodyEnd.LOST or self.peers.exiting:
+                self.peer_loop.awaited_bodies.remove(self._left)
+            if self._end is BodyEnd.LOST or self.peer_loop.exiting:
                 raise
         if self._end is BodyEnd.LOST:
             await trio.sleep_forever()  # the body has seen the end of a lease first: its cancellation is on the way

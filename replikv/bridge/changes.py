@@ -59,16 +59,16 @@ async def next_changes(watch: Changes) -> list[Any]:
 
     A change whose value does not fit its class is represented by the SchemaError.
     """
-    found: list[Any] = []
+    batch: list[Any] = []
     try:
-        found.append(await watch.__anext__())
+        batch.append(await watch.__anext__())
     except SchemaError as exc:
-        found.append(exc)
+        batch.append(exc)
     until = trio.current_time() + BATCH_S
     with contextlib.suppress(trio.WouldBlock):
         while trio.current_time() < until:
             try:
-                found.append(watch.take_nowait())
+                batch.append(watch.take_nowait())
             except SchemaError as exc:
-                found.append(exc)
-    return found
+                batch.append(exc)
+    return batch

@@ -18,44 +18,44 @@ from typing import Final, Generic, TypeVar
 
 from replikv.process.loop_thread import asyncio_task
 
-__all__ = ["Entry", "OpenBlocks"]
+__all__ = ["BlockEntry", "OpenBlocks"]
 
 T = TypeVar("T")
 
 PROTOCOL: Final = frozenset({"__enter__", "__exit__", "__aenter__", "__aexit__"})
 
-_entries: Final[ContextVar[tuple[Entry, ...]]] = ContextVar("entries", default=())
+_entries: Final[ContextVar[tuple[BlockEntry, ...]]] = ContextVar("entries", default=())
 
 
-class Entry:
+class BlockEntry:
     """One entry into a block or a call of a recipe. Recipes refuse an entry that would wait for one around it."""
 
-    __slots__ = ("_frame", "_runner", "around", "kind")
+    __slots__ = ("_frame", "_runner", "enclosing", "kind")
 
     def __init__(self, kind: str) -> None:
         self.kind = kind
         """What the application runs in: "thread" or "task"."""
         stack = list(_stack(sys._getframe(1)))
         # The frame that has the body; None after its end.
-        self._frame = next((frame for frame in stack if not _enters_for_another(frame)), None)
+        self._frame = next((frame for frame in stack if not _enters_for_caller(frame)), None)
         # The task, or the job of an executor, or the thread. Other pools give each job a context of its own.
         jobs = (frame for frame in stack if frame.f_globals.get("__name__") == "concurrent.futures.thread")
         self._runner: object = asyncio_task() or next(jobs, threading.current_thread())
-        self.around = tuple(entry for entry in _entries.get() if entry._encloses(self, stack))
+        self.enclosing = tuple(entry for entry in _entries.get() if entry._encloses(self, stack))
         """The entries that cannot end before this one."""
 
-    def _encloses(self, other: Entry, stack: list[FrameType]) -> bool:
+    def _encloses(self, other: BlockEntry, stack: list[FrameType]) -> bool:
         frame = self._frame
         if frame is None or self._runner is not other._runner:
             return False
-        if frame in stack or not _generates(frame):
+        if frame in stack or not _is_generator(frame):
             return True
         # A suspended generator. Asyncio may be about to close it, and several generators may be resumed elsewhere.
-        return self.kind == "thread" and other._frame is not None and not _generates(other._frame)
+        return self.kind == "thread" and other._frame is not None and not _is_generator(other._frame)
 
     def begin(self) -> None:
         """The body begins."""
-        _entries.set((*self.around, self))
+        _entries.set((*self.enclosing, self))
 
     def end(self) -> None:
         """The body has ended. From any thread."""
@@ -118,12 +118,12 @@ def _is_manager(frame: FrameType) -> bool:
     return frame.f_code.co_name in PROTOCOL or frame.f_globals is vars(contextlib)
 
 
-def _enters_for_another(frame: FrameType) -> bool:
+def _enters_for_caller(frame: FrameType) -> bool:
     """Whether the body of the block is in a caller of this frame."""
-    return _is_manager(frame) or (_generates(frame) and frame.f_back is not None and _is_manager(frame.f_back))
+    return _is_manager(frame) or (_is_generator(frame) and frame.f_back is not None and _is_manager(frame.f_back))
 
 
-def _generates(frame: FrameType) -> bool:
+def _is_generator(frame: FrameType) -> bool:
     return bool(frame.f_code.co_flags & (inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR))
 
 

@@ -27,7 +27,7 @@ from typing import Any, Final, Protocol, TypeVar, cast
 import trio
 
 from replikv.bridge.puts import begin_put
-from replikv.bridge.switching import LATE_S, Switching
+from replikv.bridge.switching import LATE_S, SwitchIntervalTuner
 from replikv.errors import ClusterClosedError, ConfigurationError, OutcomeUnknownError, ReplikvError, UnavailableError
 from replikv.peer.snapshots.continuous import ContinuousBackup
 from replikv.process.forked import forked_error
@@ -36,23 +36,23 @@ from replikv.process.results import Result, Returned, capture, resume
 from replikv.process.stalls import STALL_S, StallDetector, current_stall_detector
 from replikv.store.store import Store
 
-__all__ = ["LOOK_S", "NO_ARGUMENTS", "Call", "CallCancelledError", "PeerLoop"]
+__all__ = ["NO_ARGUMENTS", "POLL_INTERVAL_S", "Call", "CallCancelledError", "PeerLoop"]
 
 T = TypeVar("T")
 
 NO_ARGUMENTS: Final[Mapping[str, Any]] = {}
 """The keyword arguments of most calls."""
 
-IDLE_MAX: Final = 1024
+IDLE_TASKS_MAX: Final = 1024
 """Tasks that are kept for later calls."""
 
-EXIT_S: Final = 30.0
+EXIT_TIMEOUT_S: Final = 30.0
 """How long the end of the process waits for clusters that were not closed."""
 
-LOOK_S: Final = 0.1
+POLL_INTERVAL_S: Final = 0.1
 """How often a caller whose time is up looks whether the loop is stalled."""
 
-TURN_S: Final = 0.002
+GIL_YIELD_S: Final = 0.002
 """How long a thread of the application pauses for a loop that is late: once in each ``LATE_S`` at most."""
 
 
@@ -73,13 +73,13 @@ class Call:
     __slots__ = ("_stalls", "abandoned", "args", "cancelled", "deadline", "function", "kwargs", "scope", "taken")
 
     def __init__(
-        self, function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any], patience_s: float
+        self, function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any], stall_timeout_s: float
     ) -> None:
         self.function = function
         self.args = args
         self.kwargs = kwargs
         self.cancelled = False
-        self.deadline = time.monotonic() + patience_s
+        self.deadline = time.monotonic() + stall_timeout_s
         """From this time on, the caller does not wait for a stalled loop."""
         self.abandoned = False
         self._stalls = 0
@@ -96,8 +96,8 @@ class Call:
 class _SyncCall(Call):
     """A call of a plain function. ``ended`` is locked until it has its result."""
 
-    def __init__(self, function: Callable[[], Any], patience_s: float) -> None:
-        super().__init__(function, (), NO_ARGUMENTS, patience_s)
+    def __init__(self, function: Callable[[], Any], stall_timeout_s: float) -> None:
+        super().__init__(function, (), NO_ARGUMENTS, stall_timeout_s)
         self.ended = threading.Lock()
         self.ended.acquire()
         self.result: Result[Any]
@@ -113,14 +113,14 @@ class PeerLoop:
     """A trio loop in a thread of its own. It ends when its last user has released it."""
 
     _shared: PeerLoop | None = None
-    _sharing = threading.Lock()
+    _shared_lock = threading.Lock()
 
     def __init__(self) -> None:
         self._users: set[object] = set()
         self._calls: deque[Call] = deque()
         self._idle: list[trio.lowlevel.Task] = []
         # The callers' loops to wake, and the task that does so while it sleeps.
-        self._waking: list[Callable[[], object]] = []
+        self._pending_wakeups: list[Callable[[], object]] = []
         self._sleeper: trio.lowlevel.Task | None = None
         # Whether the loop is about to look at the calls.
         self._woken = False
@@ -128,25 +128,25 @@ class PeerLoop:
         self.forked = False
         """Whether this is a copy in a forked child: the loop runs in the parent."""
         # Forgets the call at the end of the process.
-        self._exiting: Callable[[], object] = lambda: None
+        self._unregister_at_exit: Callable[[], object] = lambda: None
         self.exiting = False
         """Whether the process ends: blocks no longer wait for the end of their bodies."""
         self.awaited_bodies: set[trio.Event] = set()
         """For each block that is cancelled and waits for the end of its body, the event that ends this."""
-        self._begun = threading.Event()
+        self._started = threading.Event()
         # Why the loop could not begin.
         self._failure: Exception | None = None
         self._token: trio.lowlevel.TrioToken
         self.nursery: trio.Nursery
         """For tasks that last longer than one call."""
         self.stall_detector: StallDetector
-        self.switching: Switching
-        self._next_turn = 0.0
+        self.switch_tuner: SwitchIntervalTuner
+        self._next_yield_at = 0.0
         _check_select()
         register_at_fork(self)
         self._thread = threading.Thread(target=self._run, name="replikv peers", daemon=True)
         self._thread.start()
-        self._begun.wait()
+        self._started.wait()
         if self._failure is not None:
             self._thread.join()
             raise self._failure
@@ -156,23 +156,23 @@ class PeerLoop:
     @classmethod
     def acquire(cls, user: object) -> PeerLoop:
         """The loop of this process. It is started if there is none, which takes a millisecond."""
-        with cls._sharing:
+        with cls._shared_lock:
             loop = cls._shared
             if loop is None:
                 loop = cls._shared = cls()
-                loop._exiting = _call_at_exit(loop._exit)
+                loop._unregister_at_exit = _call_at_exit(loop._exit)
             loop._users.add(user)
             return loop
 
     def retain(self, user: object) -> None:
         """As :meth:`acquire`, for this loop."""
-        with self._sharing:
+        with self._shared_lock:
             self._users.add(user)
 
     @classmethod
     def release(cls, user: object) -> None:
         """The reverse of :meth:`acquire`. May be repeated. Does not wait for the end of the thread."""
-        with cls._sharing:
+        with cls._shared_lock:
             if (loop := cls._shared) is None:
                 return
             loop._users.discard(user)
@@ -188,9 +188,9 @@ class PeerLoop:
         self.exiting = True
         self.call_soon(self.nursery.cancel_scope.cancel)
         self.call_soon(self._leave_bodies)
-        self._thread.join(EXIT_S)
+        self._thread.join(EXIT_TIMEOUT_S)
         while ContinuousBackup.finishing and self._thread.is_alive():  # each of its steps has a timeout of its own
-            self._thread.join(LOOK_S)
+            self._thread.join(POLL_INTERVAL_S)
 
     def _leave_bodies(self) -> None:
         for left in self.awaited_bodies:
@@ -198,11 +198,11 @@ class PeerLoop:
 
     def _after_fork_in_child(self) -> None:
         """This process is a forked child, which does not have the thread."""
-        self._exiting()
+        self._unregister_at_exit()
         self.forked = not self._ended
         self._ended = True
         self._calls.clear()
-        self._next_turn = math.inf
+        self._next_yield_at = math.inf
 
     # -- called in any thread ------------------------------------------------------------------------------------------
 
@@ -216,7 +216,7 @@ class PeerLoop:
         self._calls.extend(calls)
         if not self._woken:
             self._woken = True
-            self.call_soon(self._take)
+            self.call_soon(self._start_calls)
         if self._ended:
             self._refuse_calls()
 
@@ -230,7 +230,7 @@ class PeerLoop:
         call.deadline = -math.inf
 
         def cancel() -> None:
-            self._take()
+            self._start_calls()
             if call.scope is not None:
                 call.scope.cancel()
             elif not call.taken:
@@ -240,9 +240,10 @@ class PeerLoop:
         self.call_soon(cancel)
 
     def abandon_if_stalled(self, call: Call) -> ReplikvError | None:
-        """Give up a call whose time is up while the loop is stalled, and return its error. Call this every ``LOOK_S``.
+        """Give up a call whose time is up while the loop is stalled, and return its error.
 
-        It takes two looks in a row: after the whole process was stopped, the loop gives a more exact answer itself.
+        Call this every ``POLL_INTERVAL_S``. It takes two looks in a row: after the whole process was stopped, the loop
+        gives a more exact answer itself.
         """
         stalled = time.monotonic() >= call.deadline and self.stall_detector.late_s > STALL_S
         call._stalls = call._stalls + 1 if stalled else 0
@@ -255,16 +256,16 @@ class PeerLoop:
             return OutcomeUnknownError(f"no answer, and a change may take effect all the same: {stall}", (0, 0))
         return UnavailableError(f"no answer: {stall}; nothing was changed, so it is safe to try again")
 
-    def give_turn(self) -> None:
+    def yield_gil(self) -> None:
         """Pause for a moment if the loop is late: it may be waiting for the interpreter lock (``switching.py``)."""
         now = time.monotonic()
         if (
             now > self.stall_detector.due + LATE_S
-            and now > self._next_turn
+            and now > self._next_yield_at
             and threading.get_ident() != self._thread.ident
         ):
-            self._next_turn = now + LATE_S
-            time.sleep(TURN_S)
+            self._next_yield_at = now + LATE_S
+            time.sleep(GIL_YIELD_S)
 
     def call_soon(self, function: Callable[[], object]) -> None:
         """Call a function in the loop. It must not raise. Does nothing if the loop has ended."""
@@ -275,14 +276,14 @@ class PeerLoop:
         with contextlib.suppress(trio.RunFinishedError):
             self._token.run_sync_soon(function)
 
-    def call_sync(self, function: Callable[[], T], patience_s: float = math.inf) -> T:
+    def call_sync(self, function: Callable[[], T], stall_timeout_s: float = math.inf) -> T:
         """Call a plain function in the loop, and return what it returns. The caller's thread waits."""
         self.check_running()
         if threading.get_ident() == self._thread.ident:
             return function()
-        call = _SyncCall(function, patience_s)
+        call = _SyncCall(function, stall_timeout_s)
         self.call_soon(call.run)
-        while not call.ended.acquire(timeout=LOOK_S):
+        while not call.ended.acquire(timeout=POLL_INTERVAL_S):
             self.check_running()
             if (error := self.abandon_if_stalled(call)) is not None:
                 raise error
@@ -319,30 +320,30 @@ class PeerLoop:
         try:
             trio.run(self._main)
         except Exception as exc:  # for example: too many open files
-            if self._begun.is_set():
+            if self._started.is_set():
                 raise
             self._failure = exc
         finally:
             self._ended = True
-            self._begun.set()
+            self._started.set()
             self._wake_callers()
             self._refuse_calls()
-            self._exiting()
+            self._unregister_at_exit()
 
     async def _main(self) -> None:
         self._token = trio.lowlevel.current_trio_token()
-        self.stall_detector, self.switching = current_stall_detector(), Switching()
-        trio.lowlevel.add_instrument(self.switching)
+        self.stall_detector, self.switch_tuner = current_stall_detector(), SwitchIntervalTuner()
+        trio.lowlevel.add_instrument(self.switch_tuner)
         try:
             with self.stall_detector.watched():
                 async with trio.open_nursery() as self.nursery:
-                    self._begun.set()
+                    self._started.set()
                     while True:
                         await self._sleep()
                         self._wake_callers()
         finally:
-            trio.lowlevel.remove_instrument(self.switching)
-            self.switching.put_back()
+            trio.lowlevel.remove_instrument(self.switch_tuner)
+            self.switch_tuner.restore()
 
     async def _sleep(self) -> None:
         """Return when callers are to be woken."""
@@ -356,7 +357,7 @@ class PeerLoop:
 
     def wake_later(self, wake: Callable[[], object]) -> None:
         """Call a function after this turn of the loop, in which more calls may end. It must not raise."""
-        self._waking.append(wake)
+        self._pending_wakeups.append(wake)
         if self._ended:
             self._wake_callers()
         elif self._sleeper is not None:
@@ -366,16 +367,16 @@ class PeerLoop:
     def _wake_callers(self) -> None:
         with contextlib.suppress(IndexError):  # after the end of the loop, several threads may do this
             while True:
-                self._waking.pop()()
+                self._pending_wakeups.pop()()
 
-    def _take(self) -> None:
+    def _start_calls(self) -> None:
         """Start the waiting calls."""
         self._woken = False  # before the look at the calls: a later one wakes the loop again
         calls, idle, end = self._calls, self._idle, self._end_put
         while calls:
             call = calls.popleft()
             call.taken = True
-            self.switching.calls += 1
+            self.switch_tuner.calls += 1
             if call.function is Store.put and not (call.cancelled or call.abandoned) and begin_put(call, end):
                 continue
             if idle:
@@ -398,10 +399,10 @@ class PeerLoop:
         with trio.CancelScope() as scope:
             while True:
                 await self._run_call(call, scope)
-                if scope.cancel_called or len(self._idle) >= IDLE_MAX:
+                if scope.cancel_called or len(self._idle) >= IDLE_TASKS_MAX:
                     return
                 if self._calls and self._calls[0].function is not Store.put:
-                    self.switching.calls += 1
+                    self.switch_tuner.calls += 1
                     call = self._calls.popleft()
                     call.taken = True
                 else:
@@ -466,7 +467,7 @@ def _call_at_exit(function: Callable[[], object]) -> Callable[[], object]:
 def _forget_shared_loop() -> None:
     """This process is a forked child. Another thread may have started or ended the loop during the fork."""
     PeerLoop._shared = None
-    PeerLoop._sharing = threading.Lock()
+    PeerLoop._shared_lock = threading.Lock()
 
 
 if hasattr(os, "register_at_fork"):

@@ -20,19 +20,19 @@ __all__ = ["SharedRun", "shut_down_all"]
 class _Run:
     """The time from one start of a peer to its end. Also the ``task_status`` of that start."""
 
-    def __init__(self, peers: PeerLoop) -> None:
-        self.peers = peers
+    def __init__(self, peer_loop: PeerLoop) -> None:
+        self.peer_loop = peer_loop
         self.scope = trio.CancelScope()
         self.bodies: set[trio.CancelScope] = set()
         self.has_opened = False
         self.failure: BaseException | None = None
         # Set when the cluster is open or has ended, and when it has ended.
-        self.begun = trio.Event()
+        self.opened_or_ended = trio.Event()
         self.ended = trio.Event()
 
     def started(self, _: None = None) -> None:
         self.has_opened = True
-        self.begun.set()
+        self.opened_or_ended.set()
 
 
 _runs: Final = trio.lowlevel.RunVar[tuple[_Run, ...]]("the runs of all clusters", default=())
@@ -55,22 +55,22 @@ class SharedRun:
         return self._run is not None and self._run.ended.is_set()
 
     @contextlib.asynccontextmanager
-    async def use(self, peers: PeerLoop) -> AsyncGenerator[trio.Event]:
+    async def use(self, peer_loop: PeerLoop) -> AsyncGenerator[trio.Event]:
         """As the block of a cluster of trio. The value is set when the peer has ended."""
         await trio.lowlevel.checkpoint_if_cancelled()
-        while (run := self._present(peers)) is not None and run.scope.cancel_called:
+        while (run := self._current_run(peer_loop)) is not None and run.scope.cancel_called:
             await run.ended.wait()
         if run is None and self._run is None and self._cluster._running:  # one of replikv.testing, which runs it
             yield self._cluster._ended
             return
         if run is None:
-            run = self._run = _Run(peers)
-            peers.nursery.start_soon(self._live, run)
+            run = self._run = _Run(peer_loop)
+            peer_loop.nursery.start_soon(self._run_peer, run)
         body = trio.CancelScope()
         run.bodies.add(body)
         error: BaseException | None = None
         try:
-            await run.begun.wait()
+            await run.opened_or_ended.wait()
             if not run.has_opened or run.failure is not None:
                 raise ClusterClosedError("the cluster was shut down before its start had ended")
             with body:
@@ -87,33 +87,33 @@ class SharedRun:
         if error is not None:
             raise error
 
-    async def run(self, peers: PeerLoop, started: Callable[[], object]) -> None:
+    async def run(self, peer_loop: PeerLoop, started: Callable[[], object]) -> None:
         """Use the cluster until it is shut down."""
-        async with self.use(peers) as ended:
+        async with self.use(peer_loop) as ended:
             started()
             await ended.wait()
 
-    async def shutdown(self, peers: PeerLoop) -> None:
+    async def shutdown(self, peer_loop: PeerLoop) -> None:
         """End the peer although it has users, and return when it has ended."""
-        if (run := self._present(peers)) is None:
+        if (run := self._current_run(peer_loop)) is None:
             if self._cluster._running:
                 await self._cluster.shutdown()
             return
         run.scope.cancel()
         await run.ended.wait()
 
-    def _present(self, peers: PeerLoop) -> _Run | None:
+    def _current_run(self, peer_loop: PeerLoop) -> _Run | None:
         run = self._run
-        return run if run is not None and run.peers is peers and not run.ended.is_set() else None
+        return run if run is not None and run.peer_loop is peer_loop and not run.ended.is_set() else None
 
-    async def _live(self, run: _Run) -> None:
-        run.peers.retain(run)  # a caller may stop waiting for the end of the peer
+    async def _run_peer(self, run: _Run) -> None:
+        run.peer_loop.retain(run)  # a caller may stop waiting for the end of the peer
         _runs.set((*_runs.get(), run))
         cluster = self._cluster
         try:
             with (
                 run.scope,
-                run.peers.switching.for_cluster(cluster._settings.shorten_switch_interval, cluster._bindings),
+                run.peer_loop.switch_tuner.for_cluster(cluster._settings.shorten_switch_interval, cluster._bindings),
             ):
                 await cluster.run(task_status=run)
         except trio.Cancelled:  # the process ends
@@ -124,8 +124,8 @@ class SharedRun:
                 body.cancel()
         finally:
             _runs.set(tuple(other for other in _runs.get() if other is not run))
-            run.peers.release(run)
-            run.begun.set()
+            run.peer_loop.release(run)
+            run.opened_or_ended.set()
             run.ended.set()
 
     def _with_remedy(self, error: BaseException) -> BaseException:

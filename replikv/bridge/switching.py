@@ -25,7 +25,7 @@ import trio
 from replikv.process.forks import register_at_fork
 from replikv.store.leases import held_leases
 
-__all__ = ["LATE_S", "Switching"]
+__all__ = ["LATE_S", "SwitchIntervalTuner"]
 
 INTERVALS_S: Final = (math.inf, 0.0002, 0.00002)
 """The longest switch interval at each step. docs/busy.md has what they cost."""
@@ -33,7 +33,7 @@ INTERVALS_S: Final = (math.inf, 0.0002, 0.00002)
 LATE_S: Final = 0.03
 """The loop is late after this. Beside one thread that only computes, it waits for 5 ms at a time."""
 
-LOOK_S: Final = 1.0
+CHECK_INTERVAL_S: Final = 1.0
 """How often it is checked whether the application still computes."""
 
 LAST_STEP_S: Final = 5.0
@@ -48,7 +48,7 @@ CALL_S: Final = 0.0001
 PR_SET_TIMERSLACK: Final = 29
 
 
-class Switching(trio.abc.Instrument):
+class SwitchIntervalTuner(trio.abc.Instrument):
     """Sets the switch interval. Used in the peers' thread only."""
 
     def __init__(self) -> None:
@@ -63,9 +63,9 @@ class Switching(trio.abc.Instrument):
         self._step = 0
         # The interval of the application, and the one that has replaced it; None if it is not replaced.
         self._replaced: tuple[float, float] | None = None
-        self._due = self._looked_at = time.monotonic()
+        self._due = self._checked_at = time.monotonic()
         self._others_s = _time_of_other_threads_s()
-        _sharpen_timers()
+        _reduce_timer_slack()
         register_at_fork(self)
 
     @contextlib.contextmanager
@@ -85,48 +85,48 @@ class Switching(trio.abc.Instrument):
         now = time.monotonic()
         late_s = now - self._due
         self._due = now + timeout
-        if late_s > LATE_S or now - self._looked_at > LOOK_S:
-            self._judge(now, late_s)
+        if late_s > LATE_S or now - self._checked_at > CHECK_INTERVAL_S:
+            self._update_needed_step(now, late_s)
         step = 0 if self._vetoes else self._needed or (1 if self._leases or any(self._bindings) else 0)
         if step != self._step:
-            self._take(step)
+            self._apply_step(step)
 
     def after_io_wait(self, timeout: float) -> None:  # noqa: ARG002
         """Called by trio at the start of each turn."""
         self.before_io_wait(0.0)
 
-    def _judge(self, now: float, late_s: float) -> None:
+    def _update_needed_step(self, now: float, late_s: float) -> None:
         others_s = _time_of_other_threads_s() - self.calls * CALL_S
         computed_s = others_s - self._others_s
         if late_s > LATE_S and computed_s > BUSY_SHARE * late_s:
             self._needed, self._needed_at = min(self._step + 1, len(INTERVALS_S) - 1), now
-        elif computed_s < BUSY_SHARE * (now - self._looked_at):
+        elif computed_s < BUSY_SHARE * (now - self._checked_at):
             self._needed = 0
         elif now - self._needed_at > LAST_STEP_S:
             self._needed = min(self._needed, 1)
-        self._looked_at, self._others_s = now, others_s
+        self._checked_at, self._others_s = now, others_s
 
-    def _take(self, step: int) -> None:
-        own = present = sys.getswitchinterval()
-        if self._replaced is not None and self._replaced[1] == present:  # else the application has set one since
-            own = self._replaced[0]
-        wanted = min(own, INTERVALS_S[step])
-        if wanted != present:
+    def _apply_step(self, step: int) -> None:
+        original = current = sys.getswitchinterval()
+        if self._replaced is not None and self._replaced[1] == current:  # else the application has set one since
+            original = self._replaced[0]
+        wanted = min(original, INTERVALS_S[step])
+        if wanted != current:
             sys.setswitchinterval(wanted + 0.5e-6)  # Python rounds down to microseconds
-        self._step, self._replaced = step, (own, sys.getswitchinterval()) if step else None
+        self._step, self._replaced = step, (original, sys.getswitchinterval()) if step else None
 
-    def put_back(self) -> None:
+    def restore(self) -> None:
         """The loop ends."""
-        self._take(0)
+        self._apply_step(0)
 
-    _after_fork_in_child = put_back
+    _after_fork_in_child = restore
 
 
 def _time_of_other_threads_s() -> float:
     return time.process_time() - time.thread_time()
 
 
-def _sharpen_timers() -> None:
+def _reduce_timer_slack() -> None:
     """Linux lets each timed wait of a thread last 50 µs longer, more than the last step. For this thread only: 1 µs."""
     with contextlib.suppress(ImportError, AttributeError, OSError, TypeError):
         import ctypes  # noqa: PLC0415  # some builds of Python lack it

@@ -12,10 +12,10 @@ from replikv.process.forks import ProcessLocal
 from replikv.process.stalls import StallDetector
 from replikv.settings import Settings
 
-__all__ = ["BaseCaller", "BaseFace"]
+__all__ = ["BaseCaller", "BaseWrapper"]
 
 C = TypeVar("C", bound="BaseCaller")
-Own = TypeVar("Own")
+WrappedT = TypeVar("WrappedT")
 P = ParamSpec("P")
 T = TypeVar("T")
 
@@ -25,40 +25,40 @@ class BaseCaller:
 
     def __init__(self, settings: Settings | None = None) -> None:
         self.settings = settings or Settings()
-        self.peers: PeerLoop
+        self.peer_loop: PeerLoop
         self.stall_detector = StallDetector()
-        """That of ``peers``; before that, one that is never late."""
+        """That of ``peer_loop``; before that, one that is never late."""
         self.has_opened = False
-        """Whether ``peers`` is set."""
+        """Whether ``peer_loop`` is set."""
 
     @property
     def forked(self) -> bool:
         """Whether the cluster runs in the parent of this process."""
-        return self.has_opened and self.peers.forked
+        return self.has_opened and self.peer_loop.forked
 
     def check(self) -> object:
         """Raise an error unless the caller may wait for the peers' loop."""
         raise NotImplementedError
 
 
-class BaseFace(ProcessLocal, Generic[C, Own]):
+class BaseWrapper(ProcessLocal, Generic[C, WrappedT]):
     """An object that stands for one of trio's, which lives in the peers' loop."""
 
-    __slots__ = ("__weakref__", "_caller", "_own")
+    __slots__ = ("__weakref__", "_caller", "_wrapped")
 
-    def __init__(self, caller: C, own: Own) -> None:
+    def __init__(self, caller: C, wrapped: WrappedT) -> None:
         self._caller = caller
-        self._own = own
+        self._wrapped = wrapped
         """The object of trio."""
 
-    def _fresh(self) -> Own:
+    def _for_read(self) -> WrappedT:
         """The object of trio, for a plain read. If the peers' thread waits for a turn, it gets one first."""
         if monotonic() > self._caller.stall_detector.due + LATE_S:
-            self._caller.peers.give_turn()
-        return self._own
+            self._caller.peer_loop.yield_gil()
+        return self._wrapped
 
     def _call_sync(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Call a plain function that must run in the peers' loop, and wait for it."""
         caller = self._caller
         caller.check()
-        return caller.peers.call_sync(lambda: function(*args, **kwargs), caller.settings.request_timeout_s)
+        return caller.peer_loop.call_sync(lambda: function(*args, **kwargs), caller.settings.request_timeout_s)

@@ -15,7 +15,7 @@ import trio
 from replikv import Claim, Contenders, Entry, Store
 from replikv.recipes.arguments import check_seconds
 
-__all__ = ["Acquiring", "Holders", "current_user"]
+__all__ = ["Acquirable", "Holders", "current_user"]
 
 T = TypeVar("T")
 
@@ -27,7 +27,7 @@ class User(Protocol):
     """Either "thread" or "task"."""
 
     @property
-    def around(self) -> Sequence[object]:
+    def enclosing(self) -> Sequence[object]:
         """The users whose bodies have called this one."""
         ...
 
@@ -49,12 +49,12 @@ class Holders:
         self._blocks: dict[trio.lowlevel.Task, tuple[AbstractAsyncContextManager[Any], FrameType | None]] = {}
 
     @contextlib.contextmanager
-    def once(self) -> Iterator[None]:
+    def non_reentrant(self) -> Iterator[None]:
         """Run the block. Raises RuntimeError if this task is in such a block already."""
         self._store.check_thread()
         user = current_user.get()
         task = user or trio.lowlevel.current_task()
-        if not self._tasks.isdisjoint([task] if user is None else user.around):
+        if not self._tasks.isdisjoint([task] if user is None else user.enclosing):
             kind = "task" if user is None else user.kind
             raise RuntimeError(
                 f"this {kind} holds {self.contenders.prefix.rstrip('/')} already, or waits for it, and would wait for"
@@ -73,7 +73,7 @@ class Holders:
         self._blocks[trio.lowlevel.current_task()] = block, statement
         return value
 
-    def own(self) -> AbstractAsyncContextManager[Any]:
+    def pop_block(self) -> AbstractAsyncContextManager[Any]:
         """Remove and return the block that ``__aexit__`` of a recipe ends. Raises RuntimeError if there is none.
 
         Another task closes a generator that was left early. Trio reports that as an error, but the lease must end.
@@ -101,7 +101,7 @@ class Holders:
 
         With ``nowait``: run it now, or raise trio.WouldBlock.
         """
-        with self.once():
+        with self.non_reentrant():
             if nowait:
                 await self._store.barrier()
                 _check_free(rule(self.contenders.all()))  # usually this raises already, without the cost of a lease
@@ -112,7 +112,7 @@ class Holders:
                 yield claim
 
 
-class Acquiring:
+class Acquirable:
     """At most ``limit`` holders at a time: the first contenders in line."""
 
     def __init__(self, store: Store, prefix: str, limit: int, ttl_s: float, owner: Any) -> None:
@@ -122,12 +122,12 @@ class Acquiring:
         self._owner = owner
 
     async def __aenter__(self) -> Claim:
-        return await self._holders.enter(self._holders.hold(self._in_my_way, self._owner))
+        return await self._holders.enter(self._holders.hold(self._blockers, self._owner))
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool | None:
-        return await self._holders.own().__aexit__(kind, error, traceback)
+        return await self._holders.pop_block().__aexit__(kind, error, traceback)
 
     def acquire_nowait(self) -> AbstractAsyncContextManager[Claim]:
         """As the block itself, but raise trio.WouldBlock instead of waiting.
@@ -143,13 +143,13 @@ class Acquiring:
         It does not wait for other contenders, but it does wait for answers of the cluster. A failed attempt is a
         contender for a moment, and may make another attempt fail.
         """
-        return self._holders.hold(self._in_my_way, self._owner, nowait=True)
+        return self._holders.hold(self._blockers, self._owner, nowait=True)
 
     def owners(self) -> list[Any]:
         """The ``owner`` of each holder, as far as this process's replica knows, in the order in which they came."""
         return [entry.value for entry in self._holders.contenders.all()[: self._limit]]
 
-    def _in_my_way(self, ahead: Sequence[Entry]) -> Sequence[Entry]:
+    def _blockers(self, ahead: Sequence[Entry]) -> Sequence[Entry]:
         # There is no room while ``limit`` contenders are ahead. Wait for the last ones: they release it last.
         return ahead[-self._limit :] if len(ahead) >= self._limit else ()
 

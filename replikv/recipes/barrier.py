@@ -10,7 +10,7 @@ from types import TracebackType
 from replikv import Claim, CompactedError, Compare, Entry, LaggedError, Put, Store
 from replikv.recipes.acquiring import Holders
 from replikv.recipes.arguments import check_count
-from replikv.recipes.names import home
+from replikv.recipes.names import recipe_prefix
 
 __all__ = ["Barrier", "Passage"]
 
@@ -59,7 +59,7 @@ class Barrier:
         check_count("parties", parties)
         # The value of a contender's key is None while it waits, and its index after it has passed. Then the revision of
         # that change is the generation, and the key exists as long as the party is inside.
-        self._holders = Holders(store, home(store, "barriers", name), ttl_s)
+        self._holders = Holders(store, recipe_prefix(store, "barriers", name), ttl_s)
         self._contenders = self._holders.contenders
         self._store = store
         self._parties = parties
@@ -75,7 +75,7 @@ class Barrier:
 
     async def wait(self) -> Passage:
         """Return when all parties have come, this one included."""
-        with self._holders.once():
+        with self._holders.non_reentrant():
             async with self._contenders.join() as claim:
                 return await self._pass(claim)
 
@@ -85,11 +85,11 @@ class Barrier:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool | None:
-        return await self._holders.own().__aexit__(kind, error, traceback)
+        return await self._holders.pop_block().__aexit__(kind, error, traceback)
 
     @contextlib.asynccontextmanager
     async def _run_block(self) -> AsyncGenerator[Passage]:
-        with self._holders.once():
+        with self._holders.non_reentrant():
             async with self._contenders.join() as claim:
                 passage = await self._pass(claim)
                 yield passage
@@ -101,13 +101,13 @@ class Barrier:
             with contextlib.suppress(LaggedError, CompactedError):  # then look again
                 async with self._store.watch(self._contenders.prefix, previous=False) as changes:
                     while True:
-                        own = self._contenders.entry_of(claim)
-                        if own.value is not None:
-                            return Passage(own.mod_revision, own.value)
+                        own_entry = self._contenders.entry_of(claim)
+                        if own_entry.value is not None:
+                            return Passage(own_entry.mod_revision, own_entry.value)
                         waiting = [entry for entry in self._contenders.all() if entry.value is None]
                         # The last party opens the barrier, so that there is only one transaction. If that party dies
                         # before, the parties are not complete.
-                        if waiting[self._parties - 1 : self._parties] == [own]:
+                        if waiting[self._parties - 1 : self._parties] == [own_entry]:
                             await self._open(waiting[: self._parties])
                         else:
                             await anext(changes)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from replikv import Store
-from replikv.recipes.names import home
+from replikv.recipes.names import recipe_prefix
 
 __all__ = ["Counter"]
 
@@ -27,7 +27,7 @@ class Counter:
 
     def __init__(self, store: Store, name: str) -> None:
         self._store = store
-        self._key = home(store, "counters", name).removesuffix("/")
+        self._key = recipe_prefix(store, "counters", name).removesuffix("/")
 
     @property
     def key(self) -> str:

@@ -11,7 +11,7 @@ import trio
 
 from replikv import Claim, CompactedError, Contenders, LaggedError, LeaseExpiredError, Put, Store
 from replikv.recipes.acquiring import Holders
-from replikv.recipes.names import home
+from replikv.recipes.names import recipe_prefix
 
 __all__ = ["Elected", "Election", "Leader", "Leaders"]
 
@@ -78,7 +78,7 @@ class Leaders:
     def __init__(self, store: Store, contenders: Contenders) -> None:
         self._store = store
         self._contenders = contenders
-        self._told: Leader | None = None
+        self._last_yielded: Leader | None = None
         self._begun = False
 
     def __aiter__(self) -> Leaders:
@@ -90,9 +90,9 @@ class Leaders:
         while True:
             with contextlib.suppress(LaggedError, CompactedError):
                 async with self._store.watch(self._contenders.prefix, previous=False) as changes:
-                    while (leader := leader_of(self._contenders)) == self._told and self._begun:
+                    while (leader := leader_of(self._contenders)) == self._last_yielded and self._begun:
                         await anext(changes)
-                    self._begun, self._told = True, leader
+                    self._begun, self._last_yielded = True, leader
                     return leader
 
 
@@ -120,7 +120,7 @@ class Election:
 
     def __init__(self, store: Store, name: str, *, ttl_s: float = 10.0) -> None:
         self._store = store
-        self._holders = Holders(store, home(store, "elections", name), ttl_s)
+        self._holders = Holders(store, recipe_prefix(store, "elections", name), ttl_s)
 
     @contextlib.asynccontextmanager
     async def campaign(self, value: Any = None) -> AsyncGenerator[Elected]:

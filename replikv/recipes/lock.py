@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import Any
 
 from replikv import Store
-from replikv.recipes.acquiring import Acquiring
-from replikv.recipes.names import home
+from replikv.recipes.acquiring import Acquirable
+from replikv.recipes.names import recipe_prefix
 
 __all__ = ["Lock"]
 
 
-class Lock(Acquiring):
+class Lock(Acquirable):
     """A fair lock among all processes of the cluster, with fencing tokens.
 
     ::
@@ -48,7 +48,7 @@ class Lock(Acquiring):
     """
 
     def __init__(self, store: Store, name: str, *, ttl_s: float = 10.0, owner: Any = None) -> None:
-        super().__init__(store, home(store, "locks", name), 1, ttl_s, owner)
+        super().__init__(store, recipe_prefix(store, "locks", name), 1, ttl_s, owner)
 
     def locked(self) -> bool:
         """Whether the lock is held, as far as this process's replica knows. It may change at once."""

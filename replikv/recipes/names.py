@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from replikv import ConfigurationError, Store
 
-__all__ = ["check_store", "home"]
+__all__ = ["check_store", "recipe_prefix"]
 
 
 def check_store(store: object) -> None:
@@ -16,7 +16,7 @@ def check_store(store: object) -> None:
         )
 
 
-def home(store: Store, recipe: str, name: str) -> str:
+def recipe_prefix(store: Store, recipe: str, name: str) -> str:
     """The prefix of all keys of a recipe with this name, such as ``locks/reports/``.
 
     Raises ConfigurationError if ``store`` is not a store, and if the name is empty or has a slash: the keys of "a/b"

@@ -60,23 +60,23 @@ from replikv import (
 from replikv.process.logs import get_logger
 from replikv.recipes.arguments import check_count, check_seconds
 from replikv.recipes.changes import wait_changed
-from replikv.recipes.names import home
+from replikv.recipes.names import recipe_prefix
 
 __all__ = ["DeadItem", "Delivery", "Queue", "QueueStatistics"]
 
 MAX_DELIVERIES: Final = 25
 """River, Sidekiq: 25. With the pauses in between, an item that always fails is delivered for two and a half hours."""
 
-PAUSE_MAX_S: Final = 600.0
+BACKOFF_MAX_S: Final = 600.0
 """The longest pause between two deliveries of an item. Celery: 600."""
 
 ERROR_CHARACTERS_MAX: Final = 500
 """The longest error message that is kept with a dead item."""
 
-PAGE: Final = 64
+PAGE_SIZE: Final = 64
 """Items that are read together in the search for a free one: the first ones may all have a consumer."""
 
-BREADTH_MAX: Final = 8
+CANDIDATES_MAX: Final = 8
 """The most items that one command names, to claim the first that is still free. So under contention, as many processes
 each get an item in one round trip. An item costs about 400 bytes of the command."""
 
@@ -115,14 +115,25 @@ class _Plan(NamedTuple):
     number: str
     item: Any
     deliveries: int
-    buries: bool
+    is_dead_letter: bool
     txn: Txn
 
 
 class Delivery:
     """An item that is delivered to a consumer: the result of ``async with queue.receive()``."""
 
-    __slots__ = ("_by_hand", "_claim", "_lost", "_queue", "_told", "acknowledged", "count", "fence", "item", "number")
+    __slots__ = (
+        "_claim",
+        "_claim_guard",
+        "_lost",
+        "_manual_ack",
+        "_queue",
+        "acknowledged",
+        "count",
+        "fence",
+        "item",
+        "number",
+    )
 
     def __init__(self, queue: Queue, claim: Claim, number: int, item: Any, count: int) -> None:
         self._queue = queue
@@ -138,9 +149,9 @@ class Delivery:
         after the claim was lost."""
         self.acknowledged = False
         # Whether ``acknowledge`` was called. Then the end of the block does not acknowledge.
-        self._by_hand = False
+        self._manual_ack = False
         # Cancels the body when the claim is lost.
-        self._told: Subscription | None = None
+        self._claim_guard: Subscription | None = None
         # Whether the claim was already lost when the item was to be acknowledged.
         self._lost = False
 
@@ -162,9 +173,9 @@ class Delivery:
         """
         if self.acknowledged:
             raise RuntimeError(f"item {self.number} of queue {self._queue.name!r} was acknowledged already")
-        self._by_hand = True
-        if self._told is not None:
-            self._told.cancel()  # else the deleted claim would count as lost, and cancel the body
+        self._manual_ack = True
+        if self._claim_guard is not None:
+            self._claim_guard.cancel()  # else the deleted claim would count as lost, and cancel the body
         await self._queue._acknowledge(self, operations)
         self.acknowledged = True
         with contextlib.suppress(ReplikvError):  # a lease that cannot be revoked expires
@@ -220,7 +231,7 @@ class Queue:
         max_deliveries: int | None = MAX_DELIVERIES,
         retry_after_s: float = 1.0,
     ) -> None:
-        self._prefix = home(store, "queues", name)
+        self._prefix = recipe_prefix(store, "queues", name)
         check_seconds("visibility_s", visibility_s)
         if max_deliveries is not None:
             check_count("max_deliveries", max_deliveries)
@@ -238,12 +249,12 @@ class Queue:
         self._failures = self._prefix + "failures/"
         self._claimants = Contenders(store, self._claims, visibility_s)
         # Held by the one task of this process that watches for an item. The others wait for the lock, in order.
-        self._turn = trio.StrictFIFOLock()
+        self._watch_lock = trio.StrictFIFOLock()
         self._waiting: trio.CancelScope | None = None
         # The items that tasks of this process are about to claim: each task tries another one.
         self._reserved: set[str] = set()
         # The number of items that a command names: doubled when other processes were faster.
-        self._breadth = 1
+        self._candidates = 1
         self._log = get_logger("queue")
 
     def __repr__(self) -> str:
@@ -352,9 +363,9 @@ class Queue:
                     delivery = await self._claim(number, lease)
                     if delivery is not None:
                         try:
-                            async with self._claimants.guard(delivery._claim) as delivery._told:
+                            async with self._claimants.guard(delivery._claim) as delivery._claim_guard:
                                 yield delivery
-                            if not delivery._by_hand or delivery._lost:
+                            if not delivery._manual_ack or delivery._lost:
                                 await self._acknowledge(delivery)
                             elif not delivery.acknowledged:
                                 await self._fail(delivery, None)
@@ -369,7 +380,7 @@ class Queue:
 
     async def _reserve(self) -> str:
         """Wait for a free item, and reserve it: until its release, no other task of this process tries to claim it."""
-        async with self._turn:
+        async with self._watch_lock:
             while (number := self._reserve_nowait()) is None:
                 with trio.CancelScope() as self._waiting:
                     await wait_changed(
@@ -410,12 +421,12 @@ class Queue:
         store, length = self._store, len(self._items)
         start = self._items + start
         while True:
-            page = list(store.keys(self._items, start=start, limit=PAGE))
+            page = list(store.keys(self._items, start=start, limit=PAGE_SIZE))
             for key in page:
                 number = key[length:]
                 if number not in self._reserved and self._claims + number not in store:
                     yield number
-            if len(page) < PAGE:
+            if len(page) < PAGE_SIZE:
                 return
             start = page[-1] + "\0"
 
@@ -439,7 +450,7 @@ class Queue:
         """
         if self._items + number not in self._store or self._claims + number in self._store:
             return None  # another process has claimed or acknowledged it since the reservation
-        behind = itertools.islice(self._free(number), self._breadth - 1)
+        behind = itertools.islice(self._free(number), self._candidates - 1)
         plans = [self._plan(candidate, lease) for candidate in (number, *behind)]
         command = plans[-1].txn
         for plan in reversed(plans[:-1]):
@@ -449,18 +460,18 @@ class Queue:
         except (ValueTooLargeError, QuotaExceededError):
             if len(plans) == 1:
                 raise
-            self._breadth = len(plans) // 2  # the limits of a command allow no more
+            self._candidates = len(plans) // 2  # the limits of a command allow no more
             return None
         for plan in plans:
             if result.succeeded:
-                self._breadth = max(1, self._breadth // 2) if plan is plans[0] else self._breadth
-                if plan.buries:
-                    self._log_set_aside(plan.number, plan.deliveries, None)
+                self._candidates = max(1, self._candidates // 2) if plan is plans[0] else self._candidates
+                if plan.is_dead_letter:
+                    self._log_dead_letter(plan.number, plan.deliveries, None)
                     return None
                 claim = Claim(self._claims + plan.number, result.revision, lease)
                 return Delivery(self, claim, int(plan.number), plan.item, plan.deliveries)
             result = result.results[0] if result.results else result
-        self._breadth = min(2 * self._breadth, BREADTH_MAX)
+        self._candidates = min(2 * self._candidates, CANDIDATES_MAX)
         return None
 
     def _plan(self, number: str, lease: Lease) -> _Plan:
@@ -475,7 +486,9 @@ class Queue:
         ]
         value = store[item]
         if self._max_deliveries is not None and count >= self._max_deliveries:
-            return _Plan(number, value, count, True, Txn(compares, self._set_aside(number, value, count, None)))
+            return _Plan(
+                number, value, count, True, Txn(compares, self._dead_letter_operations(number, value, count, None))
+            )
         claiming: list[Operation] = [Put(claim, None, lease), Put(deliveries, None)]
         return _Plan(number, value, count + 1, False, Txn(compares, claiming))
 
@@ -496,22 +509,22 @@ class Queue:
             self._claimants.entry_of(delivery._claim)
             if self._max_deliveries is not None and failures >= self._max_deliveries:
                 reason = None if error is None else repr(error)[:ERROR_CHARACTERS_MAX]
-                operations = self._set_aside(number, self._store[self._items + number], count, reason)
+                operations = self._dead_letter_operations(number, self._store[self._items + number], count, reason)
                 if await self._store.txn([delivery.fence], [Delete(self._claims + number), *operations]):
-                    self._log_set_aside(number, count, reason)
+                    self._log_dead_letter(number, count, reason)
             elif self._retry_after_s:
-                pause = await self._begin_pause(failures)
+                pause = await self._grant_backoff_lease(failures)
                 await self._store.txn([delivery.fence], [Put(self._claims + number, count, pause)])
 
-    async def _begin_pause(self, failures: int) -> int:
+    async def _grant_backoff_lease(self, failures: int) -> int:
         """Grant a lease that ends with the pause after so many failures."""
-        longest_s = max(PAUSE_MAX_S, self._retry_after_s)
+        longest_s = max(BACKOFF_MAX_S, self._retry_after_s)
         try:
             return await self._store.grant_lease(min(self._retry_after_s * 2 ** min(failures - 1, 32), longest_s))
         except ConfigurationError:  # shorter than the cluster's shortest lease
             return await self._store.grant_lease(self._visibility_s)
 
-    def _set_aside(self, number: str, item: Any, deliveries: int, error: str | None) -> list[Operation]:
+    def _dead_letter_operations(self, number: str, item: Any, deliveries: int, error: str | None) -> list[Operation]:
         return [
             Delete(self._items + number),
             Delete(self._deliveries + number),
@@ -519,7 +532,7 @@ class Queue:
             Put(self._failures + number, {"deliveries": deliveries, "error": error}),
         ]
 
-    def _log_set_aside(self, number: str, deliveries: int, error: str | None) -> None:
+    def _log_dead_letter(self, number: str, deliveries: int, error: str | None) -> None:
         self._log.warning(
             "item set aside after too many deliveries",
             queue=self.name,

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from replikv import Claim, Contenders, Entry, Store
 from replikv.recipes.acquiring import Holders
-from replikv.recipes.names import home
+from replikv.recipes.names import recipe_prefix
 
 __all__ = ["ReadWriteLock"]
 
@@ -42,7 +42,7 @@ class ReadWriteLock:
     """
 
     def __init__(self, store: Store, name: str, *, ttl_s: float = 10.0, owner: Any = None) -> None:
-        self._holders = Holders(store, home(store, "read-write-locks", name), ttl_s)
+        self._holders = Holders(store, recipe_prefix(store, "read-write-locks", name), ttl_s)
         self._owner = owner
 
     def read(self) -> AbstractAsyncContextManager[Claim]:

@@ -34,7 +34,7 @@ from replikv import (
 from replikv.process.logs import get_logger
 from replikv.recipes.arguments import check_seconds
 from replikv.recipes.changes import wait_changed
-from replikv.recipes.names import check_store, home
+from replikv.recipes.names import check_store, recipe_prefix
 
 __all__ = ["Balancer", "Endpoint", "EndpointWatch", "NoEndpointError", "Registration", "ServiceRegistry"]
 
@@ -118,7 +118,7 @@ class ServiceRegistry:
         """
         if not isinstance(address, str):
             raise ConfigurationError(f"an address must be a str, not {address!r:.100}")
-        prefix = home(self._store, "services", service)
+        prefix = recipe_prefix(self._store, "services", service)
         # str.__str__: the values of members of a str enum.
         registration = Registration(
             self._store, self._ttl_s, prefix, str.__str__(service), str.__str__(address), metadata
@@ -128,7 +128,7 @@ class ServiceRegistry:
         async with trio.open_nursery() as nursery:
             # Caught here and raised outside the nursery: else it would be wrapped in a group.
             try:
-                await nursery.start(registration._keep)
+                await nursery.start(registration._keep_registered)
                 yield registration
             except BaseException as exc:
                 failure = exc
@@ -140,7 +140,7 @@ class ServiceRegistry:
 
     def resolve(self, service: str) -> list[Endpoint]:
         """The endpoints of a service, by address, as this process's replica has them; empty if there are none. O(n)."""
-        prefix = home(self._store, "services", service)
+        prefix = recipe_prefix(self._store, "services", service)
         name = str.__str__(service)
         return [
             Endpoint(name, entry.key[len(prefix) :], entry.value, entry.lease or 0)
@@ -231,17 +231,17 @@ class Registration:
             )
 
     @trio.lowlevel.enable_ki_protection
-    async def _keep(self, *, task_status: trio.TaskStatus[None]) -> None:
+    async def _keep_registered(self, *, task_status: trio.TaskStatus[None]) -> None:
         """Register, and again after each loss of the lease, until cancelled. Raises errors of the first time only."""
         begun = False
         while True:
             try:
                 async with self._store.lease(self._ttl_s) as lease:
                     if not begun:
-                        await self._list(lease)
+                        await self._put_key(lease)
                         begun = True
                         task_status.started()
-                    await self._stay_listed(lease)
+                    await self._restore_key_when_deleted(lease)
             except ClusterClosedError:
                 if not begun:
                     raise
@@ -253,24 +253,24 @@ class Registration:
                 if not isinstance(exc, LeaseExpiredError):
                     await trio.sleep(self._ttl_s / 10)
 
-    async def _list(self, lease: Lease, *conditions: Compare) -> None:
+    async def _put_key(self, lease: Lease, *conditions: Compare) -> None:
         """Put the key with this lease, if the conditions hold."""
         async with self._writing:
             if (await self._store.txn(conditions, [Put(self._key, self.metadata, lease)])).succeeded:
                 self._lease = lease.id
 
-    async def _stay_listed(self, lease: Lease) -> None:
+    async def _restore_key_when_deleted(self, lease: Lease) -> None:
         """List the endpoint again whenever its key is deleted, until cancelled. Another registration may replace it."""
         key, other = self._key, None
         while True:
             revision = self._store.revision
             holder = self._store.entry(key).lease if key in self._store else 0
             if holder == 0:
-                await self._list(lease, Compare.version(key, "==", 0))
+                await self._put_key(lease, Compare.version(key, "==", 0))
             elif holder is None:  # the application has put the key without a lease: keep its value
                 await self._store.attach(key, lease)
             elif holder == self._lease != lease.id:  # this registration's own, from before it was cut off
-                await self._list(lease, Compare.lease(key, "==", holder))
+                await self._put_key(lease, Compare.lease(key, "==", holder))
             else:
                 if holder not in (lease.id, other):
                     other = holder
@@ -290,25 +290,25 @@ class EndpointWatch:
         self._registry = registry
         self._store = store
         self._service = service
-        self._prefix = home(self._store, "services", service)
+        self._prefix = recipe_prefix(self._store, "services", service)
         self._revision = 0
         """The revision of the last list, or an earlier one."""
-        self._told: list[Endpoint] | None = None
+        self._last_yielded: list[Endpoint] | None = None
 
     def __aiter__(self) -> EndpointWatch:
         return self
 
     async def __anext__(self) -> list[Endpoint]:
         self._store.check_thread()
-        if self._told is None:
+        if self._last_yielded is None:
             await trio.lowlevel.checkpoint()
         else:
             await self._wait()
         while True:
             endpoints = self._registry.resolve(self._service)
             self._revision = self._store.revision
-            if endpoints != self._told:
-                self._told = endpoints
+            if endpoints != self._last_yielded:
+                self._last_yielded = endpoints
                 return self._registry.resolve(self._service)  # a copy for the caller
             await self._wait()
 
@@ -330,7 +330,7 @@ class Balancer:
         self._registry = registry
         self._store = store
         self._service = service
-        self._prefix = home(self._store, "services", service)
+        self._prefix = recipe_prefix(self._store, "services", service)
         self._retry_after_s = retry_after_s
         self._last = ""
         """The address that was picked last. The next pick is the first address after it."""
@@ -348,9 +348,9 @@ class Balancer:
         self._store.check_thread()
         now = trio.current_time()
         self._failed = {name: self._failed[name] for name in map(_name, endpoints) if name in self._failed}
-        fit = [e for e in endpoints if now >= self._failed.get(_name(e), -math.inf) + self._retry_after_s]
-        if fit:
-            chosen = fit[bisect.bisect(fit, self._last, key=lambda endpoint: endpoint.address) % len(fit)]
+        healthy = [e for e in endpoints if now >= self._failed.get(_name(e), -math.inf) + self._retry_after_s]
+        if healthy:
+            chosen = healthy[bisect.bisect(healthy, self._last, key=lambda endpoint: endpoint.address) % len(healthy)]
         else:
             chosen = min(endpoints, key=lambda endpoint: self._failed[_name(endpoint)])
         self._last = chosen.address

@@ -26,7 +26,7 @@ Awaiter: TypeAlias = Callable[[Callable[[], Awaitable[None]]], Awaitable[None]]
 ERROR_CHARACTERS_MAX: Final = 500
 """Of an error in the map. The log has all of it."""
 
-THREAD_LOOK_S: Final = 0.02
+THREAD_POLL_INTERVAL_S: Final = 0.02
 """How often the end of a thread is looked for that was told to end."""
 
 
@@ -62,14 +62,14 @@ def _cancelled_by_clock(run: Run) -> Iterator[None]:
 
     timer: asyncio.TimerHandle
 
-    def look() -> None:
+    def check_lease() -> None:
         nonlocal timer
         if left_s := run.remaining_s:
-            timer = task.get_loop().call_later(left_s, look)
+            timer = task.get_loop().call_later(left_s, check_lease)
         elif not task.cancelling():
             task.cancel()
 
-    timer = task.get_loop().call_later(run.remaining_s, look)
+    timer = task.get_loop().call_later(run.remaining_s, check_lease)
     try:
         yield
     finally:
@@ -89,7 +89,7 @@ class Attempt:
         self._now = trio.lowlevel.current_clock().current_time  # works in any thread
         self._began = 0.0
         # What a plain function has returned to be awaited, as a lambda around an async one does.
-        self._rest: Awaitable[object] | None = None
+        self._awaitable: Awaitable[object] | None = None
         self.id = uuid.uuid4().hex
         self.outcome: RunOutcome = "not begun"
         self.error = ""
@@ -108,8 +108,8 @@ class Attempt:
             await trio.to_thread.run_sync(
                 self._in_own_thread, run, awaiter is None, abandon_on_cancel=True, limiter=trio.CapacityLimiter(1)
             )
-            if self._rest is not None and awaiter is not None:
-                await awaiter(lambda: self._finish(run, self._rest))
+            if self._awaitable is not None and awaiter is not None:
+                await awaiter(lambda: self._finish(run, self._awaitable))
         except Exception as exc:  # for example: no thread can be started
             self._fail(run, exc)
         finally:
@@ -118,14 +118,14 @@ class Attempt:
     async def wait_thread(self) -> None:
         """Return when no thread runs the function. After :meth:`call`, none begins to."""
         while self._in_thread:  # noqa: ASYNC110 - the event loop may end before the thread
-            await trio.sleep(THREAD_LOOK_S)
+            await trio.sleep(THREAD_POLL_INTERVAL_S)
 
     def _in_own_thread(self, run: Run, with_loop: bool) -> None:
         self._in_thread = True  # before the look at ``lost``, which ``call`` sets before anybody looks at this
         try:
-            rest = self._rest = self._begin(run)
-            if rest is not None and with_loop:
-                asyncio.run(self._finish_until_lost(run, rest))
+            awaitable = self._awaitable = self._begin(run)
+            if awaitable is not None and with_loop:
+                asyncio.run(self._finish_until_lost(run, awaitable))
         except BaseException as exc:  # nothing cancels or interrupts this thread: the function has raised it
             self._fail(run, exc)
         finally:
@@ -136,7 +136,7 @@ class Attempt:
         if not run.remaining_s:
             return None
         self.outcome, self._began = "cut off", self._now()
-        with self._watching(run):
+        with self._recording_outcome(run):
             result = self._function(run) if self._takes_run else self._function()
             if inspect.isawaitable(result):
                 return result
@@ -144,20 +144,20 @@ class Attempt:
                 self.outcome = "done"
         return None
 
-    async def _finish(self, run: Run, rest: Awaitable[object] | None) -> None:
-        if rest is not None:
-            with self._watching(run), _cancelled_by_clock(run):
-                await rest
+    async def _finish(self, run: Run, awaitable: Awaitable[object] | None) -> None:
+        if awaitable is not None:
+            with self._recording_outcome(run), _cancelled_by_clock(run):
+                await awaitable
                 self.outcome = "done"
 
-    async def _finish_until_lost(self, run: Run, rest: Awaitable[object]) -> None:
+    async def _finish_until_lost(self, run: Run, awaitable: Awaitable[object]) -> None:
         """For ``asyncio.run``, which cancels the task that is left."""
-        task = asyncio.create_task(self._finish(run, rest))
+        task = asyncio.create_task(self._finish(run, awaitable))
         while not task.done() and run.remaining_s:
-            await asyncio.wait([task], timeout=THREAD_LOOK_S)
+            await asyncio.wait([task], timeout=THREAD_POLL_INTERVAL_S)
 
     @contextlib.contextmanager
-    def _watching(self, run: Run) -> Iterator[None]:
+    def _recording_outcome(self, run: Run) -> Iterator[None]:
         try:
             yield
         except* (Exception, SystemExit) as group:

@@ -50,7 +50,7 @@ LATE_S: Final = 60.0
 SKEW_S: Final = 86_400.0
 """By how much clocks may differ. A plan that is further ahead counts as made by a wrong clock."""
 
-LOOK_S: Final = 30.0
+SLEEP_MAX_S: Final = 30.0
 """The longest sleep: the time of day may be set meanwhile, or the machine suspended."""
 
 RETRY_S: Final = 1.0
@@ -124,7 +124,7 @@ class Schedule:
         return self._decorator(Cron(line, zone), name, missed, cut_off)
 
     def _decorator(
-        self, timetable: Every | Cron, name: str | None, missed: Missed, cut_off: CutOff
+        self, trigger: Every | Cron, name: str | None, missed: Missed, cut_off: CutOff
     ) -> Callable[[JobFunction], JobFunction]:
         if missed not in ("once", "all", "skip"):
             raise ConfigurationError(f"missed must be 'once', 'all' or 'skip', not {missed!r:.100}")
@@ -132,10 +132,12 @@ class Schedule:
             raise ConfigurationError(f"cut_off must be 'skip' or 'repeat', not {cut_off!r:.100}")
 
         def declare(function: JobFunction) -> JobFunction:
-            called = getattr(function, "__name__", None) if name is None else name
-            if not isinstance(called, str) or not 0 < len(called) <= 200 or "/" in called:
-                raise ConfigurationError(f"a job needs a name= of 1 to 200 characters without '/', not {called!r:.100}")
-            job = _Job(str.__str__(called), function, _takes_run(function), timetable, missed, cut_off)
+            job_name = getattr(function, "__name__", None) if name is None else name
+            if not isinstance(job_name, str) or not 0 < len(job_name) <= 200 or "/" in job_name:
+                raise ConfigurationError(
+                    f"a job needs a name= of 1 to 200 characters without '/', not {job_name!r:.100}"
+                )
+            job = _Job(str.__str__(job_name), function, _takes_run(function), trigger, missed, cut_off)
             self._cluster.accompany(
                 f"job {job.name!r}", lambda: _Runner(job, self._cluster, self._awaiter).run(self._ttl_s)
             )
@@ -163,25 +165,25 @@ class _Job:
     name: str
     function: Callable[..., object]
     takes_run: bool
-    timetable: Every | Cron
+    trigger: Every | Cron
     missed: Missed
     cut_off: CutOff
 
     def planned(self, state: JobState, now: float) -> JobState:
         """The state with the next run by this declaration, while no run is under way."""
         due = state.next
-        if state.when != self.timetable.words and not 0 < due <= now:
-            due = self.timetable.first(now, state.due)
+        if state.when != self.trigger.description and not 0 < due <= now:
+            due = self.trigger.first(now, state.due)
         elif not due or (state.resumed and due <= now):
-            due = self.timetable.after(now, now)
+            due = self.trigger.after(now, now)
         elif self.missed == "skip" and due < now - LATE_S and not state.paused:
             # Half of the time, so that the run which is found is not too late itself when it is claimed.
-            due = self.timetable.after(now - LATE_S / 2, now - LATE_S / 2)
-        elif self.missed != "all" and due > self.timetable.after(now + SKEW_S, now + SKEW_S):
+            due = self.trigger.after(now - LATE_S / 2, now - LATE_S / 2)
+        elif self.missed != "all" and due > self.trigger.after(now + SKEW_S, now + SKEW_S):
             # Not with "all": if this clock is the wrong one, the next holder would repeat every run since its time.
-            due = self.timetable.after(now, now)
+            due = self.trigger.after(now, now)
         outcome = "cut off" if state.outcome == "running" else state.outcome
-        return dataclasses.replace(state, when=self.timetable.words, next=due, resumed=False, outcome=outcome)
+        return dataclasses.replace(state, when=self.trigger.description, next=due, resumed=False, outcome=outcome)
 
     def claimed(self, state: JobState, now: float) -> JobState | None:
         """The state with the run that is to begin now; None if there is none."""
@@ -191,7 +193,7 @@ class _Job:
             if state.outcome == "not begun" and (self.missed != "skip" or state.due >= now - LATE_S):
                 return state
             if state.next <= now:
-                following = self.timetable.after(state.next, state.next if self.missed == "all" else now)
+                following = self.trigger.after(state.next, state.next if self.missed == "all" else now)
                 return dataclasses.replace(state, due=state.next, next=following, asked=False)
         return dataclasses.replace(state, due=now, asked=False) if state.asked else None
 
@@ -244,7 +246,7 @@ class _Runner:
         elif (claimed := self._job.claimed(state, now)) is not None:
             await self._make_run(claimed, unchanged, leadership)
         else:
-            with trio.move_on_after(LOOK_S if state.paused else min(max(state.next - now, 0.001), LOOK_S)):
+            with trio.move_on_after(SLEEP_MAX_S if state.paused else min(max(state.next - now, 0.001), SLEEP_MAX_S)):
                 await wait_changed(store, keys.prefix, since=store.revision)
 
     async def _make_run(self, state: JobState, unchanged: list[Compare], leadership: Leadership) -> None:

@@ -5,14 +5,14 @@ from __future__ import annotations
 from typing import Any
 
 from replikv import Store
-from replikv.recipes.acquiring import Acquiring
+from replikv.recipes.acquiring import Acquirable
 from replikv.recipes.arguments import check_count
-from replikv.recipes.names import home
+from replikv.recipes.names import recipe_prefix
 
 __all__ = ["Semaphore"]
 
 
-class Semaphore(Acquiring):
+class Semaphore(Acquirable):
     """A semaphore that at most ``limit`` tasks of all processes hold at a time: for a licence, or a slow service.
 
     ::
@@ -33,7 +33,7 @@ class Semaphore(Acquiring):
 
     def __init__(self, store: Store, name: str, limit: int, *, ttl_s: float = 10.0, owner: Any = None) -> None:
         check_count("limit", limit)
-        super().__init__(store, home(store, "semaphores", name), limit, ttl_s, owner)
+        super().__init__(store, recipe_prefix(store, "semaphores", name), limit, ttl_s, owner)
 
     @property
     def limit(self) -> int:

@@ -36,7 +36,7 @@ class Every:
         if not PERIOD_S_MIN <= self._period_s <= PERIOD_S_MAX:
             raise ConfigurationError("every needs a time from a millisecond to 100 years, as in every(minutes=5)")
         unit = next((name for name, length in _UNITS.items() if self._period_s % length == 0), "s")
-        self.words = f"every {self._period_s / _UNITS[unit]:.10g} {unit}"
+        self.description = f"every {self._period_s / _UNITS[unit]:.10g} {unit}"
 
     def first(self, now: float, last: float) -> float:
         """The first run by this timetable. The last run by another one was due at ``last``; 0 if there was none."""
@@ -74,7 +74,7 @@ class Cron:
                 f"{line!r:.100} is no cron line ({str(exc).lower() or 'it never comes'}): write minute, hour, day,"
                 " month and weekday, as in '0 3 * * *'"
             ) from exc
-        self.words = f"{self._line} {zone}"
+        self.description = f"{self._line} {zone}"
 
     def first(self, now: float, last: float) -> float:
         """As :meth:`Every.first`."""

@@ -133,7 +133,7 @@ class ThreadPeers(_WrappedPeers[blocking.Cluster, AbstractContextManager[None]])
             self._caller.close()
 
     def _wrap_cluster(self, cluster: replikv.Cluster) -> blocking.Cluster:
-        return blocking.Cluster._of(cluster, self._caller)
+        return blocking.Cluster._from_trio(cluster, self._caller)
 
     def _wrap_context(self, manager: Callable[[], AbstractAsyncContextManager[None]]) -> AbstractContextManager[None]:
         return ThreadBlock(self._caller, None, manager)
@@ -157,7 +157,7 @@ class AsyncioPeers(_WrappedPeers[aio.Cluster, AbstractAsyncContextManager[None]]
     def close(self) -> None:
         """The peers have ended."""
         if self._caller is not None:
-            self._caller.close(self._caller.home())
+            self._caller.close(self._caller.callback_mailbox())
 
     async def leader(self) -> str:
         """Wait until a majority of the peers follows one leader, and return its node id."""
@@ -170,7 +170,7 @@ class AsyncioPeers(_WrappedPeers[aio.Cluster, AbstractAsyncContextManager[None]]
         return self[node_id]
 
     def _wrap_cluster(self, cluster: replikv.Cluster) -> aio.Cluster:
-        return aio.Cluster._of(cluster, self._open_caller())
+        return aio.Cluster._from_trio(cluster, self._open_caller())
 
     def _wrap_context(
         self, manager: Callable[[], AbstractAsyncContextManager[None]]

@@ -65,11 +65,11 @@ def run(
 
 def peer_tables(cluster: Cluster) -> dict[str, int]:
     """What the peer keeps for calls, watches and blocks. Leases that nobody keeps alive expire, as in trio."""
-    peers = cluster._caller.peers
+    peers = cluster._caller.peer_loop
 
     def count() -> dict[str, int]:
         tasks = trio.lowlevel.current_statistics().tasks_living - len(peers._idle)
-        return {**tables_of(cluster._own), "tasks": tasks}
+        return {**tables_of(cluster._wrapped), "tasks": tasks}
 
     return peers.call_sync(count)
 

@@ -1,4 +1,4 @@
-"""Programs that fork while a cluster is open: ``python forked.py FACE PROGRAM``. See test_forked_faces.py."""
+"""Programs that fork while a cluster is open: ``python forked.py API PROGRAM``. See test_forked_apis.py."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ warnings.simplefilter("ignore", DeprecationWarning)  # of a fork with threads
 HANG_S = 30.0
 """A child that takes so long prints where it waits, and ends."""
 
-FACE, PROGRAM = sys.argv[1:]
-replikv: Any = importlib.import_module(f"replikv.{FACE}")
-recipes: Any = importlib.import_module(f"replikv.{FACE}.recipes")
+API, PROGRAM = sys.argv[1:]
+replikv: Any = importlib.import_module(f"replikv.{API}")
+recipes: Any = importlib.import_module(f"replikv.{API}.recipes")
 
 
 @dataclasses.dataclass
@@ -32,7 +32,7 @@ class User:
     name: str
 
 
-OF_ANOTHER_FACE = "__enter__" if FACE == "aio" else "__aenter__"
+OTHER_API_METHOD = "__enter__" if API == "aio" else "__aenter__"
 """Only says which face to import."""
 
 SPECIAL = {"__aenter__", "__anext__", "__contains__", "__delitem__", "__enter__", "__getitem__", "__iter__"}
@@ -98,12 +98,12 @@ def answers(things: list[Any]) -> Iterator[str]:
     """The members that do not raise the error of a forked child."""
     for thing in things:
         for name in sorted(dir(type(thing))):
-            if name.startswith("_") and (name not in SPECIAL or name == OF_ANOTHER_FACE):
+            if name.startswith("_") and (name not in SPECIAL or name == OTHER_API_METHOD):
                 continue
             if name in ("from_env", "bind"):  # they prepare a later start
                 continue
             try:
-                if FACE == "aio":
+                if API == "aio":
 
                     async def answer(thing: Any = thing, name: str = name) -> Any:
                         return await use(call(thing, name))
@@ -156,7 +156,7 @@ def print_answers(things: list[Any]) -> None:
 
 def calls() -> None:
     """A child uses everything that its parent has."""
-    if FACE == "aio":
+    if API == "aio":
 
         async def main() -> None:
             async with replikv.Cluster("a") as cluster, cluster.store.lease(60) as lease:
@@ -174,7 +174,7 @@ def calls() -> None:
 
 def run(cluster: Any) -> None:
     """Start a cluster, use it and end it."""
-    if FACE == "blocking":
+    if API == "blocking":
         with cluster:
             cluster.store["key"] = 1
         return
@@ -199,7 +199,7 @@ def made_before() -> None:
         except ClusterClosedError as exc:
             say("was forked" in str(exc))
 
-    if FACE == "blocking":
+    if API == "blocking":
         with cluster:
             assert 0 == in_child(start_again)
     else:

@@ -44,7 +44,7 @@ class CancelAtStep(trio.abc.Instrument):
 
 async def call_cancelled(scene: Scene, case: Case, step: int, times: int) -> bool:
     """Call a case, and cancel it at a step. Returns whether it was cancelled."""
-    peers = scene.cluster._caller.peers
+    peers = scene.cluster._caller.peer_loop
     task = asyncio.ensure_future(case.call(scene))
     cancelling = CancelAtStep(task, step, times)
     peers.call_sync(lambda: trio.lowlevel.add_instrument(cancelling))

@@ -214,7 +214,7 @@ def test_a_blocked_loop_does_not_stop_the_peer(busy: bool) -> None:
 # -- the wrong world ---------------------------------------------------------------------------------------------------
 
 
-def test_calls_of_trio_name_the_face_for_asyncio() -> None:
+def test_calls_of_trio_name_the_api_for_asyncio() -> None:
     """A cluster, a recipe and a gateway of ``replikv`` refuse to work with asyncio."""
 
     async def main() -> None:
@@ -242,7 +242,7 @@ def test_calls_of_trio_name_the_face_for_asyncio() -> None:
     run(main)
 
 
-async def test_calls_for_asyncio_name_the_face_for_trio(autojump_clock: trio.abc.Clock) -> None:
+async def test_calls_for_asyncio_name_the_api_for_trio(autojump_clock: trio.abc.Clock) -> None:
     """``replikv.aio`` refuses to work in trio, and with objects of ``replikv``."""
     with pytest.raises(WrongThreadError, match="import everything from replikv,"):
         async with Cluster("a"):

@@ -16,7 +16,7 @@ from types import CodeType, FrameType
 from typing import Any
 
 import pytest
-from face_names import CLASSES, face_class, public
+from api_names import CLASSES, api_class, public
 from mapping_steps import outcome, steps
 
 from replikv.blocking import (
@@ -368,8 +368,8 @@ def test_every_public_method_can_be_called() -> None:
     missing = {
         f"{name}.{member}"
         for name in CLASSES
-        for member in public(face_class("blocking", name))
-        if isinstance(code := code_of(face_class("blocking", name), member), CodeType) and code not in called
+        for member in public(api_class("blocking", name))
+        if isinstance(code := code_of(api_class("blocking", name), member), CodeType) and code not in called
     }
     assert set() == missing
 

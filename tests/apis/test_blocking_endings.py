@@ -13,7 +13,7 @@ import pytest
 
 from replikv.blocking import Cluster, stop_on_signal
 from replikv.blocking.recipes import Lock
-from replikv.bridge.loop import EXIT_S
+from replikv.bridge.loop import EXIT_TIMEOUT_S
 from replikv.demo.ports import HOST, free_ports
 
 PATIENCE_S = 60.0
@@ -61,7 +61,7 @@ with Cluster("a") as cluster:
 def test_a_watch_that_is_still_referenced_does_not_delay_the_end() -> None:
     """The watch was not closed, and a global variable refers to it until the interpreter ends."""
     command = [sys.executable, "-c", WATCHING]
-    ended = subprocess.run(command, capture_output=True, text=True, timeout=EXIT_S / 2, check=False)
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=EXIT_TIMEOUT_S / 2, check=False)
     assert ("a\n", "", 0) == (ended.stdout, ended.stderr, ended.returncode)
 
 

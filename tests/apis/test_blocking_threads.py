@@ -227,7 +227,7 @@ def test_a_failed_peer_is_named_by_every_call(workers: bool, disk: FailingDisk, 
     cluster.close()
 
 
-def test_calls_in_an_event_loop_say_which_face_to_import(cluster: Cluster) -> None:
+def test_calls_in_an_event_loop_say_which_api_to_import(cluster: Cluster) -> None:
     """They would stop the loop. Plain reads work there, and a refused ``close`` closes nothing."""
     store = cluster.store
     store["plain"] = 1

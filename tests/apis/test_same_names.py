@@ -7,25 +7,25 @@ import importlib
 import inspect
 
 import pytest
-from face_names import CLASSES, face_class, generator, public
+from api_names import CLASSES, api_class, generator, public
 
 from replikv import recipes
 
-FACES = ["aio", "blocking"]
+APIS = ["aio", "blocking"]
 
 MISSING = {
     ("blocking", "Lease", "cleanup"),  # a thread is not cancelled, so it needs no shield
-    *((face, "Cluster", "accompany") for face in FACES),  # for recipes, which run on trio
-    *((face, "Store", "check_thread") for face in FACES),  # for recipes with locks of their own
-    *((face, "TypedStore", "check_thread") for face in FACES),
-    *((face, "Watch", "close") for face in FACES),
-    *((face, "Watch", "take_nowait") for face in FACES),  # a step takes a waiting change without a hop
+    *((api, "Cluster", "accompany") for api in APIS),  # for recipes, which run on trio
+    *((api, "Store", "check_thread") for api in APIS),  # for recipes with locks of their own
+    *((api, "TypedStore", "check_thread") for api in APIS),
+    *((api, "Watch", "close") for api in APIS),
+    *((api, "Watch", "take_nowait") for api in APIS),  # a step takes a waiting change without a hop
 }
 """Public names of trio's classes that a face does not have."""
 
 ADDED = {
     ("aio", "Cluster", "start"),  # for frameworks, in place of ``await nursery.start(cluster.run)``
-    *((face, "Cluster", "shutdown_all") for face in FACES),  # on trio, no peer outlives its nursery
+    *((api, "Cluster", "shutdown_all") for api in APIS),  # on trio, no peer outlives its nursery
     ("blocking", "Cluster", "start"),
     ("blocking", "Cluster", "close"),
     ("blocking", "Cluster", "lost"),
@@ -64,35 +64,35 @@ def parameters(function, *, without=()):
     ]
 
 
-@pytest.mark.parametrize("face", FACES)
+@pytest.mark.parametrize("api", APIS)
 @pytest.mark.parametrize("name", CLASSES)
-def test_a_face_has_the_same_names(face, name):
+def test_an_api_has_the_same_names(api, name):
     """Each public name of trio's class is in the face, and no other, except for those listed above."""
-    there, here = public(generator.trio_class(name)), public(face_class(face, name))
-    assert there - here == {member for where, cls, member in MISSING if (where, cls) == (face, name)}
-    assert here - there == {member for where, cls, member in ADDED if (where, cls) == (face, name)}
+    there, here = public(generator.trio_class(name)), public(api_class(api, name))
+    assert there - here == {member for where, cls, member in MISSING if (where, cls) == (api, name)}
+    assert here - there == {member for where, cls, member in ADDED if (where, cls) == (api, name)}
 
 
-@pytest.mark.parametrize("face", FACES)
+@pytest.mark.parametrize("api", APIS)
 @pytest.mark.parametrize("name", CLASSES)
-def test_a_call_has_the_same_arguments(face, name):
+def test_a_call_has_the_same_arguments(api, name):
     """Arguments have the same names, kinds and defaults. Calls of the face for threads also have ``timeout_s``."""
-    source, made = generator.trio_class(name), face_class(face, name)
+    source, made = generator.trio_class(name), api_class(api, name)
     constructor = {"__init__"} if name in generator.CONSTRUCTED else set()
     for member in sorted(constructor | (public(source) & set(dir(source)))):
         function = inspect.getattr_static(source, member)
-        if (face, name, member) in MISSING | AS_IN_A_DICT or not inspect.isfunction(function):
+        if (api, name, member) in MISSING | AS_IN_A_DICT or not inspect.isfunction(function):
             continue
         expected = parameters(function, without=("task_status",))
         assert parameters(getattr(made, member), without=("timeout_s",)) == expected, member
 
 
-@pytest.mark.parametrize("face", FACES)
-def test_a_face_has_all_public_names(face):
+@pytest.mark.parametrize("api", APIS)
+def test_an_api_has_all_public_names(api):
     """``from replikv.aio import ...`` works for every name that ``replikv`` has, and for the recipes likewise."""
     for package in ("replikv", "replikv.recipes", "replikv.etcd"):
         there = importlib.import_module(package)
-        here = importlib.import_module(package.replace("replikv", f"replikv.{face}", 1))
+        here = importlib.import_module(package.replace("replikv", f"replikv.{api}", 1))
         assert set(there.__all__) <= set(here.__all__)
         assert all(hasattr(here, name) for name in here.__all__)
 

@@ -11,11 +11,11 @@ import replikv
 from replikv import ConfigurationError, LeaseExpiredError, StorageError, aio, blocking
 
 
-@pytest.mark.parametrize("face", [replikv, aio])
-def test_lead_runs_its_function_again_after_a_loss(face):
+@pytest.mark.parametrize("api", [replikv, aio])
+def test_lead_runs_its_function_again_after_a_loss(api):
     """An error about another lease is the function's own. ``lock`` has the keys of the recipe."""
-    tokens, library = [], asyncio if face is aio else trio
-    cluster = face.Cluster("a")
+    tokens, library = [], asyncio if api is aio else trio
+    cluster = api.Cluster("a")
 
     async def work(leadership):
         tokens.append(leadership.token)
@@ -34,7 +34,7 @@ def test_lead_runs_its_function_again_after_a_loss(face):
             with pytest.raises(LeaseExpiredError):
                 await cluster.lead("job", fail)
 
-    asyncio.run(main()) if face is aio else trio.run(main)
+    asyncio.run(main()) if api is aio else trio.run(main)
     assert 3 == len(set(tokens))
 
 
@@ -58,13 +58,13 @@ def test_lead_on_threads_ignores_the_result_of_a_function_that_has_lost():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("face", [aio, blocking])
-def test_a_failure_in_a_lifespan_stops_the_server(face, tmp_path):
+@pytest.mark.parametrize("api", [aio, blocking])
+def test_a_failure_in_a_lifespan_stops_the_server(api, tmp_path):
     """The server handles SIGTERM, and then leaves the lifespan, which raises the error."""
     told = threading.Event()
 
     async def main():
-        async with face.Cluster.from_env(data_dir=tmp_path).lifespan(object()):
+        async with api.Cluster.from_env(data_dir=tmp_path).lifespan(object()):
             (tmp_path / "lock").unlink()
             while not told.is_set():  # noqa: ASYNC110
                 await asyncio.sleep(0.01)

@@ -26,7 +26,7 @@ def stallable(cluster):
     stopped, released = threading.Event(), threading.Event()
 
     def stall():
-        cluster._caller.peers.call_soon(lambda: (stopped.set(), released.wait()))
+        cluster._caller.peer_loop.call_soon(lambda: (stopped.set(), released.wait()))
         stopped.wait()
 
     try:

@@ -132,14 +132,14 @@ def test_a_relative_directory_is_that_of_the_time_of_construction(tmp_path, monk
     assert [(1, False), (2, True)] == [count("two", "two"), count("two", "one")]
 
 
-@pytest.mark.parametrize("face", [replikv, aio, blocking])
-def test_a_cluster_that_was_never_started_raises_with_advice(face):
+@pytest.mark.parametrize("api", [replikv, aio, blocking])
+def test_a_cluster_that_was_never_started_raises_with_advice(api):
     """The error names the hook that Celery's thread pool calls."""
     with pytest.raises(ClusterClosedError, match=r"never started.*cluster.start\(\).*worker_init"):
-        _ = face.Cluster("a").store
+        _ = api.Cluster("a").store
 
 
-def test_pickling_names_the_remedy_on_every_face():
+def test_pickling_names_the_remedy_on_every_api():
     """For the cluster, the map, and what refers to them."""
 
     def check(cluster, *more):
@@ -147,8 +147,8 @@ def test_pickling_names_the_remedy_on_every_face():
             with pytest.raises(TypeError, match=r"cannot be pickled.*dict\(store.items\(\)\)"):
                 pickle.dumps(thing)
 
-    async def main(face):
-        async with face.Cluster("a") as cluster, cluster.leading("job") as held, cluster.store.watch() as watch:
+    async def main(api):
+        async with api.Cluster("a") as cluster, cluster.leading("job") as held, cluster.store.watch() as watch:
             check(cluster, held, watch)
 
     trio.run(main, replikv)

@@ -184,7 +184,7 @@ def keep_reservations(patch: pytest.MonkeyPatch) -> None:
 
 def keep_the_name_of_the_task(patch: pytest.MonkeyPatch) -> None:
     @contextlib.contextmanager
-    def once(self: Holders) -> Iterator[None]:
+    def non_reentrant(self: Holders) -> Iterator[None]:
         task = trio.lowlevel.current_task()
         if task in self._tasks:
             raise RuntimeError
@@ -192,7 +192,7 @@ def keep_the_name_of_the_task(patch: pytest.MonkeyPatch) -> None:
         yield
         self._tasks.remove(task)
 
-    patch.setattr(Holders, "once", once)
+    patch.setattr(Holders, "non_reentrant", non_reentrant)
 
 
 def leave_half_a_backup(patch: pytest.MonkeyPatch) -> None:

@@ -14,15 +14,15 @@ import replikv
 from replikv import ConfigurationError, aio, blocking
 
 
-@pytest.mark.parametrize("face", [replikv, aio])
-def test_a_plain_with_names_the_face_for_threads(face):
+@pytest.mark.parametrize("api", [replikv, aio])
+def test_a_plain_with_names_the_api_for_threads(api):
     """A script that imports its Cluster from the wrong package gets the right one's name."""
-    with pytest.raises(TypeError, match=r"needs 'async with': .* replikv\.blocking"), face.Cluster("a"):
+    with pytest.raises(TypeError, match=r"needs 'async with': .* replikv\.blocking"), api.Cluster("a"):
         pass
 
 
 @pytest.mark.parametrize("run", [lambda main: asyncio.run(main()), trio.run])
-def test_async_with_names_the_faces_for_event_loops(run):
+def test_async_with_names_the_apis_for_event_loops(run):
     """The same for a program with an event loop that imports the face for threads."""
 
     async def main():

@@ -11,13 +11,13 @@ import replikv
 sys.path.insert(0, str(Path(replikv.__file__).parents[1] / "tools"))
 generator = importlib.import_module("generate_apis")
 
-CLASSES = [*generator.HOME, "Watch"]
+CLASSES = [*generator.MODULE_OF, "Watch"]
 
 
-def face_class(face, name):
+def api_class(api, name):
     """The class of a face, as applications import it."""
-    package = generator.package_of(name) if name in generator.HOME else "replikv"
-    return getattr(importlib.import_module(package.replace("replikv", f"replikv.{face}", 1)), name)
+    package = generator.package_of(name) if name in generator.MODULE_OF else "replikv"
+    return getattr(importlib.import_module(package.replace("replikv", f"replikv.{api}", 1)), name)
 
 
 def public(cls):

@@ -20,9 +20,9 @@ SILENT = {
 """What does not need the peer."""
 
 
-def run(face: str, program: str) -> str:
+def run(api: str, program: str) -> str:
     done = subprocess.run(
-        [sys.executable, str(Path(__file__).with_name("forked.py")), face, program],
+        [sys.executable, str(Path(__file__).with_name("forked.py")), api, program],
         capture_output=True,
         text=True,
         timeout=PATIENCE_S,
@@ -32,16 +32,16 @@ def run(face: str, program: str) -> str:
     return done.stdout
 
 
-@pytest.mark.parametrize("face", ["aio", "blocking"])
-def test_every_call_in_a_forked_child_raises_with_advice(face: str) -> None:
+@pytest.mark.parametrize("api", ["aio", "blocking"])
+def test_every_call_in_a_forked_child_raises_with_advice(api: str) -> None:
     """This includes plain reads, and blocks, watches and recipes that were made before the fork."""
-    assert set() == {*run(face, "calls").split()} - SILENT
+    assert set() == {*run(api, "calls").split()} - SILENT
 
 
-@pytest.mark.parametrize("face", ["aio", "blocking"])
-def test_a_cluster_made_before_the_fork_starts_in_each_child(face: str) -> None:
+@pytest.mark.parametrize("api", ["aio", "blocking"])
+def test_a_cluster_made_before_the_fork_starts_in_each_child(api: str) -> None:
     """One that was started before the fork refuses to start in a child."""
-    assert "True\n" == run(face, "made_before")
+    assert "True\n" == run(api, "made_before")
 
 
 def test_a_child_leaves_the_blocks_of_its_parent() -> None:
