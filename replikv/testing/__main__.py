@@ -28,7 +28,7 @@ from replikv.testing.simulator.planted import CATALOGUE, planted
 from replikv.testing.simulator.reach import RULES
 from replikv.testing.simulator.shrinking import shrink
 from replikv.testing.simulator.simulation import Report, Simulation, run
-from replikv.testing.simulator.workers import begin_work, run_seed
+from replikv.testing.simulator.workers import init_worker, run_seed
 from replikv.testing.traces import check_trace, tracing
 from replikv.testing.watch_validation import write_streams
 
@@ -245,7 +245,7 @@ def _simulate(seeds: range, values: dict[str, str], options: argparse.Namespace)
     simulated_s = 0.0
     done = 0
     terminal = sys.stderr.isatty()
-    with _interruptions() as interruptions, ProcessPoolExecutor(options.jobs, initializer=begin_work) as pool:
+    with _interruptions() as interruptions, ProcessPoolExecutor(options.jobs, initializer=init_worker) as pool:
         for report in _reports(pool, seeds, values, options, began):
             done += 1
             counts += report.counts

@@ -21,7 +21,7 @@ def machines(**options):
 def start(simulation, hosts):
     """Start the machines. Returns them once they are ready, the leader first."""
     for host in hosts:
-        host.want()
+        host.enable()
     assert simulation.advance_until(lambda: all(host.ready for host in hosts), 20.0)
     simulation.advance(1.0)
     return sorted(hosts, key=lambda host: host.node is not simulation.site.leader())

@@ -29,7 +29,7 @@ from replikv.testing.simulator.patching import Patch
 from replikv.testing.simulator.planted import planted
 from replikv.testing.simulator.shrinking import shrink
 from replikv.testing.simulator.simulation import EVERYTHING
-from replikv.testing.simulator.world import BrokenInvariantError, World
+from replikv.testing.simulator.world import InvariantViolationError, World
 from replikv.testing.watch_validation import read_streams
 from replikv.testing.watch_validation.__main__ import main as validate_files
 
@@ -188,9 +188,9 @@ def test_a_failing_run_is_shrunk() -> None:
 def test_the_timer_of_a_healed_partition_does_not_end_a_later_one() -> None:
     world = World(Options(seed=1))
     network, link = Network(world), ("a", "b")
-    network.part([link], 1.0, "first")
+    network.partition([link], 1.0, "first")
     network.heal()
-    network.part([link], 5.0, "second")
+    network.partition([link], 5.0, "second")
 
     world.advance(2.0)
     assert link in network.cut
@@ -209,11 +209,11 @@ def test_a_drill_reports_a_wrong_outcome() -> None:
     def replace_leader() -> None:
         simulation = Simulation(options)
         with simulation.running():
-            for host in simulation.site.first:
-                host.want()
+            for host in simulation.site.initial_hosts:
+                host.enable()
             cluster = DrillCluster(simulation.site)
             cluster.resize()
-            errors = cluster.watch_end(host := cluster.leader())
+            errors = cluster.expect_exit(host := cluster.leader())
             cluster.remove(host)
             cluster.expect_removed(host, errors, 2.0)
             cluster.start(host)
@@ -225,7 +225,7 @@ def test_a_drill_reports_a_wrong_outcome() -> None:
     replace_leader()
     with Patch() as patch:
         patch.set(Supervisor, "_abandon_storage", forget)
-        with pytest.raises(BrokenInvariantError, match=r"drills: after 12 s, n\d is not ready"):
+        with pytest.raises(InvariantViolationError, match=r"drills: after 12 s, n\d is not ready"):
             replace_leader()
 
 
@@ -257,7 +257,7 @@ def test_frames_that_multiply_end_a_run() -> None:
         world.after(0.001, multiply)
 
     multiply()
-    with pytest.raises(BrokenInvariantError, match="bounded traffic: more than 1,000"):
+    with pytest.raises(InvariantViolationError, match="bounded traffic: more than 1,000"):
         world.advance(1.0)
 
 
@@ -483,7 +483,9 @@ def test_the_page_has_every_invariant() -> None:
     """docs/reliability.md lists every invariant by the name that failures begin with."""
     root = Path(__file__).parents[2]
     sources = [root / "replikv" / "raft" / "invariants.py", *(root / "replikv" / "testing" / "simulator").rglob("*.py")]
-    begins = re.compile(r'(?:broken|_expect_majority|_refuse|BrokenInvariantError)\(\s*f?"([a-z -]+)[":]')
+    begins = re.compile(
+        r'(?:broken|_expect_majority|_expect_rejected|violated|InvariantViolationError)\(\s*f?"([a-z -]+)[":]'
+    )
     names = {found[1] for path in sources for found in begins.finditer(path.read_text("utf-8"))}
     table = (root / "docs" / "reliability.md").read_text("utf-8").partition("| invariant | |\n|---|---|")[2]
     told = re.findall(r"^\| ([a-z -]+) \|", table.partition("\n\n")[0], re.MULTILINE)

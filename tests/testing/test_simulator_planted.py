@@ -40,7 +40,7 @@ def test_each_planted_bug_is_detected(name: str) -> None:
     """Each bug is detected within its number of seeds, and the same run succeeds without it."""
     report = find(name)
 
-    assert report is not None, f"none of {CATALOGUE[name].seeds} seeds detects: {CATALOGUE[name].what}"
+    assert report is not None, f"none of {CATALOGUE[name].seeds} seeds detects: {CATALOGUE[name].description}"
     assert run(report.options).failure is None
 
 
@@ -49,5 +49,9 @@ def test_the_catalogue_describes_each_bug() -> None:
     page = (Path(__file__).parents[2] / "docs" / "reliability.md").read_text("utf-8")
     assert f"a catalogue of {len(CATALOGUE)} bugs" in page
     assert f"detect {sum(not bug.options for bug in CATALOGUE.values())} of them" in page
-    assert [] == [bug.name for bug in CATALOGUE.values() if not bug.what.endswith(")") and not bug.what.endswith(".")]
+    assert [] == [
+        bug.name
+        for bug in CATALOGUE.values()
+        if not bug.description.endswith(")") and not bug.description.endswith(".")
+    ]
     assert all(0 < bug.seeds <= 100 for bug in CATALOGUE.values()), os.linesep.join(CATALOGUE)

@@ -15,10 +15,10 @@ import trio
 from replikv import ConfigurationError
 from replikv.testing import simulator
 from replikv.testing.simulator import Options, Simulation, run
+from replikv.testing.simulator.base_process import BaseProcess, deterministic_trio
 from replikv.testing.simulator.network import Network
-from replikv.testing.simulator.runs import Run, hosting
 from replikv.testing.simulator.transport import SimulatedTransport
-from replikv.testing.simulator.world import Computer, World
+from replikv.testing.simulator.world import BaseHost, World
 from replikv.testing.transport_suite import TransportSuite
 
 QUIET = {"seed": 1, "spares": 0, "clients": 1, "holders": 0, "watchers": 0, "chaos_s": 1.0}
@@ -29,10 +29,10 @@ class TestSimulatedTransport(TransportSuite):
 
     def run_loop(self, test):
         world = World(Options(seed=1))
-        self.network, self.process, self.ports = Network(world), Run(Computer(world, "host"), "test"), 0
-        self.network.computers["host"] = self.process.computer
+        self.network, self.process, self.ports = Network(world), BaseProcess(BaseHost(world, "host"), "test"), 0
+        self.network.hosts["host"] = self.process.host
         ended = []
-        with hosting(world):
+        with deterministic_trio(world):
             self.process.start(test, ended.append)
             while not ended:
                 world.advance(1.0)
@@ -53,7 +53,7 @@ def started(**options):
     simulation = Simulation(Options(**QUIET | options))
     with simulation.running():
         for host in simulation.site.hosts:
-            host.want()
+            host.enable()
         assert simulation.recover()
         yield simulation
 
@@ -62,25 +62,25 @@ def started(**options):
 def test_a_killed_process_closes_its_connections_and_a_dead_machine_is_silent(fault, noticed):
     """So the others replace a killed leader at once, and a dead one after the election timeout."""
     with started() as simulation:
-        host = simulation.site.leader().run.computer
-        host.wanted = False
+        host = simulation.site.leader().process.host
+        host.enabled = False
         getattr(host, fault)()
         simulation.advance(0.6)
-        assert noticed == all(end.other.run.computer is not host for end in simulation.site.network.ends)
+        assert noticed == all(end.other.process.host is not host for end in simulation.site.network.endpoints)
         assert noticed == (simulation.site.leader() is not None)
         simulation.advance(6.0)
-        assert all(end.other.run.computer is not host for end in simulation.site.network.ends)
+        assert all(end.other.process.host is not host for end in simulation.site.network.endpoints)
         assert simulation.site.leader() is not None
 
 
 def test_a_reset_connection_causes_no_election():
     """It is dialed again."""
     with started() as simulation:
-        ends = list(simulation.site.network.ends)
+        ends = list(simulation.site.network.endpoints)
         for end in ends:
             end.reset()
             simulation.advance(0.2)
-        assert len(ends) == len(simulation.site.network.ends.keys() - set(ends))
+        assert len(ends) == len(simulation.site.network.endpoints.keys() - set(ends))
         assert 1 == simulation.site.leader().raft.term
 
 
@@ -88,7 +88,7 @@ def test_nothing_writes_after_a_power_cut_in_a_call():
     """The clean-up of the cancelled tasks does not reach the disk."""
     with started(think_s=0.05, snapshot_log_entries=8) as simulation:
         host = simulation.site.hosts[0]
-        host.wanted = False
+        host.enabled = False
         host.volume.disk.stop("fsync", "*.snap*")
         simulation.advance(3.0)
         assert not host.processes
@@ -98,9 +98,9 @@ def test_nothing_writes_after_a_power_cut_in_a_call():
 def test_each_process_has_its_own_time():
     """A fast clock ends a sleep early, and a pause ends it late."""
     world, woken = World(Options(seed=1, turn_s=0.0)), {}
-    fast, paused = runs = [Run(Computer(world, name), name) for name in ("fast", "paused")]
-    fast.computer.set_rate(2.0)
-    with hosting(world):
+    fast, paused = runs = [BaseProcess(BaseHost(world, name), name) for name in ("fast", "paused")]
+    fast.host.set_rate(2.0)
+    with deterministic_trio(world):
         for one in runs:
             one.start(lambda: trio.sleep(4), lambda _, one=one: woken.update({one.name: world.now}))  # noqa: ASYNC105
         world.advance(1.0)

@@ -15,13 +15,13 @@ from replikv.testing.simulator.host import Host, Site
 from replikv.testing.simulator.network import between
 from replikv.testing.simulator.operators import Operator
 from replikv.testing.simulator.options import RATES
-from replikv.testing.simulator.oracle import Node
+from replikv.testing.simulator.oracle import ObservedNode
 from replikv.testing.simulator.process import Process
-from replikv.testing.simulator.world import Computer, Script
+from replikv.testing.simulator.world import BaseHost, Script
 
 __all__ = ["FAULTS", "Chaos", "between"]
 
-_CUTS: Final = frozenset({"partitions", "one_way", "bridges", "flaps", "depositions"})
+_PARTITION_FAULTS: Final = frozenset({"partitions", "one_way", "bridges", "flaps", "depositions"})
 _STATE_CHANGES: Final = frozenset(
     {
         *("became leader", "busy leader hands over", "founding a cluster", "joining", "joined", "rejoining cluster"),
@@ -54,28 +54,28 @@ class Chaos:
         self.operator = Operator(site)
         self._deployer = Deployer(site)
         self._begun = False
-        site.jobs.on_run = lambda host: self.logged(host, "job begun")
+        site.jobs.on_run = lambda host: self.on_log_event(host, "job begun")
         self.random = random = world.random("chaos")
         options = world.options
         if random.random() < options.late_starts:
-            site.network.nameless_until = random.random() * options.chaos_s
-        if options.straggler and options.start != "expect" and len(site.first) >= 3:
-            world.play(self._straggle(*random.sample(site.first[random.random() < 0.8 :], 2)))
-        if options.drills and options.start == "both" and len(site.first) >= 3:
-            world.play(self._start_twice(*random.sample(site.first[:3], 2)))
+            site.network.dns_down_until = random.random() * options.chaos_s
+        if options.straggler and options.start != "expect" and len(site.initial_hosts) >= 3:
+            world.play(self._straggle(*random.sample(site.initial_hosts[random.random() < 0.8 :], 2)))
+        if options.drills and options.start == "both" and len(site.initial_hosts) >= 3:
+            world.play(self._start_twice(*random.sample(site.initial_hosts[:3], 2)))
         for host in site.hosts:
-            if host in site.first or options.start == "expect":
+            if host in site.initial_hosts or options.start == "expect":
                 late = random.random() < options.late_starts
                 world.after(random.random() * (0.7 * options.chaos_s if late else 0.3), self._start, host)
                 if late and random.random() < 0.5:  # a pod is listed while its image is being pulled
                     host.down = True
-                    host.want()
+                    host.enable()
 
     def _start(self, host: Host) -> None:
-        if host.wanted:
+        if host.enabled:
             host.down = False
         if not host.deleted:
-            host.want()
+            host.enable()
 
     def begin(self) -> None:
         """Begin the faults."""
@@ -83,20 +83,20 @@ class Chaos:
         self._begun = True
         for name in RATES:
             if rate := getattr(options, name):
-                self._again(rate, getattr(self, f"_{name}"), name)
+                self._schedule_fault(rate, getattr(self, f"_{name}"), name)
         if options.drift:
-            self._again(0.1, self._drift, "clocks that change")
+            self._schedule_fault(0.1, self._drift, "clocks that change")
         if self.site.jobs.jobs:
-            self._again(0.8, self._steer_job, "jobs steered")
+            self._schedule_fault(0.8, self._control_job, "jobs steered")
         for host in self.site.hosts:
             self.world.after(self.random.uniform(0.1, 0.9) * options.chaos_s, self._upgrade, host)
 
     def end(self) -> None:
         """End all faults."""
-        self.world.calm = True
+        self.world.faults_ended = True
         self.world.log("calm")
         self.network.heal()
-        self.network.nameless_until = 0.0
+        self.network.dns_down_until = 0.0
         for host in self.site.hosts:
             host.down = False
             host.volume.disk.heal()
@@ -105,31 +105,31 @@ class Chaos:
             self._upgrade(host)
             host.start()
 
-    def logged(self, host: Computer, event: str) -> None:
+    def on_log_event(self, host: BaseHost, event: str) -> None:
         """Perhaps follow a change of state with a fault, while its consequences are still under way."""
         if self._begun and event in _STATE_CHANGES and self.random.random() < self.world.options.ambushes:
             self.world.after(self.random.choice((0.001, 0.02, 0.15)) * self.random.random(), self._ambush, host)
             if event == "rejoining cluster" and isinstance(host, Host) and self.random.random() < 0.4:
                 self.world.after(0.0, self._restart, host)  # before it has replaced its data
 
-    def _ambush(self, computer: Computer) -> None:
-        host = next((host for host in self.site.hosts if host is computer), self.site.hosts[0])
+    def _ambush(self, target: BaseHost) -> None:
+        host = next((host for host in self.site.hosts if host is target), self.site.hosts[0])
         for _ in range(self.random.choice((1, 1, 2))):
-            victim = self.random.choice((host, host, self._leading() or host, self.random.choice(self.site.hosts)))
-            if victim.processes and not self.world.calm:
+            victim = self.random.choice((host, host, self._leader_host() or host, self.random.choice(self.site.hosts)))
+            if victim.processes and not self.world.faults_ended:
                 self.world.counts["ambushes"] += 1
                 faults = (self._restart, self._restart, self._isolate, self._stalls, self._snapshots, self._lost_disks)
                 self.random.choice(faults)(victim)
 
     def _restart(self, host: Host) -> None:
-        if host.processes and not self.world.calm and self._can_end(host):
+        if host.processes and not self.world.faults_ended and self._can_kill(host):
             self.world.counts["kills"] += 1
             self.random.choice((host.kill, host.kill, host.cut_power))()
             self.world.after(0.05, host.start)
 
     def _isolate(self, host: Host) -> None:
         seconds = self.site.settings.election_timeout_s * self.random.uniform(1.5, 3)
-        self._part(between([host], self.site.hosts), seconds, "isolation")
+        self._partition_links(between([host], self.site.hosts), seconds, "isolation")
 
     def _straggle(self, straggler: Host, victim: Host) -> Script:
         """Cut a first member off after its first hellos or vote. It returns when the victim has lost its data."""
@@ -149,17 +149,19 @@ class Chaos:
 
         yield from world.until(has_met, 6.0, 0.001)
         yield 0.0 if after_vote else random.choice((0.01, 0.1)) * random.random()
-        if world.calm:
+        if world.faults_ended:
             return
-        reconnect = self.network.part(between([straggler], hosts), math.inf, "straggler")
+        reconnect = self.network.partition(between([straggler], hosts), math.inf, "straggler")
         victim.down = False
         victim.start()
         yield from world.until(can_lose, 8.0)
         yield random.random()
-        if can_lose() and not world.calm:
+        if can_lose() and not world.faults_ended:
             world.counts["stragglers that meet an empty peer"] += 1
             victim.lose_disk()
-            self._part(between(others, [straggler, victim]), random.choice((0.0, 8.0, 8.0, 8.0)), "all others")
+            self._partition_links(
+                between(others, [straggler, victim]), random.choice((0.0, 8.0, 8.0, 8.0)), "all others"
+            )
             victim.start()
         reconnect()
 
@@ -177,103 +179,105 @@ class Chaos:
         """Kill an emptied peer once it has been accepted, while another member misses all of that."""
         rest = [other for other in self.site.hosts if other is not host]
         if len(self.site.oracle.membership.voters) > 3:  # otherwise the others could not accept it
-            self._part(between([lagging], rest), 4.0, "lagging")
+            self._partition_links(between([lagging], rest), 4.0, "lagging")
         if self.random.random() < 0.5:
             self._stall(lagging, self.random.choice(list(lagging.processes.values())))
         host.start()
         yield from self.world.until(lambda: host.volume.incarnation, 0.5, 0.002)
         yield from self.world.until(lambda: not host.volume.incarnation, 3.0, 0.002)
-        if not (host.volume.incarnation or self.world.calm):
+        if not (host.volume.incarnation or self.world.faults_ended):
             self.world.counts["joins interrupted"] += 1
             host.kill()
             host.start()
 
-    def _again(self, rate: float, fault: Callable[[Host], None], name: str) -> None:
-        self.world.after(self.random.expovariate(rate), self._strike, rate, fault, name)
+    def _schedule_fault(self, rate: float, fault: Callable[[Host], None], name: str) -> None:
+        self.world.after(self.random.expovariate(rate), self._inject, rate, fault, name)
 
-    def _strike(self, rate: float, fault: Callable[[Host], None], name: str) -> None:
-        if self.world.calm:
+    def _inject(self, rate: float, fault: Callable[[Host], None], name: str) -> None:
+        if self.world.faults_ended:
             return
         hosts = [host for host in self.site.hosts if host.processes]
         # Mostly one cut at a time: an isolated node has no one to disagree with.
-        if hosts and (name not in _CUTS or not self.network.cut or self.random.random() < 0.2):
+        if hosts and (name not in _PARTITION_FAULTS or not self.network.cut or self.random.random() < 0.2):
             self.world.counts[name] += 1
-            fault((self.random.random() < 0.4 and self._leading()) or self.random.choice(hosts))
-        self._again(rate, fault, name)
+            fault((self.random.random() < 0.4 and self._leader_host()) or self.random.choice(hosts))
+        self._schedule_fault(rate, fault, name)
 
-    def _leading(self) -> Host | None:
+    def _leader_host(self) -> Host | None:
         leader = self.site.leader()
-        return next((host for host in self.site.hosts if leader and leader.run.computer is host), None)
+        return next((host for host in self.site.hosts if leader and leader.process.host is host), None)
 
-    def _seconds(self) -> float:
+    def _draw_duration_s(self) -> float:
         """Draw the duration of a fault."""
         return self.random.choice((0.3, 1.0, 3.0)) * self.random.uniform(0.5, 1.5)
 
-    def _can_lose(self, host: Host) -> bool:
+    def _can_lose_data(self, host: Host) -> bool:
         """Return whether the data of a machine may be destroyed. The first keeps its own, or all might found anew."""
         return host is not self.site.hosts[0] and self.site.oracle.can_spare(host.node)
 
-    def _can_end(self, host: Host) -> bool:
-        return not self.world.options.in_memory or self._can_lose(host)
+    def _can_kill(self, host: Host) -> bool:
+        return not self.world.options.in_memory or self._can_lose_data(host)
 
     # -- the network ---------------------------------------------------------------------------------------------------
 
     def _split(self, host: Host) -> list[tuple[str, str]]:
-        others = [other for other in self.site.hosts if other is not host and other.wanted]
+        others = [other for other in self.site.hosts if other is not host and other.enabled]
         some = [host, *self.random.sample(others, self.random.randint(0, max(0, len(others) - 1) // 2))]
         return between(some, [other for other in self.site.hosts if other not in some])
 
-    def _part(self, links: list[tuple[str, str]], seconds: float, what: str) -> None:
-        if not self.world.calm:
-            self.network.part(links, seconds, what)
+    def _partition_links(self, links: list[tuple[str, str]], seconds: float, label: str) -> None:
+        if not self.world.faults_ended:
+            self.network.partition(links, seconds, label)
 
     def _partitions(self, host: Host) -> None:
-        self._part(self._split(host), self._seconds(), "partition")
+        self._partition_links(self._split(host), self._draw_duration_s(), "partition")
 
     def _one_way(self, host: Host) -> None:
-        self._part(self._split(host)[self.random.randrange(2) :: 2], self._seconds(), "one way")
+        self._partition_links(self._split(host)[self.random.randrange(2) :: 2], self._draw_duration_s(), "one way")
 
     def _bridges(self, host: Host) -> None:
         """Cut the cluster into two sides that are connected only through one node."""
-        others = [other for other in self.site.hosts if other is not host and other.wanted]
+        others = [other for other in self.site.hosts if other is not host and other.enabled]
         self.random.shuffle(others)
-        self._part(between(others[::2], others[1::2]), self._seconds(), f"bridge over {host.name}")
+        self._partition_links(between(others[::2], others[1::2]), self._draw_duration_s(), f"bridge over {host.name}")
 
     def _flaps(self, host: Host) -> None:
         links, at = self._split(host)[: self.random.choice((2, None))], 0.0
         for _ in range(self.random.randint(2, 6)):
-            self.world.after(at, self._part, links, self.random.uniform(0.05, 0.4), "flap")
+            self.world.after(at, self._partition_links, links, self.random.uniform(0.05, 0.4), "flap")
             if self.random.random() < 0.3:
                 self.world.after(at, self._resets, host)
             at += self.random.uniform(0.2, 1.0)
 
     def _depositions(self, _: Host) -> None:
         """Isolate the leader for long enough that the others elect a new one."""
-        if (host := self._leading()) is not None:
+        if (host := self._leader_host()) is not None:
             links = [
                 link for link in between([host], self.site.hosts) if link[0] == host.name or self.random.random() < 0.8
             ]
-            self._part(links, self.site.settings.election_timeout_s * self.random.uniform(1.5, 4), "deposition")
+            self._partition_links(
+                links, self.site.settings.election_timeout_s * self.random.uniform(1.5, 4), "deposition"
+            )
 
     def _resets(self, host: Host) -> None:
-        if ends := [end for end in self.network.ends if end.run.computer is host]:
-            end = self.random.choice((ends[-1], self.random.choice(ends)))  # the newest may carry a snapshot
-            self.world.log(f"a connection between {end.run.name} and {end.other.run.name} is reset")
+        if endpoints := [end for end in self.network.endpoints if end.process.host is host]:
+            end = self.random.choice((endpoints[-1], self.random.choice(endpoints)))  # the newest may carry a snapshot
+            self.world.log(f"a connection between {end.process.name} and {end.other.process.name} is reset")
             end.reset()
 
     def _rejections(self, host: Host) -> None:
-        self.network.reject(self._split(host)[: self.random.choice((2, None))], self._seconds())
+        self.network.reject(self._split(host)[: self.random.choice((2, None))], self._draw_duration_s())
 
     def _absences(self, host: Host) -> None:
         """Isolate a machine for so long that it may be removed for its silence."""
         seconds = self.site.settings.election_timeout_s * self.random.uniform(4, 10)
-        self._part(between([host], self.site.hosts), seconds, "absence")
+        self._partition_links(between([host], self.site.hosts), seconds, "absence")
 
     # -- processes -----------------------------------------------------------------------------------------------------
 
     def _crashes(self, host: Host) -> None:
         for one in self.site.hosts if self.random.random() < 0.1 else [host]:
-            if not one.processes or not self._can_end(one):
+            if not one.processes or not self._can_kill(one):
                 continue
             if self.random.random() < 0.6:
                 one.cut_power()
@@ -308,7 +312,7 @@ class Chaos:
             process.interruption = lambda: self._stall(host, process)
 
     def _stall(self, host: Host, process: Process) -> None:
-        seconds = 0.0 if self.world.calm else self._seconds()
+        seconds = 0.0 if self.world.faults_ended else self._draw_duration_s()
         process.stalled_until = self.world.now + seconds
         options = self.world.options
         if options.lease_reads and not (
@@ -319,7 +323,9 @@ class Chaos:
             host.asleep_s += seconds * host.rate
         self.world.log(f"{process.name} stands still until {process.stalled_until:.3f}")
         if self.random.random() < 0.3:  # then it cannot learn what has changed
-            self._part(between([host], self.site.hosts), seconds + self.random.uniform(0.1, 1.5), "beyond a pause")
+            self._partition_links(
+                between([host], self.site.hosts), seconds + self.random.uniform(0.1, 1.5), "beyond a pause"
+            )
 
     def _clock_jumps(self, host: Host) -> None:
         seconds = self.site.settings.election_timeout_s * self.random.choice((1.2, 3, 30))
@@ -341,10 +347,10 @@ class Chaos:
         disk = host.volume.disk
         self.world.log(f"{host.name} has a full disk")
         disk.capacity_bytes = sum(map(len, disk.files().values())) + self.random.choice((0, 1000, 5000))
-        self.world.after(self._seconds(), setattr, disk, "capacity_bytes", None)
+        self.world.after(self._draw_duration_s(), setattr, disk, "capacity_bytes", None)
 
     def _hanging_disks(self, host: Host) -> None:
-        host.volume.hang(self.world.now, self._seconds())
+        host.volume.hang(self.world.now, self._draw_duration_s())
         self.world.log(f"{host.name} has a disk that hangs until {host.volume.hangs_until:.3f}")
 
     def _failing_syncs(self, host: Host) -> None:
@@ -360,7 +366,7 @@ class Chaos:
 
     def _bit_flips(self, host: Host) -> None:
         volume = host.volume
-        if not volume.incarnation or not self._can_lose(host):
+        if not volume.incarnation or not self._can_lose_data(host):
             return
         host.cut_power() if self.random.random() < 0.5 else host.kill()
         files = [
@@ -375,20 +381,20 @@ class Chaos:
     def _lost_disks(self, host: Host) -> None:
         if self.world.options.in_memory:
             self._restart(host)
-        elif host.volume.incarnation and self._can_lose(host):
+        elif host.volume.incarnation and self._can_lose_data(host):
             host.lose_disk()
             lagging = self.random.choice(self.site.hosts)
             if self.world.options.start == "both" and lagging.processes and self.random.random() < 0.6:
                 self.world.play(self._interrupt_join(host, lagging))
 
     def _late_mounts(self, host: Host) -> None:
-        if self.world.options.start != "members" and host.volume.incarnation and self._can_lose(host):
-            self.world.play(self.mount_late(host, self._seconds()))
+        if self.world.options.start != "members" and host.volume.incarnation and self._can_lose_data(host):
+            self.world.play(self.mount_late(host, self._draw_duration_s()))
 
     def mount_late(self, host: Host, seconds: float) -> Script:
         """Run a machine on an empty directory for some time, and then on its disk again."""
         real, oracle = host.volume, self.site.oracle
-        away = real.drawn - oracle.lost
+        away = real.incarnations - oracle.lost
         host.lose_disk()
         empty = host.volume
         host.start()
@@ -402,7 +408,7 @@ class Chaos:
             self.world.log(f"{host.name} gets its real disk back")
             self.world.counts["disks that return"] += 1
             host.kill()
-            oracle.lost = (oracle.lost | empty.drawn) - away
+            oracle.lost = (oracle.lost | empty.incarnations) - away
             record = oracle.membership.members.get(host.node_id)
             if host.node_id in oracle.removed or (record and record.incarnation not in ("", real.incarnation)):
                 oracle.reverted(real.incarnation, host.node_id, sys.maxsize)
@@ -417,12 +423,12 @@ class Chaos:
         if node is not None and host.volume.incarnation == node.incarnation and not host.volume.flipped:
             copy, index = host.volume.copy(self.random), max(oracle.memberships, default=0)
             if host.volume.durable.hard_state.commit >= index > 0:
-                self.world.after(self._seconds(), self._revert, host, node, copy, index)
+                self.world.after(self._draw_duration_s(), self._revert, host, node, copy, index)
 
-    def _revert(self, host: Host, node: Node, copy: Volume, index: int) -> None:
+    def _revert(self, host: Host, node: ObservedNode, copy: Volume, index: int) -> None:
         """Wait for the case that docs/recovery.md promises: the other voters have all that this one has."""
         oracle, leader, own = self.site.oracle, self.site.leader(), host.volume.durable
-        if self.world.calm or max(oracle.memberships) != index or host.volume.incarnation != node.incarnation:
+        if self.world.faults_ended or max(oracle.memberships) != index or host.volume.incarnation != node.incarnation:
             return
         last, term = own.last_index(), own.hard_state.term
         if (
@@ -452,21 +458,21 @@ class Chaos:
 
     def _transfers(self, _: Host) -> None:
         to = self.random.choice(self.site.hosts)
-        self.operator.ask(f"hand over to {to.node_id}", lambda cluster: cluster.transfer_leadership(to.node_id))
+        self.operator.call(f"hand over to {to.node_id}", lambda cluster: cluster.transfer_leadership(to.node_id))
         if to.processes and self.random.random() < self.world.options.ambushes:
             self._stalls(to)
 
-    def _steer_job(self, _: Host) -> None:
+    def _control_job(self, _: Host) -> None:
         jobs = self.site.jobs.jobs
         job = self.random.choice([*jobs, *(job for job in jobs if job.state.paused)])
         action = "resume" if job.state.paused else self.random.choice(("run", "pause"))
         due_in_s = job.state.next - job.clock() - 0.03 * self.random.random()
         self.world.after(
             min(max(0.0, due_in_s), 1.5),  # so it races with the claim of the next run
-            self.operator.ask,
+            self.operator.call,
             f"{action} {job.name}",
             lambda cluster: steer_job(cluster.store, job.name, action),
         )
 
     def _snapshots(self, _: Host) -> None:
-        self.operator.ask("take a snapshot", lambda cluster: cluster.snapshot())
+        self.operator.call("take a snapshot", lambda cluster: cluster.snapshot())

@@ -17,17 +17,17 @@ from replikv.testing.linearizability import Operation
 from replikv.testing.simulator.actors import Actor
 from replikv.testing.simulator.host import Site
 from replikv.testing.simulator.process import Process
-from replikv.testing.simulator.world import broken
+from replikv.testing.simulator.world import violated
 
 __all__ = ["Client"]
 
 _PAUSE_MAX_S: Final = 8.0
 _BYTES_MAX: Final = 512
-_PROPOSALS: Final = 0.7
+_CUSTOM_COMMAND_SHARE: Final = 0.7
 """The share of commands for the machine of an application, if the run has one."""
-_NOT_OF_THE_MAP: Final = frozenset({"compact", "propose"})
+_UNRECORDED_OPERATIONS: Final = frozenset({"compact", "propose"})
 """Operations that are no part of the history."""
-_QUESTIONS_MAX: Final = 3
+_OUTCOME_QUERIES_MAX: Final = 3
 """Limit for the questions about one outcome."""
 _OVERDUE_TICKS_MAX: Final = 3
 """A process that is paused at the deadline of an operation may answer some ticks after the pause."""
@@ -68,10 +68,10 @@ class Client(Actor):
         self._decode: Decode = _nothing
         # While the outcome of the operation is being asked for: its token, and the number of questions.
         self._token: tuple[int, int] | None = None
-        self._questions = 0
+        self._outcome_queries = 0
 
     @property
-    def _called(self) -> str:
+    def _history_name(self) -> str:
         return f"{self.name}.{self._unknown}" if self._unknown else self.name
 
     async def work(self, process: Process) -> None:
@@ -79,10 +79,12 @@ class Client(Actor):
         random, options = self.random, self.world.options
         while not self.oracle.closed:
             status, answer = "unknown", _nothing(b"")
-            patience_s = 2 * random.random() if random.random() < options.give_up else math.inf
+            timeout_s = 2 * random.random() if random.random() < options.give_up else math.inf
             try:
-                with trio.move_on_after(patience_s) as scope:
-                    answer = await (self._call(process) if self._token is None else self._settle(process, self._token))
+                with trio.move_on_after(timeout_s) as scope:
+                    answer = await (
+                        self._call(process) if self._token is None else self._query_outcome(process, self._token)
+                    )
                     status = "ok"
                 self.world.counts["operations cancelled"] += scope.cancelled_caught
             except _RefusedError:
@@ -93,8 +95,12 @@ class Client(Actor):
                 status, self._token = "ask" if self._token is None else "unknown", exc.token
             finally:
                 self._number += 1
-                if status != "ask" or self._questions >= _QUESTIONS_MAX or random.random() >= options.settle:
-                    self._end("unknown" if status == "ask" or process.over else status, *answer)
+                if (
+                    status != "ask"
+                    or self._outcome_queries >= _OUTCOME_QUERIES_MAX
+                    or random.random() >= options.settle
+                ):
+                    self._end("unknown" if status == "ask" or process.exited else status, *answer)
             if random.random() < (0.5 if self._token else 0.02):
                 return
             # The load can be all that a small window of entries carries. Then a follower that lags never catches up.
@@ -103,11 +109,15 @@ class Client(Actor):
             await trio.sleep(min(random.expovariate(1 / think_s), _PAUSE_MAX_S))
 
     async def _call(self, process: Process) -> Answer:
-        random, options, machines = self.random, self.world.options, self.site.machines
+        random, options, machine_factory = self.random, self.world.options, self.site.machine_factory
         kind, payload, self._decode = CommandKind.MAP, b"", _nothing
         operation: dict[str, Any]
-        if machines and process.node.replica.cluster_settings.versions.machine and random.random() < _PROPOSALS:
-            operation, kind, payload = {"op": "propose"}, CommandKind.CUSTOM, machines.command(random)
+        if (
+            machine_factory
+            and process.node.replica.cluster_settings.versions.machine
+            and random.random() < _CUSTOM_COMMAND_SHARE
+        ):
+            operation, kind, payload = {"op": "propose"}, CommandKind.CUSTOM, machine_factory.command(random)
         elif random.random() < options.reads:
             key = f"n{random.randrange(2)}" if random.random() < 0.3 else f"r{random.randrange(options.keys)}"
             operation = {"op": "get", "key": key}
@@ -123,8 +133,8 @@ class Client(Actor):
             raise _RefusedError
         return self._decode(result[1:])
 
-    async def _settle(self, process: Process, token: tuple[int, int]) -> Answer:
-        self._questions += 1
+    async def _query_outcome(self, process: Process, token: tuple[int, int]) -> Answer:
+        self._outcome_queries += 1
         found = await process.cluster.outcome(token)
         self.world.counts[f"outcomes settled as {'applied' if found else 'not applied'}"] += 1
         if not found:
@@ -137,22 +147,22 @@ class Client(Actor):
         if number != self._number:
             return
         if overdue_ticks > _OVERDUE_TICKS_MAX:
-            broken("answered in time", f"{self.name} waits for {process.name} longer than request_timeout_s")
+            violated("answered in time", f"{self.name} waits for {process.name} longer than request_timeout_s")
         overdue = not process.stalled and process.current_time() > began + options.request_timeout_s
-        tick_s = process.node.driver.settings.heartbeat_interval_s / process.computer.rate + options.turn_s
+        tick_s = process.node.driver.settings.heartbeat_interval_s / process.host.rate + options.turn_s
         self.world.after(tick_s, self._check_time, process, number, began, overdue_ticks + 1 if overdue else 0)
 
     def _end(self, status: str, result: Any, revision: int | None) -> None:
         world, operation = self.world, self._operation
         if self.oracle.closed:
             return
-        self._operation, self._token, self._questions = {}, None, 0
+        self._operation, self._token, self._outcome_queries = {}, None, 0
         operation |= {"status": status, "returned": next(self.oracle.moments) if status != "unknown" else None}
         if status == "ok":
             self.answered += 1
             operation |= {"result": result, "rev": revision}
-        if operation["op"] not in _NOT_OF_THE_MAP:
-            self.oracle.history.append(Operation(client=self._called, **operation))
+        if operation["op"] not in _UNRECORDED_OPERATIONS:
+            self.oracle.history.append(Operation(client=self._history_name, **operation))
         self._unknown += status == "unknown"
         world.counts[f"operations {status}"] += 1
         world.counts[f"operation {operation['op']}"] += 1
@@ -164,9 +174,9 @@ class Client(Actor):
 
     def pending(self) -> Operation | None:
         """Return the operation without an answer yet, as unknown; None if there is none."""
-        if not self._operation or self._operation["op"] in _NOT_OF_THE_MAP:
+        if not self._operation or self._operation["op"] in _UNRECORDED_OPERATIONS:
             return None
-        return Operation(client=self._called, **self._operation)
+        return Operation(client=self._history_name, **self._operation)
 
     def _draw_command(self, process: Process) -> tuple[dict[str, Any], bytes, Decode]:
         random, options = self.random, self.world.options
@@ -202,7 +212,7 @@ class Client(Actor):
             return (
                 {"op": "setdefault", "key": key, "value": value},
                 commands.encode_setdefault(name, _encode(value)),
-                _found_or(value),
+                _existing_or(value),
             )
         if kind < 0.95:
             items = {f"r{number}": value + f"+{number}" for number in range(options.keys)}
@@ -242,7 +252,7 @@ def _old_value(data: bytes) -> Answer:
     return _decode(result.value), result.revision if result.value is not None else None
 
 
-def _found_or(value: str) -> Decode:
+def _existing_or(value: str) -> Decode:
     def decode(data: bytes) -> Answer:
         result = commands.decode_old_value_result(data)
         made = result.value is None

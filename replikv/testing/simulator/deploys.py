@@ -44,19 +44,19 @@ class Deployer:
         if options.pods:
             scripts += [self._roll_out(), self._scale(), self._scale()]
         if not self._busy:
-            self._world.play(self._alone(self._random.choice(scripts)))
+            self._world.play(self._run_exclusively(self._random.choice(scripts)))
 
-    def _alone(self, script: Script) -> Script:
+    def _run_exclusively(self, script: Script) -> Script:
         self._busy = True
         for seconds in script:
             yield seconds
-            if self._world.calm:
+            if self._world.faults_ended:
                 break
         self._busy = False
 
     def _restart(self) -> Script:
         """Restart some machines at once, or one if the others need it for their majority."""
-        hosts = self._some() if self._world.options.disposable else self._some()[:1]
+        hosts = self._sample_hosts() if self._world.options.disposable else self._sample_hosts()[:1]
         if self.may_stop(hosts):
             self._world.counts["simultaneous restarts"] += len(hosts) > 1
             for host in hosts:
@@ -69,37 +69,37 @@ class Deployer:
         old = host.reload()
         for process in old:
             self._world.after(self._random.choice((0.0, 0.5)), process.stop)
-        yield from self._world.until(lambda: all(process.over for process in old), _READY_S)
+        yield from self._world.until(lambda: all(process.exited for process in old), _READY_S)
 
     def _roll_out(self) -> Script:
         """Replace each pod by a new one. The old one stops once the new one is ready, or at once."""
         surges = self._random.random() < 0.7
-        for old in self._site.wanted():
+        for old in self._site.enabled_hosts():
             if len(self._site.hosts) > _HOSTS_MAX:
                 return
             new = self._site.add_host()
-            new.want()
+            new.enable()
             if surges:
                 yield from self._world.until(lambda: new.ready, _READY_S)  # noqa: B023
-            if self.may_stop([old]) and old.wanted:
+            if self.may_stop([old]) and old.enabled:
                 self._world.counts["pods rolled"] += 1
                 old.delete(gracefully=True)
             yield from self._world.until(lambda: new.ready, _READY_S)  # noqa: B023
 
     def _scale(self) -> Script:
         """Delete several pods within a moment, and later add as many."""
-        hosts, deleted = self._some(), 0
+        hosts, deleted = self._sample_hosts(), 0
         for host in hosts:
-            if self.may_stop([host]) and host.wanted:
+            if self.may_stop([host]) and host.enabled:
                 host.delete(gracefully=True)
                 deleted += 1
                 yield self._random.choice((0.0, 0.01, 0.3)) * self._random.random()
         self._world.counts["simultaneous scale-downs"] += deleted > 1
         pause_s = self._random.random()
         for _ in range(deleted):
-            self._world.after(pause_s, self._site.add_host().want)
+            self._world.after(pause_s, self._site.add_host().enable)
         yield pause_s
 
-    def _some(self) -> list[Host]:
-        hosts = self._site.wanted()
+    def _sample_hosts(self) -> list[Host]:
+        hosts = self._site.enabled_hosts()
         return self._random.sample(hosts, self._random.randint(1, max(1, len(hosts) - 1)))

@@ -21,11 +21,11 @@ from replikv.testing.simulator.host import Host, Site
 from replikv.testing.simulator.network import between
 from replikv.testing.simulator.process import Process
 from replikv.testing.simulator.transport import SimulatedTransport
-from replikv.testing.simulator.world import broken
+from replikv.testing.simulator.world import violated
 
 __all__ = ["Disasters"]
 
-_WATCHED_S: Final = 14.0
+_OBSERVE_S: Final = 14.0
 """For how long a cluster is watched that may stay without a majority."""
 _SETTLED_S: Final = 6.0
 """After this time no late frame, pause or slow dial is left."""
@@ -40,7 +40,7 @@ class Disasters:
         self._world = self._site.world
         self._options = self._world.options
         self._random = self._world.random("disaster")
-        self._hosts = self._site.wanted()
+        self._hosts = self._site.enabled_hosts()
         self._origin = self._site.processes()[0].node.driver.admission.origin
         # Process -> the origin of the cluster that has acknowledged its write; empty until then.
         self._written: dict[Process, str] = {}
@@ -55,7 +55,7 @@ class Disasters:
             host.cut_power()
             host.move(address)
         self._site.publish()
-        self._expect(self._hosts, self._origin)
+        self._expect_writable(self._hosts, self._origin)
         return True
 
     def copied(self) -> bool:
@@ -69,9 +69,9 @@ class Disasters:
         alone = any(process.node.raft.membership.voters == {original.node_id} for process in site.processes())
         if self._random.random() < 0.5 and not alone:  # it cannot reach anybody at first, and then only the original
             links = [link for host in site.hosts for link in (("n0", host.name), (host.name, "n0"))]
-            site.network.part([link for link in links if original.name not in link], 10.0, "copy")
-            site.network.part(links, 2 * site.settings.election_timeout_s, "copy")
-        self._refuse("copies end", original.volume.copy(self._random), settings=site.settings)
+            site.network.partition([link for link in links if original.name not in link], 10.0, "copy")
+            site.network.partition(links, 2 * site.settings.election_timeout_s, "copy")
+        self._expect_rejected("copies end", original.volume.copy(self._random), settings=site.settings)
         return True
 
     def intruder(self) -> bool:
@@ -83,7 +83,7 @@ class Disasters:
             settings, node_id = dataclasses.replace(settings, cluster_name="other"), "intruder"
         elif self._options.start == "expect":
             arguments["expect"] = self._options.peers  # so it may replace a member that has lost its disk
-        self._refuse(
+        self._expect_rejected(
             "intruders end", Volume(SimulatedDisk(self._random)), node_id=node_id, settings=settings, **arguments
         )
         return True
@@ -98,41 +98,41 @@ class Disasters:
         joins = self._world.counts["peers joined"]
         self._try_start(volume, 5.0, lambda: self._world.counts["peers joined"] > joins, node_id="n0", **arguments)
         if self._world.counts["peers joined"] == joins and self._options.fast:
-            broken("one cluster", "a process with another members= list has not joined the running cluster")
+            violated("one cluster", "a process with another members= list has not joined the running cluster")
         return True
 
-    def _refuse(self, invariant: str, volume: Volume, **arguments: Any) -> None:
+    def _expect_rejected(self, invariant: str, volume: Volume, **arguments: Any) -> None:
         """Check that a process on another machine ends before its block begins, and that the cluster works on."""
         _, errors = self._try_start(volume, self._options.calm_s, **arguments)
         if not errors or not isinstance(errors[0], WrongClusterError):
-            broken(invariant, f"the process has not ended with WrongClusterError: {errors}")
+            violated(invariant, f"the process has not ended with WrongClusterError: {errors}")
         self._site.network.heal()
-        self._expect(self._hosts, self._origin)
+        self._expect_writable(self._hosts, self._origin)
 
-    def _hesitate(self, addresses: list[str]) -> None:
+    def _expect_join_waits(self, addresses: list[str]) -> None:
         """Check that an empty peer waits while its addresses lead to two clusters."""
         volume, settings = Volume(SimulatedDisk(self._random)), self._site.settings
         if self._options.fast and self._try_start(volume, 1.0, node_id="n0", join=addresses, settings=settings)[0]:
-            broken("one cluster", "a new peer has joined one of the two clusters that its addresses lead to")
+            violated("one cluster", "a new peer has joined one of the two clusters that its addresses lead to")
 
     def _try_start(
         self, volume: Volume, limit_s: float, done: Callable[[], bool] | None = None, **arguments: Any
     ) -> tuple[bool, list[BaseException | None]]:
         """Run a process on another machine for some time. Returns whether its block has begun, and how it has ended."""
         site, errors = self._site, list[BaseException | None]()
-        host, cut_off = Host(site, 0), any("n0" in link for link in site.network.cut)
+        host, partitioned = Host(site, 0), any("n0" in link for link in site.network.cut)
         process = Process(host, "n0", volume, site.oracle, core={}, old=False)
         process.cluster = Cluster(
             **arguments,
             address=host.address,
             data_dir=DIRECTORY,
             transport=SimulatedTransport(site.network, process),
-            machine=None if site.machines is None else site.machines.make(),
+            machine=None if site.machine_factory is None else site.machine_factory.make(),
         )
         process.start(process.main, errors.append)
         try:
             self._world.advance_until(
-                done or (lambda: (process.is_open and not cut_off) or bool(errors)), limit_s, 0.01
+                done or (lambda: (process.is_open and not partitioned) or bool(errors)), limit_s, 0.01
             )
             return process.is_open, errors
         finally:
@@ -143,18 +143,20 @@ class Disasters:
         if self._options.start == "members" or len(self._hosts) < 2:
             return False  # with members= alone, a majority does
         survivor = self._random.choice(self._hosts)
-        if survivor in self._site.first or self._options.start == "expect":  # others are only asked, not waited for
-            self._site.network.part(
-                between([survivor], self._hosts), self._random.choice((0.5, 3.0, _WATCHED_S)), "survivor"
+        if (
+            survivor in self._site.initial_hosts or self._options.start == "expect"
+        ):  # others are only asked, not waited for
+            self._site.network.partition(
+                between([survivor], self._hosts), self._random.choice((0.5, 3.0, _OBSERVE_S)), "survivor"
             )
         self._world.advance(self._options.name_age_s)
         for host in self._hosts:
             if host is not survivor:
                 host.lose_disk()
                 host.start()
-        self._expect_or_explained(self._hosts)
+        self._expect_writable_or_diagnosed(self._hosts)
         if set(self._written.values()) - {"", self._origin}:
-            broken(
+            violated(
                 "one cluster", f"a second cluster acknowledges writes, while {survivor.name} has the data of the first"
             )
         return True
@@ -171,9 +173,9 @@ class Disasters:
         self._world.advance(1.0)
         nodes = [node for host in self._hosts for process in host.processes.values() for node in process.nodes.values()]
         if any(node.driver.admission.origin == self._origin for node in nodes):  # it has joined just in time
-            self._expect_or_explained(self._hosts)
+            self._expect_writable_or_diagnosed(self._hosts)
         else:
-            self._expect(self._hosts, None)
+            self._expect_writable(self._hosts, None)
         return True
 
     def rolled(self) -> bool:
@@ -182,13 +184,13 @@ class Disasters:
         if self._options.disposable and (len(self._hosts) < 3 or slow or self._options.voters_max < 3):
             return False
         for host in self._hosts:
-            self._expect(self._hosts, self._origin)
+            self._expect_writable(self._hosts, self._origin)
             stopping = list(host.processes.values())
             for process in stopping:
                 process.stop()
-            self._world.advance_until(lambda: all(process.over for process in stopping), self._options.calm_s)  # noqa: B023
+            self._world.advance_until(lambda: all(process.exited for process in stopping), self._options.calm_s)  # noqa: B023
             host.start()
-        self._expect(self._hosts, self._origin)
+        self._expect_writable(self._hosts, self._origin)
         return True
 
     def neighbour(self) -> bool:
@@ -198,21 +200,21 @@ class Disasters:
         other = Site(self._site.network, "x")
         other.oracle.closed = True
         self._sites.append(other)
-        for host in other.first:
+        for host in other.initial_hosts:
             host.old = False
-            host.want()
-        theirs = self._expect(other.first, None)
-        self._hesitate([self._hosts[0].address, other.first[0].address])
+            host.enable()
+        theirs = self._expect_writable(other.initial_hosts, None)
+        self._expect_join_waits([self._hosts[0].address, other.initial_hosts[0].address])
         number = self._random.randrange(self._options.peers)
-        pair = self._site.first[number], other.first[number]
+        pair = self._site.initial_hosts[number], other.initial_hosts[number]
         for host, address in zip(pair, (pair[1].address, pair[0].address), strict=True):
             host.kill()
             host.move(address)
             host.site.publish()
-            host.misled = True
+            host.may_reach_other_cluster = True
         self._written.clear()
-        self._expect(self._hosts, self._origin)
-        self._expect(other.first, theirs)
+        self._expect_writable(self._hosts, self._origin)
+        self._expect_writable(other.initial_hosts, theirs)
         return True
 
     def failover(self) -> bool:
@@ -236,11 +238,11 @@ class Disasters:
         if site.oracle.membership.voters != voters:
             return False
         if leader.raft.term != term:
-            broken("stable leader", f"{leader.node_id} has lost term {term}, although a majority has heard it")
-        own.wanted = False
+            violated("stable leader", f"{leader.node_id} has lost term {term}, although a majority has heard it")
+        own.enabled = False
         own.kill()
         if not self._world.advance_until(lambda: site.leader() is not None, 0.75 * timeout_s, 0.01):
-            broken("fast failover", f"{leader.node_id} was killed, and the others wait for their timeout")
+            violated("fast failover", f"{leader.node_id} was killed, and the others wait for their timeout")
         return True
 
     def isolated(self) -> bool:
@@ -249,10 +251,10 @@ class Disasters:
         host, seconds = self._random.choice(self._hosts), 6 * self._site.settings.election_timeout_s
         if self._site.oracle.membership.voters == {host.node_id}:
             return False
-        self._site.network.part(between([host], self._hosts), seconds + 1.0, "isolation")
+        self._site.network.partition(between([host], self._hosts), seconds + 1.0, "isolation")
         self._world.advance(seconds)
-        if any(process.cluster.ready() for process in host.processes.values()) or not host.complaints():
-            broken("member or reason", f"{host.name} is cut off, but ready() or doctor() does not say so")
+        if any(process.cluster.ready() for process in host.processes.values()) or not host.doctor_findings():
+            violated("member or reason", f"{host.name} is cut off, but ready() or doctor() does not say so")
         return True
 
     def _waiting(self, hosts: list[Host]) -> list[Host]:
@@ -274,20 +276,20 @@ class Disasters:
                     self._written[process] = process.cluster.status().origin
             await trio.sleep(0.2)
 
-    def _expect(self, hosts: list[Host], origin: str | None) -> str:
+    def _expect_writable(self, hosts: list[Host], origin: str | None) -> str:
         """Check that all processes get their writes acknowledged by one cluster, and return its origin."""
         if not self._world.advance_until(lambda: not self._waiting(hosts), self._options.calm_s):
             host = self._waiting(hosts)[0]
-            broken("liveness", f"{host.name} cannot write after the disaster: {host.complaints()}")
+            violated("liveness", f"{host.name} cannot write after the disaster: {host.doctor_findings()}")
         origins = {self._written[process] for host in hosts for process in host.processes.values()}
         if len(origins) > 1 or (origin is not None and origins != {origin}):
-            broken("one cluster", f"writes are acknowledged by {sorted(origins)}, and the data is that of {origin}")
+            violated("one cluster", f"writes are acknowledged by {sorted(origins)}, and the data is that of {origin}")
         return origins.pop()
 
-    def _expect_or_explained(self, hosts: list[Host]) -> None:
-        self._world.advance_until(lambda: not self._waiting(hosts), _WATCHED_S)
+    def _expect_writable_or_diagnosed(self, hosts: list[Host]) -> None:
+        self._world.advance_until(lambda: not self._waiting(hosts), _OBSERVE_S)
         if not self._world.advance_until(
-            lambda: all(host.complaints() for host in self._waiting(hosts)), self._options.calm_s
+            lambda: all(host.doctor_findings() for host in self._waiting(hosts)), self._options.calm_s
         ):
-            silent = [host.name for host in self._waiting(hosts) if not host.complaints()]
-            broken("member or reason", f"{', '.join(silent)} cannot write, and doctor() does not say why")
+            silent = [host.name for host in self._waiting(hosts) if not host.doctor_findings()]
+            violated("member or reason", f"{', '.join(silent)} cannot write, and doctor() does not say why")

@@ -21,10 +21,19 @@ from replikv.storage.lease_notes import LeaseNotes
 from replikv.storage.locations import BackupLocation
 from replikv.storage.replay import scan_log
 from replikv.testing.simulated_disk import PowerCut, SimulatedDisk
-from replikv.testing.simulator.runs import Run
-from replikv.testing.simulator.world import broken
+from replikv.testing.simulator.base_process import BaseProcess
+from replikv.testing.simulator.world import violated
 
-__all__ = ["BACKUPS", "DIRECTORY", "Backups", "CheckedStorage", "Mount", "Notes", "Volume", "Writer"]
+__all__ = [
+    "BACKUPS",
+    "DIRECTORY",
+    "CheckedStorage",
+    "Mount",
+    "SimulatedBackupLocation",
+    "SimulatedLeaseNotes",
+    "SimulatedPersister",
+    "Volume",
+]
 
 DIRECTORY: Final = Path("/simulated/data")
 BACKUPS: Final = Path("/simulated/backups")
@@ -38,14 +47,14 @@ class Volume:
         self.disk = disk
         self.incarnation = ""
         """Empty while it is not known what is on the disk."""
-        self.drawn: set[str] = set()
+        self.incarnations: set[str] = set()
         """All incarnations that it has had."""
         self.durable = MemoryStorage()
         self.snapshot_index = 0
-        self.doubtful: Sequence[Write] = ()
+        self.in_flight_writes: Sequence[Write] = ()
         """The writes in progress. They may be on the disk or not."""
         self.flipped = False
-        self.condemned = ""
+        self.outdated_incarnation = ""
         """The incarnation that has marked this disk as outdated."""
         self.hangs_since = self.hangs_until = 0.0
         self.leases: dict[tuple[Path, str], dict[int, None]] = {}
@@ -63,7 +72,7 @@ class Volume:
     def copy(self, random: Random) -> Volume:
         """Return a copy of the disk as it is now."""
         copied = Volume(self.disk.copy(random))
-        copied.drawn = self.drawn
+        copied.incarnations = self.incarnations
         copied.disk.capacity_bytes = None
         copied.disk.crash()
         return copied
@@ -72,13 +81,13 @@ class Volume:
 class Mount:
     """The FileSystem of one process. It refuses all calls when the process is over."""
 
-    def __init__(self, volume: Volume, run: Run) -> None:
+    def __init__(self, volume: Volume, process: BaseProcess) -> None:
         self.volume = volume
-        self.run = run
+        self.process = process
         self._files: list[File] = []
 
     def __getattr__(self, name: str) -> Any:
-        if self.run.over:
+        if self.process.exited:
             raise PowerCut
         return getattr(self.volume.disk, name)
 
@@ -94,12 +103,12 @@ class Mount:
 
     def delay_s(self) -> float:
         """Draw the time that half of a blocking call takes."""
-        return self.run.computer.random.random() * self.run.world.options.write_s
+        return self.process.host.random.random() * self.process.world.options.write_s
 
     @property
     def hangs(self) -> bool:
         """Whether calls block."""
-        return self.run.world.now < self.volume.hangs_until and not self.run.over
+        return self.process.world.now < self.volume.hangs_until and not self.process.exited
 
     async def wait(self) -> None:
         """Wait for half of a blocking call."""
@@ -108,7 +117,7 @@ class Mount:
             await trio.sleep(_HANG_POLL_S)
 
 
-class Backups(BackupLocation):
+class SimulatedBackupLocation(BackupLocation):
     """A backup location on a simulated disk that all machines share."""
 
     def __init__(self, mount: Mount) -> None:
@@ -131,12 +140,12 @@ class CheckedStorage(DiskStorage):
         super().__init__(directory, filesystem=mount, prepare_ahead=False, **options)  # type: ignore[arg-type]
         self._volume = volume = mount.volume
         if volume.incarnation and not (volume.flipped and self.outdated):
-            self._check(mount.run.name)
+            self._check(mount.process.name)
         self._adopt()
 
     def draw_incarnation(self) -> str:
         """As :meth:`Storage.draw_incarnation`."""
-        self._volume.drawn.add(incarnation := super().draw_incarnation())
+        self._volume.incarnations.add(incarnation := super().draw_incarnation())
         return incarnation
 
     def initialize(self, identity: Identity, snapshot: SnapshotMetadata) -> None:
@@ -152,9 +161,9 @@ class CheckedStorage(DiskStorage):
     def write(self, writes: Sequence[Write]) -> None:
         """As :meth:`Storage.write`."""
         volume = self._volume
-        volume.doubtful = writes
+        volume.in_flight_writes = writes
         super().write(writes)
-        volume.doubtful = ()
+        volume.in_flight_writes = ()
         for write in writes:
             volume.durable.apply(write)
         volume.disk.calls.clear()
@@ -162,27 +171,31 @@ class CheckedStorage(DiskStorage):
     def _adopt(self) -> None:
         volume = self._volume
         volume.incarnation = "" if self.identity is None else self.identity.incarnation
-        volume.durable, volume.snapshot_index, volume.doubtful = self.image.copy(), self.image.snapshot().index, ()
+        volume.durable, volume.snapshot_index, volume.in_flight_writes = (
+            self.image.copy(),
+            self.image.snapshot().index,
+            (),
+        )
 
     def _check(self, name: str) -> None:
         """Check that all durable writes are there, and all or none of the writes in progress."""
         volume, reasons = self._volume, []
         if self.identity is None or self.identity.incarnation != volume.incarnation:
-            broken("durable is durable", f"{name} has lost its identity")
+            violated("durable is durable", f"{name} has lost its identity")
         files = SimulatedDisk(volume.disk.random, files=volume.disk.files())  # without its faults
         if scan_log(files, DIRECTORY / "wal").tail is not Tail.CLEAN:
-            broken("torn is not damaged", f"{name} keeps the rest of a torn frame, which may look like damage later")
-        for lately in ((), volume.doubtful):
+            violated("torn is not damaged", f"{name} keeps the rest of a torn frame, which may look like damage later")
+        for in_flight in ((), volume.in_flight_writes):
             expected = volume.durable.copy()
-            for write in lately:
+            for write in in_flight:
                 expected.apply(write)
             if (reason := _difference(self.image, expected, volume.snapshot_index)) is None:
                 return
             reasons.append(reason)
-        broken("durable is durable", f"{name} has lost synced data: {'; or '.join(dict.fromkeys(reasons))}")
+        violated("durable is durable", f"{name} has lost synced data: {'; or '.join(dict.fromkeys(reasons))}")
 
 
-class Writer(Persister):
+class SimulatedPersister(Persister):
     """The persister, with events of the world in place of its thread."""
 
     def __init__(self, mount: Mount, storage: Storage, wake: Callable[[], None], shutdown_timeout_s: float) -> None:
@@ -215,14 +228,14 @@ class Writer(Persister):
             except (Exception, PowerCut) as exc:
                 self._failures.send_nowait(exc)
 
-        self._mount.run.world.after(pause_s + self._mount.delay_s(), self._mount.run.do, run)
+        self._mount.process.world.after(pause_s + self._mount.delay_s(), self._mount.process.do, run)
 
     def _store(self, batch: list[Write], released: list[int]) -> None:
         try:
             if durable := [write for write in batch if write.must_sync]:
                 self._storage.write(durable)
         except StorageFullError as exc:
-            self._mount.run.world.counts["writes without room"] += 1
+            self._mount.process.world.counts["writes without room"] += 1
             self._report_full(exc)
             self._later(lambda: self._store(batch, released), FULL_RETRY_S)
         else:
@@ -237,18 +250,18 @@ class Writer(Persister):
         self._released(len(released))
 
 
-class Notes(LeaseNotes):
+class SimulatedLeaseNotes(LeaseNotes):
     """The notes of leases, which last until the machine loses power."""
 
     def __init__(self, mount: Mount, directory: Path, incarnation: str) -> None:
-        self._run = mount.run
+        self._run = mount.process
         self._all, self._directory, self.incarnation = mount.volume.leases, directory, incarnation
         self._noted = self._all.setdefault((directory, incarnation), {})
         self.previous = tuple(self._noted)
 
     def pass_to(self, incarnation: str) -> None:
         """As :meth:`LeaseNotes.pass_to`."""
-        if not self._run.over:
+        if not self._run.exited:
             self._all.pop((self._directory, self.incarnation), None)
             self._all[self._directory, incarnation], self.incarnation = self._noted, incarnation
 
@@ -257,12 +270,12 @@ class Notes(LeaseNotes):
 
     def add(self, lease: int, granted: Collection[int]) -> None:  # noqa: ARG002
         """As :meth:`LeaseNotes.add`."""
-        if not self._run.over:
+        if not self._run.exited:
             self._noted[lease] = None
 
     def discard(self, lease: int) -> None:
         """As :meth:`LeaseNotes.discard`."""
-        if not self._run.over:
+        if not self._run.exited:
             self._noted.pop(lease, None)
 
     def _write(self) -> None:

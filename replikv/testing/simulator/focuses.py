@@ -52,9 +52,9 @@ class Focus:
 
 def _deal(seed: int, name: str, choices: tuple[object, ...]) -> object:
     """Choose as from a shuffled deck, one card per cycle, so that a short sweep has every choice."""
-    cycle, place = divmod(seed, len(_CYCLE))
+    cycle, position = divmod(seed, len(_CYCLE))
     deck, card = divmod(cycle, len(choices))
-    return Random(f"{name} {place} {deck}").sample(choices, len(choices))[card]  # noqa: S311
+    return Random(f"{name} {position} {deck}").sample(choices, len(choices))[card]  # noqa: S311
 
 
 FOCUSES: Final = {
@@ -287,11 +287,11 @@ FOCUSES: Final = {
     ),
 }
 
-_MORE: Final = ("bootstrap", "deploy", "recovery", "identity", "jobs")
+_DOUBLED: Final = ("bootstrap", "deploy", "recovery", "identity", "jobs")
 """The focuses that get a second seed in each cycle, because they have the most variants."""
-_MIXED: Final = (*list(FOCUSES)[:-1], *_MORE)
+_MIXED: Final = (*list(FOCUSES)[:-1], *_DOUBLED)
 _CYCLE: Final = [
-    *(name for place, focus in enumerate(_MIXED) for name in (focus, *["none"] * (place % 3 == 0))),
+    *(name for position, focus in enumerate(_MIXED) for name in (focus, *["none"] * (position % 3 == 0))),
     *["drills"] * 4,
 ]
 

@@ -24,19 +24,19 @@ from replikv.raft.roles import Role
 from replikv.settings import Settings
 from replikv.store.leases import Lease
 from replikv.testing.simulated_disk import SimulatedDisk
-from replikv.testing.simulator.disks import BACKUPS, DIRECTORY, Backups, Mount, Volume
+from replikv.testing.simulator.base_process import BaseProcess
+from replikv.testing.simulator.disks import BACKUPS, DIRECTORY, Mount, SimulatedBackupLocation, Volume
 from replikv.testing.simulator.jobs import Jobs
 from replikv.testing.simulator.network import Network
-from replikv.testing.simulator.oracle import Node, Oracle
+from replikv.testing.simulator.oracle import ObservedNode, Oracle
 from replikv.testing.simulator.process import Process
-from replikv.testing.simulator.runs import Run
-from replikv.testing.simulator.state_machine import Machines
+from replikv.testing.simulator.state_machine import StateMachineFactory
 from replikv.testing.simulator.transport import SimulatedTransport
-from replikv.testing.simulator.world import Computer, broken
+from replikv.testing.simulator.world import BaseHost, violated
 
 __all__ = ["Host", "Site"]
 
-_OLD: Final = 0.4
+_OLD_VERSION_PROBABILITY: Final = 0.4
 """The probability that a peer first runs an old program, if the run has any."""
 _CALLS_AHEAD: Final = 60
 _WRITES_AHEAD: Final = 6
@@ -51,8 +51,8 @@ class Site:
         self.prefix = prefix
         options = world.options
         self.settings = options.settings()
-        self.machines = Machines(options.machine, options.commands) if options.machine else None
-        self.oracle = Oracle(world, self.machines)
+        self.machine_factory = StateMachineFactory(options.machine, options.commands) if options.machine else None
+        self.oracle = Oracle(world, self.machine_factory)
         self.service = f"{prefix}service:7001"
         """The name that leads to all machines that should run."""
         self.jobs = Jobs(self.oracle)
@@ -64,20 +64,20 @@ class Site:
         self.hosts: list[Host] = []
         for _ in range(options.peers + options.spares):
             self.add_host()
-        self.first = self.hosts[: options.peers]
+        self.initial_hosts = self.hosts[: options.peers]
         self.learners: set[str] = set()
         """The node ids that the operator has added as permanent learners."""
         self.durable: set[str] = set()
         """The node ids of durable members among ephemeral ones."""
         self.long_leases: list[tuple[Process, Lease]] = []
         """Leases that would outlast the wait for a quorum recovery."""
-        self.operated = True
+        self.has_operator = True
         """Whether the operator looks after it. Drills do that themselves."""
         self.removals: set[str] = set()
         """The node ids whose removal the operator has asked for."""
         # (time, the addresses behind the name from then on).
         self._listings: list[tuple[float, list[str]]] = [(-1e9, [])]
-        self.resolved: dict[Run | None, list[str]] = {}
+        self.resolved: dict[BaseProcess | None, list[str]] = {}
         """Process -> the last answer that the name service gave it."""
         self._random = world.random(self.service)
         network.names[self.service] = self._resolve
@@ -87,37 +87,39 @@ class Site:
         self.hosts.append(host := Host(self, next(self._numbers)))
         if self.deleted and host.random.random() < 0.3:
             self.world.counts["addresses reused"] += 1
-            former = self.deleted.pop()
-            former.superseded = True
-            host.move(former.address)
+            previous = self.deleted.pop()
+            previous.superseded = True
+            host.move(previous.address)
         return host
 
-    def wanted(self) -> list[Host]:
+    def enabled_hosts(self) -> list[Host]:
         """Return the machines that should run."""
-        return [host for host in self.hosts if host.wanted]
+        return [host for host in self.hosts if host.enabled]
 
     def publish(self) -> None:
         """Update the name service. It lists a terminating pod until its last process has exited."""
-        listed = [host.address for host in self.hosts if host.wanted or host.deleted]
+        listed = [host.address for host in self.hosts if host.enabled or host.deleted]
         self._listings.append((self.world.now, listed))
 
     def _resolve(self) -> list[str]:
         """Each answer may come from a cache of another age."""
         as_of = self.world.now - self._random.random() * self.world.options.name_age_s
-        answer = self.resolved[Run.current] = next(one for since, one in reversed(self._listings) if since <= as_of)
+        answer = self.resolved[BaseProcess.current] = next(
+            one for since, one in reversed(self._listings) if since <= as_of
+        )
         return answer
 
     def processes(self) -> list[Process]:
         """Return the processes whose cluster is open."""
         return [process for host in self.hosts for process in host.processes.values() if process.is_open]
 
-    def leader(self) -> Node | None:
+    def leader(self) -> ObservedNode | None:
         """Return the leader of the newest term, or None."""
         leaders = [node for node in self.oracle.running() if node.raft.role is Role.LEADER]
         return max(leaders, key=lambda node: node.raft.term, default=None)
 
 
-class Host(Computer):
+class Host(BaseHost):
     """A machine with a disk and one process, or several workers."""
 
     def __init__(self, site: Site, number: int) -> None:
@@ -128,8 +130,8 @@ class Host(Computer):
         self.processes: dict[int, Process] = {}
         self.workers = options.workers if (number == 1 or options.start == "expect") and not options.in_memory else 0
         self.ephemeral = options.pods
-        self.settings = _own_timing(site.settings, self.random) if options.own_timing else site.settings
-        self.wanted = False
+        self.settings = _randomize_timing(site.settings, self.random) if options.own_timing else site.settings
+        self.enabled = False
         """Whether it should run."""
         self.down = False
         """Whether it stays down although it should run."""
@@ -139,17 +141,21 @@ class Host(Computer):
         """Whether it has only ``join=``, where the first members have only ``members=``."""
         self.learner = False
         """Whether it joins with ``learner=True``."""
-        self.given: Literal["usual", "join", "directory"] = "usual"
+        self.start_mode: Literal["usual", "join", "directory"] = "usual"
         """The arguments of its next start: those of the run, only ``join=``, or only its directory."""
-        self.asks: list[str] = []
+        self.join_override: list[str] = []
         """Addresses that its next start has in place of the name of the service."""
         self.errors: list[ReplikvError] | None = None
         """If a drill expects its process to end, the list for the error."""
-        self.emptied = False
+        self.has_lost_disk = False
         """Whether it has lost a disk."""
-        self.misled = False
+        self.may_reach_other_cluster = False
         """Whether the name service may lead it to another cluster."""
-        self.old = options.old_peers and not (self.joins or options.in_memory) and self.random.random() < _OLD
+        self.old = (
+            options.old_peers
+            and not (self.joins or options.in_memory)
+            and self.random.random() < _OLD_VERSION_PROBABILITY
+        )
         self.starts = 0
         self.listed: set[str] = set()
         """The addresses in the arguments of its last start."""
@@ -161,39 +167,39 @@ class Host(Computer):
             self.rename()
 
     @property
-    def node(self) -> Node | None:
+    def node(self) -> ObservedNode | None:
         """Its last peer, which may have ended."""
         return self.site.oracle.nodes.get(self.node_id)
 
     @property
     def ready(self) -> bool:
         """Whether it should run, and all its processes do, and are ready."""
-        running = self.wanted and len(self.processes) >= (self.workers or 1)
+        running = self.enabled and len(self.processes) >= (self.workers or 1)
         return running and all(process.ready for process in self.processes.values())
 
-    def complaints(self) -> list[str]:
+    def doctor_findings(self) -> list[str]:
         """Return what ``doctor()`` says in its processes."""
-        said: list[str] = []
+        findings: list[str] = []
         for process in self.processes.values():
             with contextlib.suppress(ClusterClosedError):
                 if not process.stalled:
-                    process.do(lambda cluster: said.extend(cluster.doctor()), process.cluster)
-        return said
+                    process.do(lambda cluster: findings.extend(cluster.doctor()), process.cluster)
+        return findings
 
     # -- starts --------------------------------------------------------------------------------------------------------
 
-    def want(self) -> None:
+    def enable(self) -> None:
         """Let it run from now on."""
-        self.wanted = True
+        self.enabled = True
         self.site.publish()
         self.start()
 
     def start(self) -> None:
         """Start the processes that should run and do not."""
         world, random, options = self.world, self.random, self.world.options
-        if not self.wanted or self.down:
+        if not self.enabled or self.down:
             return
-        if not self.processes and not world.calm:
+        if not self.processes and not world.faults_ended:
             if self.starts and random.random() < options.moves:
                 world.counts["starts at another address"] += 1
                 self.move()
@@ -201,17 +207,17 @@ class Host(Computer):
             if options.cuts_in_writes and random.random() < 0.2:
                 self.cut_power_soon()
         self.on = True
-        for place in range(self.workers or 1):
-            if place not in self.processes:
-                self._start_process(place)
+        for slot in range(self.workers or 1):
+            if slot not in self.processes:
+                self._start_process(slot)
 
-    def _start_process(self, place: int) -> None:
+    def _start_process(self, slot: int) -> None:
         site, random, options = self.site, self.random, self.world.options
         core: dict[str, Any] = {"pre_vote": not options.plain}
         if options.own_limits and (most := random.choice((150, 600, None))):
             core["entry_bytes_max"] = most  # it sends larger entries only with a snapshot
-        name = f"{self.name}/{place}" if self.workers else self.name
-        process = self.processes[place] = Process(self, name, self.volume, site.oracle, core=core, old=self.old)
+        name = f"{self.name}/{slot}" if self.workers else self.name
+        process = self.processes[slot] = Process(self, name, self.volume, site.oracle, core=core, old=self.old)
         arguments = process.arguments = self.arguments()
         self.listed = {*arguments.get("members", {}).values(), *arguments.get("join", ())}
         process.cluster = Cluster(
@@ -219,25 +225,25 @@ class Host(Computer):
             **arguments,
             data_dir=None if options.in_memory else DIRECTORY,
             ephemeral=self.ephemeral,
-            backup=Backups(Mount(site.backups, process)) if options.backup else None,  # type: ignore[arg-type]
+            backup=SimulatedBackupLocation(Mount(site.backups, process)) if options.backup else None,  # type: ignore[arg-type]
             workers=bool(self.workers),
             transport=SimulatedTransport(site.network, process),
-            machine=None if site.machines is None or self.old else site.machines.make(),
-            settings=_own_limits(self.settings, random) if options.own_limits else self.settings,
+            machine=None if site.machine_factory is None or self.old else site.machine_factory.make(),
+            settings=_randomize_limits(self.settings, random) if options.own_limits else self.settings,
         )
         site.jobs.declare(process)
         self.starts += 1
         self.world.log(f"{name} starts as {self.node_id} with {arguments}")
-        process.start(process.main, partial(self._ended, process))
+        process.start(process.main, partial(self._on_exit, process))
 
     def arguments(self) -> dict[str, Any]:
         """Return the arguments of its next start that say where its cluster is."""
         site, options = self.site, self.world.options
-        members = {"members": {host.node_id: host.address for host in site.first}}
-        join = {"address": self.address, "join": self.asks or [site.service]}
-        if self.given == "directory":
+        members = {"members": {host.node_id: host.address for host in site.initial_hosts}}
+        join = {"address": self.address, "join": self.join_override or [site.service]}
+        if self.start_mode == "directory":
             return {"address": self.address}
-        if self.given == "join" or self.learner:
+        if self.start_mode == "join" or self.learner:
             return {**join, "learner": self.learner}
         if options.start == "expect":
             return {**join, "expect": options.peers}
@@ -247,12 +253,12 @@ class Host(Computer):
 
     def move(self, address: str = "") -> None:
         """Take another address, while no process runs."""
-        computers, before = self.site.network.computers, self.address.partition(":")[0]
-        if computers.get(before) is self:
-            del computers[before]
+        hosts, before = self.site.network.hosts, self.address.partition(":")[0]
+        if hosts.get(before) is self:
+            del hosts[before]
         self.address = address or f"{self.name}-{self._moves}:7001"
         self._moves += 1
-        computers[self.address.partition(":")[0]] = self
+        hosts[self.address.partition(":")[0]] = self
 
     def rename(self) -> None:
         """Take a random node id, as a new pod does."""
@@ -278,8 +284,8 @@ class Host(Computer):
     def delete(self, *, gracefully: bool) -> None:
         """Delete the pod. Its disk and its address go with its last process."""
         self.world.log(f"{self.name} is deleted {'gracefully' if gracefully else 'at once'}")
-        self.wanted, self.deleted = False, True
-        self.site.oracle.lost |= self.volume.drawn | ({self.node.incarnation} if self.node else set())
+        self.enabled, self.deleted = False, True
+        self.site.oracle.lost |= self.volume.incarnations | ({self.node.incarnation} if self.node else set())
         if gracefully and self.processes:
             for process in self.processes.values():
                 process.stop()
@@ -289,11 +295,11 @@ class Host(Computer):
 
     def kill(self, *processes: Process) -> None:
         """Kill some processes, or all. The system closes their files and connections, and keeps its page cache."""
-        for place, process in list(self.processes.items()):
+        for slot, process in list(self.processes.items()):
             if processes and process not in processes:
                 continue
             self.world.log(f"{process.name} is gone")
-            del self.processes[place]
+            del self.processes[slot]
             process.mount.close()
             process.finish()
             self.site.network.close_all(process)
@@ -307,7 +313,7 @@ class Host(Computer):
                 self.site.deleted.append(self)
                 self.site.publish()
         if self.volume.disk.syncs_after_failure and not self.workers:
-            broken("failed syncs are final", f"{self.name} syncs again: {self.volume.disk.syncs_after_failure}")
+            violated("failed syncs are final", f"{self.name} syncs again: {self.volume.disk.syncs_after_failure}")
 
     def cut_power(self) -> None:
         """Cut the power: the machine is silent, and some or all unsynced data is lost."""
@@ -330,15 +336,15 @@ class Host(Computer):
         else:
             self.volume.disk.stop(after=self.random.randrange(_CALLS_AHEAD))
 
-    def _stopped_in_call(self) -> None:
+    def _on_power_cut(self) -> None:
         self.on = False
         starting = not any(process.is_open for process in self.processes.values())
         self.world.counts["power cuts while starting" if starting else "power cuts in the middle of a call"] += 1
         for process in self.processes.values():
-            process.over = True
+            process.exited = True
         self.world.after(0.0, self.cut_power)
 
-    def _ended(self, process: Process, error: BaseException | None) -> None:
+    def _on_exit(self, process: Process, error: BaseException | None) -> None:
         """Check that a process has ended for a reason, and do what its error advises."""
         world, options = self.world, self.world.options
         self.kill(process)
@@ -355,7 +361,7 @@ class Host(Computer):
             self.errors.append(error)
         elif isinstance(error, CorruptionError):
             if not self.volume.flipped:
-                broken("torn is not damaged", f"{self.name} reports a damaged disk, but it is not damaged: {error}")
+                violated("torn is not damaged", f"{self.name} reports a damaged disk, but it is not damaged: {error}")
             self.lose_disk()
         elif isinstance(error, StorageError) and (
             options.full_disks or options.failing_syncs or options.failing_writes
@@ -364,43 +370,47 @@ class Host(Computer):
                 self.cut_power()
         elif isinstance(error, UpgradeRequiredError) and process.old:
             self.old = False
-        elif isinstance(error, RemovedError) and (self.node_id in self.site.removals or self.emptied):
-            self.joins, self.wanted = True, not options.plain
-        elif isinstance(error, WrongClusterError) and self.emptied and options.start == "members":
+        elif isinstance(error, RemovedError) and (self.node_id in self.site.removals or self.has_lost_disk):
+            self.joins, self.enabled = True, not options.plain
+        elif isinstance(error, WrongClusterError) and self.has_lost_disk and options.start == "members":
             self.joins = True  # the operator removes the former member
-        elif not (isinstance(error, WrongClusterError) and self.misled and "join= leads to another" in str(error)):
-            broken("ends for a reason", f"{process.name} has ended with {type(error).__name__}: {error}")
+        elif not (
+            isinstance(error, WrongClusterError)
+            and self.may_reach_other_cluster
+            and "join= leads to another" in str(error)
+        ):
+            violated("ends for a reason", f"{process.name} has ended with {type(error).__name__}: {error}")
 
     # -- disks ---------------------------------------------------------------------------------------------------------
 
     def insert(self, volume: Volume) -> None:
         """Use another disk, while no process runs."""
         self.volume = volume
-        volume.disk.on_stop = self._stopped_in_call
+        volume.disk.on_stop = self._on_power_cut
 
     def lose_disk(self) -> None:
         """Replace the disk by an empty one."""
         self.kill()
         self.world.log(f"{self.name} gets an empty disk")
         self.world.counts["disks lost"] += 1
-        self.site.oracle.lost |= self.volume.drawn
+        self.site.oracle.lost |= self.volume.incarnations
         # With members= alone, empty members found a cluster if they are a majority.
-        self.joins |= len(self.site.first) < 3 or any(host.emptied for host in self.site.first)
-        self.emptied = True
+        self.joins |= len(self.site.initial_hosts) < 3 or any(host.has_lost_disk for host in self.site.initial_hosts)
+        self.has_lost_disk = True
         self.insert(self._empty_volume())
 
     def _empty_volume(self) -> Volume:
         return Volume(SimulatedDisk(Random(self.random.getrandbits(64))))  # noqa: S311  # a function of the seed
 
 
-def _own_timing(settings: Settings, random: Random) -> Settings:
+def _randomize_timing(settings: Settings, random: Random) -> Settings:
     """Return settings with a random heartbeat interval, and sometimes a shorter election timeout."""
     timeout_s = settings.election_timeout_s * random.choice((1.0, 1.0, 1.0, 0.8))
     ticks = random.choice((4, 5, 10, 20))
     return dataclasses.replace(settings, election_timeout_s=timeout_s, heartbeat_interval_s=timeout_s / ticks)
 
 
-def _own_limits(settings: Settings, random: Random) -> Settings:
+def _randomize_limits(settings: Settings, random: Random) -> Settings:
     """Return settings with random limits, small enough to be reached."""
     return dataclasses.replace(
         settings,

@@ -16,10 +16,10 @@ from replikv.machine.values import decode_value
 from replikv.recipes import Run, Schedule
 from replikv.recipes.job_state import JobKeys, JobState, RunOutcome
 from replikv.recipes.schedule import CutOff, Missed
-from replikv.testing.simulator.options import DRIFT_ASSUMED
+from replikv.testing.simulator.options import SAFE_DRIFT_MAX
 from replikv.testing.simulator.oracle import Oracle
 from replikv.testing.simulator.process import Process
-from replikv.testing.simulator.world import EPOCH, SKEW_S, BrokenInvariantError, Computer, broken
+from replikv.testing.simulator.world import EPOCH, SKEW_S, BaseHost, InvariantViolationError, violated
 
 __all__ = ["LATE_S", "JobError", "Jobs"]
 
@@ -64,7 +64,7 @@ class Jobs:
             _Job(f"j{number}", random.choice((0.5, 1.5)), kinds[number % 3], random.choice(("skip", "repeat")))
             for number in range(count)
         ]
-        self.on_run: Callable[[Computer], None] = lambda _: None
+        self.on_run: Callable[[BaseHost], None] = lambda _: None
         oracle.listeners += [partial(self._changed, job, JobKeys(job.name)) for job in self.jobs]
 
     def declare(self, process: Process) -> None:
@@ -80,15 +80,15 @@ class Jobs:
 
     async def _work(self, job: _Job, process: Process, run: Run) -> None:
         try:
-            if not (process.over or self._oracle.closed):
+            if not (process.exited or self._oracle.closed):
                 self._called(job, process, run)
         except Exception as exc:  # the schedule would handle it
             self._world.fail(exc)
         try:
-            await trio.sleep(self._random.random() * job.period_s * (0.2 if self._world.calm else 1.2))
+            await trio.sleep(self._random.random() * job.period_s * (0.2 if self._world.faults_ended else 1.2))
             if not run.remaining_s:
                 await trio.sleep(0.01)
-                self._world.fail(BrokenInvariantError(f"holders stop in time: {job.name} goes on without its lease"))
+                self._world.fail(InvariantViolationError(f"holders stop in time: {job.name} goes on without its lease"))
             job.calls[run.token] = self._random.choice(("done", "done", "done", "failed"))
             if job.calls[run.token] == "failed":
                 raise JobError
@@ -99,16 +99,16 @@ class Jobs:
     def _called(self, job: _Job, process: Process, run: Run) -> None:
         self._world.log(f"{process.name} runs {job.name} with token {run.token}")
         self._world.counts["runs of jobs"] += 1
-        self.on_run(process.computer)
-        job.clock = process.computer.time_of_day
+        self.on_run(process.host)
+        job.clock = process.host.time_of_day
         if run.token in job.calls:
-            broken("jobs run once", f"the run of {job.name} with token {run.token} begins twice")
-        if job.active is not None and self._world.options.drift <= DRIFT_ASSUMED:
+            violated("jobs run once", f"the run of {job.name} with token {run.token} begins twice")
+        if job.active is not None and self._world.options.drift <= SAFE_DRIFT_MAX:
             other, earlier = job.active
-            if not other.over and earlier.remaining_s:
-                broken("jobs run once", f"{process.name} begins {job.name} while {other.name} is running it")
-        if run.token < job.token and self._world.options.drift <= DRIFT_ASSUMED:
-            broken("jobs run once", f"{process.name} begins a run of {job.name} after a later one was claimed")
+            if not other.exited and earlier.remaining_s:
+                violated("jobs run once", f"{process.name} begins {job.name} while {other.name} is running it")
+        if run.token < job.token and self._world.options.drift <= SAFE_DRIFT_MAX:
+            violated("jobs run once", f"{process.name} begins a run of {job.name} after a later one was claimed")
         job.calls[run.token], job.active, job.called_at = "cut off", (process, run), self._world.now
 
     def _changed(self, job: _Job, keys: JobKeys, revision: int, changes: Changes | None) -> None:
@@ -117,23 +117,23 @@ class Jobs:
         for key, record, previous in changes or ():
             value = value_of(record)
             if key == keys.running and value and previous is not None:
-                broken(
+                violated(
                     "jobs run once", f"a run of {job.name} is claimed at {revision} while another one holds its lease"
                 )
-            if key == keys.running and not value and job.active and self._world.options.drift <= DRIFT_ASSUMED:
+            if key == keys.running and not value and job.active and self._world.options.drift <= SAFE_DRIFT_MAX:
                 process, run = job.active
-                if run.token == job.token and not process.over and run.remaining_s:
-                    broken("jobs run once", f"the fence of {job.name} breaks while {process.name} is running it")
+                if run.token == job.token and not process.exited and run.remaining_s:
+                    violated("jobs run once", f"the fence of {job.name} breaks while {process.name} is running it")
             if key != keys.state or not value:
                 continue
             before, job.state = job.state, JobState.of(decode_value(value))
             if (before.paused and not (job.state.paused or job.state.resumed)) or (
                 before.asked and not job.state.asked and job.state.run == before.run
             ):
-                broken("jobs keep their plan", f"a pause or a request is lost: {before} -> {job.state}")
+                violated("jobs keep their plan", f"a pause or a request is lost: {before} -> {job.state}")
             if job.state.run != before.run and job.state.outcome == "running":
-                if job.token and (fault := self._fault_of_claim(job, before, job.state)):
-                    broken(
+                if job.token and (fault := self._claim_violation(job, before, job.state)):
+                    violated(
                         "jobs keep their plan",
                         f"{job.name} ({job.missed}, {job.cut_off}) {fault}: {before} -> {job.state}",
                     )
@@ -154,7 +154,7 @@ class Jobs:
         if job.state.resumed and not before.resumed:
             job.resumed_at = now
         if wrong:
-            broken("jobs keep their plan", f"the plan of {job.name} changes from {before} to {job.state}")
+            violated("jobs keep their plan", f"the plan of {job.name} changes from {before} to {job.state}")
 
     def _check_outcome(self, job: _Job, before: JobState) -> None:
         outcome, truth = job.state.outcome, job.calls.get(job.token, "not begun")
@@ -162,9 +162,9 @@ class Jobs:
         # A new holder records a run as cut off without knowing how it has ended. Its own process does know.
         guessed = before.outcome == "running" and outcome == "cut off" and job.state.duration_s < 0
         if outcome != truth and not guessed:
-            broken("jobs keep their plan", f"the run of {job.name} with token {job.token} is recorded as {outcome}")
+            violated("jobs keep their plan", f"the run of {job.name} with token {job.token} is recorded as {outcome}")
 
-    def _fault_of_claim(self, job: _Job, before: JobState, claim: JobState) -> str:
+    def _claim_violation(self, job: _Job, before: JobState, claim: JobState) -> str:
         late_s = claim.started - claim.due
         owed = before.outcome == "not begun" or (job.cut_off == "repeat" and before.outcome == "cut off")
         if before.asked and not claim.asked and claim.next == before.next:

@@ -15,18 +15,18 @@ from typing import Final
 
 import trio
 
-from replikv.testing.simulator.runs import Run
-from replikv.testing.simulator.world import Computer, World
+from replikv.testing.simulator.base_process import BaseProcess
+from replikv.testing.simulator.world import BaseHost, World
 from replikv.transport.base import Channel
 from replikv.transport.wire import PeerConnectionError
 
-__all__ = ["End", "Network", "between"]
+__all__ = ["Endpoint", "Network", "between"]
 
 _RESEND_S: Final = 0.25
 _WINDOW_FRAMES: Final = 16
 
 
-def between(some: Iterable[Computer], others: Collection[Computer]) -> list[tuple[str, str]]:
+def between(some: Iterable[BaseHost], others: Collection[BaseHost]) -> list[tuple[str, str]]:
     """Return the links between two groups: each one there, and then back."""
     pairs = [(one.name, other.name) for one in some for other in others if one is not other]
     return [link for one, other in pairs for link in ((one, other), (other, one))]
@@ -37,37 +37,37 @@ class Network:
 
     def __init__(self, world: World) -> None:
         self.world = world
-        self.computers: dict[str, Computer] = {}
+        self.hosts: dict[str, BaseHost] = {}
         """Host -> the machine that has it now."""
         self.names: dict[str, Callable[[], list[str]]] = {}
         """The name service: address -> the addresses behind it."""
-        self.nameless_until = 0.0
+        self.dns_down_until = 0.0
         """Until when the name service answers nothing."""
-        self.listeners: dict[str, tuple[Run, Callable[[End], None]]] = {}
+        self.listeners: dict[str, tuple[BaseProcess, Callable[[Endpoint], None]]] = {}
         self.cut: collections.Counter[tuple[str, str]] = collections.Counter()
         """(sending machine, receiving machine) -> the number of cuts between them."""
         self._cuts: dict[object, Collection[tuple[str, str]]] = {}
         self._rejected_until: dict[tuple[str, str], float] = {}
-        self.ends: dict[End, None] = {}
+        self.endpoints: dict[Endpoint, None] = {}
         """The open ends of connections, the oldest first."""
         self.random_of = functools.cache(world.random)
         world.after(_RESEND_S, self._resend)
 
-    def part(self, links: Collection[tuple[str, str]], seconds: float, what: str) -> Callable[[], None]:
+    def partition(self, links: Collection[tuple[str, str]], seconds: float, label: str) -> Callable[[], None]:
         """Cut links for some time. Returns a function that ends this cut early."""
         key = object()
         self._cuts[key] = links
         self.cut.update(links)
-        self.world.log(f"network {what}: cut {' '.join('>'.join(link) for link in sorted(links))} for {seconds:.3f} s")
-        self.world.after(seconds, self._join, key)
-        return functools.partial(self._join, key)
+        self.world.log(f"network {label}: cut {' '.join('>'.join(link) for link in sorted(links))} for {seconds:.3f} s")
+        self.world.after(seconds, self._end_partition, key)
+        return functools.partial(self._end_partition, key)
 
     def reject(self, links: Collection[tuple[str, str]], seconds: float) -> None:
         """Reset the connections of these links, and refuse new ones, as a firewall does: each side seems dead."""
         self.world.log(f"network rejects {' '.join('>'.join(link) for link in sorted(links))} for {seconds:.3f} s")
         for link in links:
             self._rejected_until[link] = max(self._rejected_until.get(link, 0.0), self.world.now + seconds)
-        for end in [end for end in self.ends if end._route in links]:
+        for end in [end for end in self.endpoints if end._route in links]:
             end.reset()
 
     def heal(self) -> None:
@@ -76,74 +76,74 @@ class Network:
         self._cuts.clear()
         self._rejected_until.clear()
 
-    def _join(self, key: object) -> None:
+    def _end_partition(self, key: object) -> None:
         self.cut -= collections.Counter(self._cuts.pop(key, ()))
 
-    def passes(self, one: Computer, other: Computer) -> bool:
+    def is_reachable(self, one: BaseHost, other: BaseHost) -> bool:
         """Return whether packets pass in both directions."""
         return one.on and other.on and (one.name, other.name) not in self.cut and (other.name, one.name) not in self.cut
 
-    def close_all(self, run: Run) -> None:
+    def close_all(self, process: BaseProcess) -> None:
         """Close the connections of a process that has ended."""
-        for end in [end for end in self.ends if end.run is run]:
+        for end in [end for end in self.endpoints if end.process is process]:
             end.close()
 
-    async def connect(self, run: Run, address: str) -> End:
+    async def connect(self, process: BaseProcess, address: str) -> Endpoint:
         """Connect to a listener. Waits as long as its machine is silent. Raises PeerConnectionError."""
         while True:
             await trio.sleep(2 * self.world.options.delay_s)
-            computer = self.computers.get(address.partition(":")[0])
-            if computer is not None and self.passes(run.computer, computer) and not run.over:
+            host = self.hosts.get(address.partition(":")[0])
+            if host is not None and self.is_reachable(process.host, host) and not process.exited:
                 break
             await trio.sleep(2 * _RESEND_S)
-        rejected = self.world.now < self._rejected_until.get((run.computer.name, computer.name), 0.0)
-        if rejected or address not in self.listeners or self.listeners[address][0].over:
+        rejected = self.world.now < self._rejected_until.get((process.host.name, host.name), 0.0)
+        if rejected or address not in self.listeners or self.listeners[address][0].exited:
             raise PeerConnectionError(f"{address} refuses the connection")
         target, accept = self.listeners[address]
-        near, far = End(self, run, target), End(self, target, run)
+        near, far = Endpoint(self, process, target), Endpoint(self, target, process)
         near.other, far.other = far, near
         near.post(accept, far)
         return near
 
     def _resend(self) -> None:
-        for end in list(self.ends):
+        for end in list(self.endpoints):
             end.probe()
         self.world.after(_RESEND_S, self._resend)
 
 
-class End(Channel):
+class Endpoint(Channel):
     """One end of a connection."""
 
-    other: End
+    other: Endpoint
 
-    def __init__(self, network: Network, run: Run, far: Run) -> None:
-        self.run = run
+    def __init__(self, network: Network, process: BaseProcess, far: BaseProcess) -> None:
+        self.process = process
         self.open = True
         self._network = network
-        self._world = run.world
-        self._route = run.computer.name, far.computer.name
-        self._random = random = network.random_of(f"from {run.name} to {far.name}")
-        self._late = min(run.world.options.late * random.choice((0.0, 0.0, 1.0, 3.0)), 0.9)
-        self._patience_s = random.choice((1.0, 5.0, 5.0))
-        self._heard_at = self._last_arrival = run.world.now
+        self._world = process.world
+        self._route = process.host.name, far.host.name
+        self._random = random = network.random_of(f"from {process.name} to {far.name}")
+        self._late = min(process.world.options.late * random.choice((0.0, 0.0, 1.0, 3.0)), 0.9)
+        self._keepalive_timeout_s = random.choice((1.0, 5.0, 5.0))
+        self._last_contact_at = self._last_arrival = process.world.now
         # Steps of the other process: those under way, with their time of arrival.
         self._sent: collections.deque[tuple[float, Callable[..., object], tuple[object, ...]]] = collections.deque()
         self._inbox: collections.deque[bytes] = collections.deque()
         self._unread = 0
-        self._ending: type[Exception] | None = None
+        self._close_error: type[Exception] | None = None
         self._waiting = trio.lowlevel.ParkingLot()
-        self.take: Callable[[bytes], None] = lambda _: None
-        """Receives the frames of ``scatter``."""
-        network.ends[self] = None
+        self.on_frame: Callable[[bytes], None] = lambda _: None
+        """Receives the frames of ``send_unreliable``."""
+        network.endpoints[self] = None
 
     async def send(self, frame: bytes) -> None:
         """As :meth:`Channel.send`."""
         await trio.lowlevel.checkpoint()
-        while self._unread >= _WINDOW_FRAMES and self._ending is None:
+        while self._unread >= _WINDOW_FRAMES and self._close_error is None:
             await self._waiting.park()
-        if self._ending is not None:
-            raise trio.BrokenResourceError if self._ending is trio.EndOfChannel else self._ending
-        if not self._world.calm and self._random.random() < self._world.options.loss / 2:
+        if self._close_error is not None:
+            raise trio.BrokenResourceError if self._close_error is trio.EndOfChannel else self._close_error
+        if not self._world.faults_ended and self._random.random() < self._world.options.loss / 2:
             if self._random.random() < 0.5:  # the earlier frames arrive
                 self.post(self.other._end, trio.BrokenResourceError)
             else:
@@ -153,11 +153,11 @@ class End(Channel):
 
     async def receive(self) -> bytes:
         """As :meth:`Channel.receive`."""
-        if self._inbox or self._ending:
+        if self._inbox or self._close_error:
             await trio.lowlevel.checkpoint()
         while not self._inbox:
-            if self._ending is not None:
-                raise self._ending
+            if self._close_error is not None:
+                raise self._close_error
             await self._waiting.park()
         if self.other._unread >= _WINDOW_FRAMES:
             self.post(self.other._waiting.unpark_all)
@@ -168,13 +168,13 @@ class End(Channel):
         """As :meth:`Channel.aclose`."""
         self.close()
 
-    def close(self, ending: type[Exception] = trio.ClosedResourceError) -> None:
+    def close(self, error: type[Exception] = trio.ClosedResourceError) -> None:
         """Close this end, in its process. The other side notices that after the frames that were sent."""
-        if self.open and self.run.computer.on:
+        if self.open and self.process.host.on:
             self._post(self.other._end, (trio.EndOfChannel,))
         self._inbox.clear()
-        self._ending = None
-        self._end(ending)
+        self._close_error = None
+        self._end(error)
 
     def reset(self) -> None:
         """Break the connection, from outside the processes."""
@@ -183,43 +183,45 @@ class End(Channel):
 
     def post(self, step: Callable[..., object], *arguments: object) -> None:
         """Send a step to the other process, reliably and in order."""
-        if self.open and not self.run.over:
+        if self.open and not self.process.exited:
             self._post(step, arguments)
 
-    def scatter(self, frame: bytes) -> bool:
+    def send_unreliable(self, frame: bytes) -> bool:
         """Send the frame of a link; return whether it was accepted. It may still be lost."""
         world, random = self._world, self._random.random
-        options, counts, faulty = world.options, world.counts, not world.calm
-        if self.run.over or not self.open:
+        options, counts, faulty = world.options, world.counts, not world.faults_ended
+        if self.process.exited or not self.open:
             return True
         counts["frames"] += 1
         if self._route in self._network.cut:
             counts["frames cut off"] += 1
             return True
         if faulty and random() < options.loss:
-            taken = random() < 0.8  # else its outbox is full
-            counts["frames lost" if taken else "frames not taken"] += 1
-            return taken
+            accepted = random() < 0.8  # else its outbox is full
+            counts["frames lost" if accepted else "frames not taken"] += 1
+            return accepted
         at = world.now + options.delay_s + options.jitter_s * random()
         if faulty and random() < self._late:
             at += 2 * random()
             counts["frames late"] += 1
         elif not (faulty and options.reorder):
             at = self._last_arrival = max(at, self._last_arrival)
-        world.at(at, self.other.run.do, self.other.take, frame)
+        world.at(at, self.other.process.do, self.other.on_frame, frame)
         if faulty and random() < options.duplication:
             counts["frames repeated"] += 1
-            world.at(at + random() * self._random.choice((0.01, 1.0)), self.other.run.do, self.other.take, frame)
+            world.at(
+                at + random() * self._random.choice((0.01, 1.0)), self.other.process.do, self.other.on_frame, frame
+            )
         return True
 
     def probe(self) -> None:
         """Receive what a cut has held back, and notice a connection that is dead."""
-        if self._network.passes(self.run.computer, self.other.run.computer):
-            self._heard_at = self._world.now
+        if self._network.is_reachable(self.process.host, self.other.process.host):
+            self._last_contact_at = self._world.now
             self.other._deliver()
             if not self.other.open and not self.other._sent:
                 self._break()
-        elif self._world.now > self._heard_at + self._patience_s or self.other.run.computer.superseded:
+        elif self._world.now > self._last_contact_at + self._keepalive_timeout_s or self.other.process.host.superseded:
             self._break()
 
     def _post(self, step: Callable[..., object], arguments: tuple[object, ...]) -> None:
@@ -231,26 +233,26 @@ class End(Channel):
 
     def _deliver(self) -> None:
         if self._route in self._network.cut:
-            if not self.run.computer.on:
+            if not self.process.host.on:
                 self._sent.clear()
             return
         while self._sent and self._sent[0][0] <= self._world.now:
             _, step, arguments = self._sent.popleft()
-            self.other.run.do(step, *arguments)
+            self.other.process.do(step, *arguments)
 
     def _arrive(self, frame: bytes) -> None:
-        if self._ending is None:
+        if self._close_error is None:
             self._inbox.append(frame)
             self._waiting.unpark_all()
 
     def _break(self) -> None:
         self._sent.clear()
         self.open = False
-        self._network.ends.pop(self, None)
-        self.run.do(self._end, trio.BrokenResourceError)
+        self._network.endpoints.pop(self, None)
+        self.process.do(self._end, trio.BrokenResourceError)
 
-    def _end(self, ending: type[Exception]) -> None:
+    def _end(self, error: type[Exception]) -> None:
         self.open = False
-        self._network.ends.pop(self, None)
-        self._ending = self._ending or ending
+        self._network.endpoints.pop(self, None)
+        self._close_error = self._close_error or error
         self._waiting.unpark_all()

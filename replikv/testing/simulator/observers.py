@@ -17,10 +17,10 @@ from replikv.raft.messages import Message
 from replikv.raft.reads import ReadState
 from replikv.storage.base import Storage
 from replikv.testing.simulator.disks import Mount
-from replikv.testing.simulator.oracle import Node, Oracle
-from replikv.testing.simulator.world import BrokenInvariantError, broken
+from replikv.testing.simulator.oracle import ObservedNode, Oracle
+from replikv.testing.simulator.world import InvariantViolationError, violated
 
-__all__ = ["ObservedApplier", "ObservedTaker", "Observer"]
+__all__ = ["ObservedApplier", "ObservedSnapshotTaker", "Observer"]
 
 P = ParamSpec("P")
 
@@ -30,16 +30,16 @@ def _check(method: Callable[Concatenate[Observer, P], None]) -> Callable[Concate
 
     @functools.wraps(method)
     def checked(self: Observer, /, *arguments: P.args, **more: P.kwargs) -> None:
-        if not (self.run.over or self.oracle.closed):
+        if not (self.process.exited or self.oracle.closed):
             try:
                 method(self, *arguments, **more)
             except Exception as exc:
-                self.run.world.fail(exc)
+                self.process.world.fail(exc)
 
     return checked
 
 
-class Observer(Node):
+class Observer(ObservedNode):
     """Observes one driver."""
 
     def __init__(self, oracle: Oracle, mount: Mount, driver: Driver, storage: Storage) -> None:
@@ -48,7 +48,7 @@ class Observer(Node):
         self._line = ""
         self._route, self._since = (0, ""), 0.0
         assert isinstance(driver.applier, ObservedApplier)
-        assert isinstance(driver.snapshots.taker, ObservedTaker)
+        assert isinstance(driver.snapshots.taker, ObservedSnapshotTaker)
         driver.applier.observer = driver.snapshots.taker.observer = self
         self._began()
 
@@ -64,8 +64,8 @@ class Observer(Node):
     @_check
     def read_begun(self, context: int) -> None:
         """See the protocol."""
-        if self.oracle.readers.setdefault((self.node_id, context), self.run) is not self.run:
-            broken("linearizable reads", f"{self.node_id} would take a late answer to its former process for its own")
+        if self.oracle.readers.setdefault((self.node_id, context), self.process) is not self.process:
+            violated("linearizable reads", f"{self.node_id} would take a late answer to its former process for its own")
         self.oracle.core.read_requested(self.node_id, context)
 
     @_check
@@ -73,23 +73,23 @@ class Observer(Node):
         """See the protocol."""
         self.oracle.observe(self)
         if self.oracle.core.read_answered(self.node_id, read):
-            self.run.world.counts["reads confirmed"] += 1
+            self.process.world.counts["reads confirmed"] += 1
 
     def turned(self) -> None:
         """See the protocol."""
         if self.raft.leader and (not self.raft.leader_contact_elapsed or self.raft.leader == self.node_id):
-            now, route = self.run.world.now, (self.raft.term, self.raft.leader)
+            now, route = self.process.world.now, (self.raft.term, self.raft.leader)
             was_leaderless = self.oracle.leaderless_s(self) > self.driver.settings.election_timeout_s
             self.oracle.led_at[self.incarnation] = now
             if route != self._route or was_leaderless:
                 self._route, self._since = route, now
             if now > self._since + 3 * self.driver.settings.heartbeat_interval_s:
                 self.oracle.settled_at[self.incarnation] = now
-        self._turned()
+        self._check_iteration()
 
     @_check
-    def _turned(self) -> None:
-        if self.run.world.with_transcript:
+    def _check_iteration(self) -> None:
+        if self.process.world.with_transcript:
             raft = self.raft
             line = (
                 f"{self.node_id} is {raft.role} of term {raft.term}, entries to {raft.log.last_index()}, committed"
@@ -97,11 +97,11 @@ class Observer(Node):
             )
             if line != self._line:
                 self._line = line
-                self.run.world.log(line)
-        self.oracle.after_turn(self)
+                self.process.world.log(line)
+        self.oracle.after_iteration(self)
 
     @_check
-    def tell(self, check: Callable[..., None], *arguments: object) -> None:
+    def notify_oracle(self, check: Callable[..., None], *arguments: object) -> None:
         """Call a method of the oracle about this node."""
         check(self.oracle, self, *arguments)
 
@@ -114,30 +114,30 @@ class ObservedApplier(Applier):
 
     def __init__(self, replica: Replica, index: int, term: int, on_results: Any, on_membership: Any) -> None:
         def results(commands: Sequence[bytes], results: Sequence[bytes]) -> None:
-            self.observer.tell(Oracle.applied, commands, results)
+            self.observer.notify_oracle(Oracle.applied, commands, results)
             on_results(commands, results)
 
         def membership(entry: Entry) -> None:
             on_membership(entry)
-            self.observer.tell(Oracle.observe)
+            self.observer.notify_oracle(Oracle.observe)
 
         super().__init__(replica, index, term, results, membership)
 
     def add(self, entries: Sequence[Entry]) -> None:
         """As :meth:`Applier.add`."""
-        self.observer.tell(Oracle.committed, entries, self._pending[-1].index if self._pending else self.index)
+        self.observer.notify_oracle(Oracle.committed, entries, self._pending[-1].index if self._pending else self.index)
         super().add(entries)
 
     def apply(self, until: float, clock: Callable[[], float]) -> list[Entry]:
         """As :meth:`Applier.apply`, by a clock that advances with each reading."""
-        options, driver = self.observer.run.world.options, self.observer.driver
+        options, driver = self.observer.process.world.options, self.observer.driver
         done = super().apply(until, itertools.count(clock(), options.apply_look_s).__next__)
         if options.drills and not self.at_boundary:
             driver.snapshots.requested = True  # as if the application had asked for one just now
         return done
 
 
-class ObservedTaker(SnapshotTaker):
+class ObservedSnapshotTaker(SnapshotTaker):
     """Reports the digest of each snapshot."""
 
     observer: Observer
@@ -150,9 +150,11 @@ class ObservedTaker(SnapshotTaker):
             for chunk in filter(None, chunks):
                 digest.update(len(chunk).to_bytes(8) + chunk)
                 yield chunk
-            self.observer.tell(Oracle.snapshot_seen, metadata, digest.digest())
+            self.observer.notify_oracle(Oracle.snapshot_seen, metadata, digest.digest())
 
         if not self.observer.driver.applier.at_boundary:
-            self.observer.run.world.fail(BrokenInvariantError("equal snapshots: one begins in the middle of an entry"))
-        self.observer.tell(Oracle.compare_machines)
+            self.observer.process.world.fail(
+                InvariantViolationError("equal snapshots: one begins in the middle of an entry")
+            )
+        self.observer.notify_oracle(Oracle.compare_machines)
         super().begin(metadata, hashed())

@@ -12,9 +12,9 @@ from replikv.raft import changer
 from replikv.raft.errors import ProposalDroppedError
 from replikv.raft.membership import ChangeKind, MemberChange, MembershipChange, Transition
 from replikv.testing.simulator.host import Site
-from replikv.testing.simulator.oracle import Node
+from replikv.testing.simulator.oracle import ObservedNode
 from replikv.testing.simulator.process import Process
-from replikv.testing.simulator.world import broken
+from replikv.testing.simulator.world import violated
 
 __all__ = ["Operator"]
 
@@ -26,18 +26,18 @@ class Operator:
         self.site = site
         self.world = site.world
         self.random = self.world.random("operator")
-        self._wishes = collections.Counter[str]()
-        self.world.after(1.0, self._look)
+        self._removal_requests = collections.Counter[str]()
+        self.world.after(1.0, self._poll)
 
-    def ask(self, what: str, call: Callable[[Cluster], Awaitable[None]]) -> None:
+    def call(self, description: str, function: Callable[[Cluster], Awaitable[None]]) -> None:
         """Make a call in some process."""
 
         async def run(process: Process) -> None:
-            self.world.log(f"{process.name} is to {what}")
+            self.world.log(f"{process.name} is to {description}")
             with contextlib.suppress(
                 ConfigurationError, NotLeaderError, OutcomeUnknownError, StorageError, UnavailableError
             ):
-                await call(process.cluster)
+                await function(process.cluster)
 
         if processes := self.site.processes():
             self.random.choice(processes).spawn(run)
@@ -49,7 +49,7 @@ class Operator:
             return
         membership = leader.raft.membership
         ids = [host.node_id for host in site.hosts if host.node_id in membership.ids]
-        spares = [host for host in site.hosts if not (host.wanted or host.deleted)]
+        spares = [host for host in site.hosts if not (host.enabled or host.deleted)]
         some = random.sample(ids, min(len(ids), random.choice((1, 1, 2, 3))))
         if self.world.options.plain:
             if len(ids) > 2:
@@ -62,8 +62,8 @@ class Operator:
             host = random.choice(spares)
             if random.random() < 0.3:
                 site.learners.add(host.node_id)
-                self.ask(f"add {host.node_id}", lambda cluster: cluster.add_member(host.node_id, host.address, True))
-            host.want()
+                self.call(f"add {host.node_id}", lambda cluster: cluster.add_member(host.node_id, host.address, True))
+            host.enable()
         elif random.random() < 0.4:
             promote = [node_id for node_id in some if node_id in membership.learners]
             self.request(promote, [node_id for node_id in some if node_id not in promote])
@@ -75,24 +75,24 @@ class Operator:
             ]
             self._propose(leader, changes, random.choice(list(Transition)))
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         site, leader = self.site, self.site.leader()
-        if site.oracle.closed or not site.operated:
+        if site.oracle.closed or not site.has_operator:
             return
-        self.world.after(1.0, self._look)
+        self.world.after(1.0, self._poll)
         for node_id in site.removals:
-            if site.oracle.removed.get(node_id) is False and not self._wishes[node_id]:
-                broken("changes take effect", f"{node_id} is removed, although each request for that was refused")
+            if site.oracle.removed.get(node_id) is False and not self._removal_requests[node_id]:
+                violated("changes take effect", f"{node_id} is removed, although each request for that was refused")
         if leader is None:
             return
         membership = leader.raft.membership
-        if membership.joint and not membership.auto_leave and self.world.calm:
+        if membership.joint and not membership.auto_leave and self.world.faults_ended:
             self._propose(leader, [], Transition.AUTO)
         for host in site.hosts:
             record = membership.members.get(host.node_id)
             if (
                 self.world.options.start == "members"
-                and host.emptied
+                and host.has_lost_disk
                 and record
                 and record.incarnation in site.oracle.lost
             ):
@@ -105,7 +105,7 @@ class Operator:
                 members = host.node.raft.membership.members
                 known = known | {members[node_id].address for node_id in members.keys() - {host.node_id}}
             dialed = record and (record.address == host.address or not host.node)
-            if self.world.calm and not dialed and known.isdisjoint(reachable) and host.complaints():
+            if self.world.faults_ended and not dialed and known.isdisjoint(reachable) and host.doctor_findings():
                 self.world.counts["peers that reach no member"] += 1
                 host.kill()
 
@@ -119,37 +119,38 @@ class Operator:
             try:
                 await cluster.change_members(promote=promote, remove=remove)
             except UnavailableError:
-                self._wishes.subtract(remove)  # this error says that nothing was changed
+                self._removal_requests.subtract(remove)  # this error says that nothing was changed
                 raise
             since = max((index for index in memberships if index <= since), default=0)
             seen = [membership for index, membership in memberships.items() if index >= since]
             if not self.site.oracle.closed and not any(
                 not one.joint and one.ids.isdisjoint(remove) and one.voters.issuperset(promote) for one in seen
             ):
-                broken(
+                violated(
                     "changes take effect",
                     f"promoting {promote} and removing {remove} is confirmed, but has not happened",
                 )
             self.world.counts["membership changes confirmed"] += 1
 
         if self._may_remove(remove):
-            self.ask(f"promote {promote} and remove {remove}", change)
+            self.call(f"promote {promote} and remove {remove}", change)
 
     def _may_remove(self, node_ids: list[str]) -> bool:
         """Note the wish. The first member in memory stays, as its process has to: see ``Chaos``."""
         if self.world.options.disposable and self.site.hosts[0].node_id in node_ids:
             return False
         self.site.removals.update(node_ids)
-        self._wishes.update(node_ids)
+        self._removal_requests.update(node_ids)
         return True
 
-    def _propose(self, leader: Node, changes: list[MemberChange], transition: Transition) -> None:
+    def _propose(self, leader: ObservedNode, changes: list[MemberChange], transition: Transition) -> None:
         def propose() -> None:
             change = MembershipChange(tuple(changes), transition)
             with contextlib.suppress(ProposalDroppedError):
                 after = changer.apply_change(leader.raft.membership, change, 0)
                 if changes and (
-                    leader.driver.voter_manager.quorum_risk(after.voters) or not self.site.oracle.can_decide(after)
+                    leader.driver.voter_manager.quorum_risk(after.voters)
+                    or not self.site.oracle.has_intact_quorum(after)
                 ):
                     return
                 leader.driver.node.propose_membership(change)
@@ -158,7 +159,7 @@ class Operator:
                 self.world.counts["membership changes proposed"] += 1
                 self.world.log(f"{leader.node_id} is to {described} ({transition})")
 
-        if not leader.run.stalled and self._may_remove(
+        if not leader.process.stalled and self._may_remove(
             [one.node_id for one in changes if one.kind is ChangeKind.REMOVE]
         ):
-            leader.run.do(propose)
+            leader.process.do(propose)

@@ -15,12 +15,12 @@ from typing import Any, Final
 from replikv.settings import Settings
 from replikv.testing.simulator.focuses import FOCUSES, focus_of
 
-__all__ = ["DRIFT_ASSUMED", "RATES", "Options"]
+__all__ = ["RATES", "SAFE_DRIFT_MAX", "Options"]
 
-DRIFT_ASSUMED: Final = 0.05
+SAFE_DRIFT_MAX: Final = 0.05
 """The largest drift for which leases are safe. Clocks with rates between 1 - this and 1 + this differ by less than a
 ninth, the safety margin of lease holders."""
-_ALIKE: Final = 0.8
+_SAFE_DRIFT_SHARE: Final = 0.8
 _CHOICES: Final = {
     "start": ("members", "both", "expect"),
     "disaster": (
@@ -219,9 +219,9 @@ class Options:
             drawn = dataclasses.replace(drawn, **FOCUSES[focus].draw(seed, random, without))
         elif random.random() < 0.15:  # so quiet that peers rest
             drawn = dataclasses.replace(drawn, clients=1, think_s=5.0, holders=0, users=0, jobs=0)
-        return drawn._with_clocks_as_assumed(random.random())
+        return drawn._with_safe_drift(random.random())
 
-    def _with_clocks_as_assumed(self, chance: float) -> Options:
+    def _with_safe_drift(self, chance: float) -> Options:
         """Return options under which clocks mostly keep the limits that leases need.
 
         With holders, the drift is mostly small. With lease reads, it is always small, and clocks never jump.
@@ -229,8 +229,8 @@ class Options:
         drift = self.drift
         if self.lease_reads:
             drift = round(drift * 0.04 / 0.3, 4)
-        elif (self.holders or self.jobs) and drift > DRIFT_ASSUMED and chance < _ALIKE:
-            drift = round(drift * DRIFT_ASSUMED / 0.3, 4)
+        elif (self.holders or self.jobs) and drift > SAFE_DRIFT_MAX and chance < _SAFE_DRIFT_SHARE:
+            drift = round(drift * SAFE_DRIFT_MAX / 0.3, 4)
         return dataclasses.replace(self, drift=drift, clock_jumps=0.0 if self.lease_reads else self.clock_jumps)
 
     @property
@@ -300,7 +300,7 @@ class Options:
         for name, text in values.items():
             if name not in FIELDS:
                 raise ValueError(f"there is no option {name!r}: the options are {', '.join(FIELDS)}")
-            changes[name] = _read(name, text, type(getattr(self, name)))
+            changes[name] = _parse_value(name, text, type(getattr(self, name)))
         base = self if changes.get("focus", self.focus) == self.focus else Options.draw(self.seed, changes["focus"])
         return dataclasses.replace(base, **changes)
 
@@ -372,30 +372,30 @@ _SLOW_TRANSFERS: Final[dict[str, Any]] = {
     "snapshot_chunk_bytes": 64,
     "snapshot_resume_s": 2.0,
 }
-_SHARES: Final = (
+_PROBABILITIES: Final = (
     *("reads", "give_up", "settle", "compactions", "late", "loss", "duplication"),
     *("drift", "moves", "late_starts", "busy", "ambushes"),
 )
 """Options between 0 and 1. All other floats are rates or times."""
-_MAY_BE_NONE: Final = frozenset({"spares", "clients", "watchers", "holders", "users", "jobs", "workers", "drills"})
-_TRUTHS: Final = {"1": True, "true": True, "yes": True, "0": False, "false": False, "no": False}
+_MAY_BE_ZERO: Final = frozenset({"spares", "clients", "watchers", "holders", "users", "jobs", "workers", "drills"})
+_BOOLEANS: Final = {"1": True, "true": True, "yes": True, "0": False, "false": False, "no": False}
 
 
-def _read(name: str, text: str, kind: type) -> str | bool | int | float:
+def _parse_value(name: str, text: str, kind: type) -> str | bool | int | float:
     if kind is str:
         if name in _CHOICES and not set(text.split("+") if name == "disaster" else [text]).issubset(_CHOICES[name]):
             raise ValueError(f"{name} is one of {', '.join(_CHOICES[name])}, not {text!r}")
         return text
     if kind is bool:
-        if (truth := _TRUTHS.get(text.lower())) is None:
+        if (truth := _BOOLEANS.get(text.lower())) is None:
             raise ValueError(f"{name} is true or false, not {text!r}")
         return truth
     try:
         value = int(text) if kind is int else float(text)
     except ValueError:
         raise ValueError(f"{name} is a {'whole ' * (kind is int)}number, not {text!r}") from None
-    least = int(kind is int and name not in _MAY_BE_NONE)
-    most = _PEERS_MAX if name == "peers" else 1 if name in _SHARES else math.inf
+    least = int(kind is int and name not in _MAY_BE_ZERO)
+    most = _PEERS_MAX if name == "peers" else 1 if name in _PROBABILITIES else math.inf
     if not least <= value <= most or math.isinf(value):
         bounds = f"between {least} and {most}" if most < math.inf else f"{least} or more"
         raise ValueError(f"{name} is {bounds}, not {text}")

@@ -1,7 +1,8 @@
 """The invariants of a whole cluster, checked at every event: those of cores, disks, machines and clients.
 
 docs/reliability.md lists them all. Those of the cores are in ``replikv/raft/invariants.py``, those of elections in
-``mandates.py``, those of leases in ``tenures.py`` and ``read_leases.py``, and those of other rules in ``rules/``.
+``election_invariants.py``, those of leases in ``lease_invariants.py`` and
+``read_leases.py``, and those of other rules in ``rules/``.
 """
 
 from __future__ import annotations
@@ -27,17 +28,17 @@ from replikv.raft.roles import Role
 from replikv.raft.stable import MemoryStorage
 from replikv.storage.base import Storage
 from replikv.testing import linearizability
-from replikv.testing.simulator.copies import Copies
+from replikv.testing.simulator.admission_probes import changes_after, check_refusals
 from replikv.testing.simulator.disks import Mount
-from replikv.testing.simulator.mandates import Mandates
-from replikv.testing.simulator.read_leases import ReadLeases
-from replikv.testing.simulator.state_machine import Machines
-from replikv.testing.simulator.strangers import changes_after, check_refusals
-from replikv.testing.simulator.tenures import Tenures
-from replikv.testing.simulator.world import World, broken
+from replikv.testing.simulator.election_invariants import ElectionInvariants
+from replikv.testing.simulator.lease_invariants import LeaseInvariants
+from replikv.testing.simulator.read_leases import ReadLeaseInvariants
+from replikv.testing.simulator.snapshot_invariants import SnapshotInvariants
+from replikv.testing.simulator.state_machine import StateMachineFactory
+from replikv.testing.simulator.world import World, violated
 from replikv.testing.watch_validation import WatchStream
 
-__all__ = ["Node", "Oracle", "describe"]
+__all__ = ["ObservedNode", "Oracle", "describe"]
 
 _MAP: Final = 1
 _CUSTOM: Final = int(CommandKind.CUSTOM)
@@ -46,12 +47,12 @@ DIGEST_S: Final = 2.0
 """Interval between digests of a replica, which others are compared with."""
 
 
-class Node:
+class ObservedNode:
     """One runtime of a peer, as the oracle sees it."""
 
     def __init__(self, mount: Mount, driver: Driver, storage: Storage) -> None:
         assert storage.identity is not None
-        self.run = mount.run
+        self.process = mount.process
         self.driver = driver
         self.raft = driver.node.raft
         self.replica = driver.replica
@@ -64,9 +65,9 @@ class Node:
         self.revision = 0
         """The revision up to which its changes are checked."""
         self.digested_index = -1
-        self.questioned = 0
+        self.rejections_checked_index = 0
         """Its membership index when its refusals were last checked."""
-        self.began_at = mount.run.world.now
+        self.began_at = mount.process.world.now
         self.committed_before = 0
         """The cluster's commit index when it began."""
         self.ticks = 0
@@ -78,13 +79,13 @@ class Node:
 class Oracle:
     """Checks one simulated cluster. It keeps the facts that nodes may forget."""
 
-    def __init__(self, world: World, machines: Machines | None) -> None:
+    def __init__(self, world: World, machine_factory: StateMachineFactory | None) -> None:
         self.world = world
-        self.machines = machines
+        self.machine_factory = machine_factory
         self.closed = False
         """Whether the checks have ended."""
-        self.tenures = Tenures(world)
-        self.read_leases = ReadLeases(world)
+        self.lease_invariants = LeaseInvariants(world)
+        self.read_leases = ReadLeaseInvariants(world)
         self.listeners: list[Callable[[int, Changes | None], None]] = []
         """Called with each new revision and its changes, which are None if they were compacted unseen."""
         self.removed: dict[str, bool] = {}
@@ -99,7 +100,7 @@ class Oracle:
         """The clock of the history: it counts the calls and returns of clients."""
         self.history: list[linearizability.Operation] = []
         self.streams: list[WatchStream] = []
-        self.nodes: dict[str, Node] = {}
+        self.nodes: dict[str, ObservedNode] = {}
         """Node id -> its newest runtime."""
         self.lost: set[str] = set()
         """The incarnations whose data a fault has destroyed or damaged."""
@@ -110,8 +111,8 @@ class Oracle:
         # Node id -> incarnation -> its log. An acknowledgement may arrive after its disk was lost.
         self._logs: dict[str, dict[str, MemoryStorage]] = {}
         # Incarnation whose disk went back in time -> the term up to which it has forgotten promises.
-        self._forgetful: dict[str, int] = {}
-        self.core = Mandates()
+        self._rolled_back_terms: dict[str, int] = {}
+        self.core = ElectionInvariants()
         self.revision = 0
         """The newest revision of any replica."""
         self.changes: dict[int, Changes | None] = {0: ()}
@@ -128,19 +129,19 @@ class Oracle:
         # Index -> digest of a snapshot at it.
         self._snapshots: dict[int, bytes] = {}
         # Index -> state of the application's machine at it.
-        self._machines: dict[int, bytes] = {}
+        self._machine_states: dict[int, bytes] = {}
         # Index -> digest of a replica at it.
         self._digests: dict[int, bytes] = {}
         self._digest_at = 0.0
-        self._copies = Copies()
+        self._snapshot_invariants = SnapshotInvariants()
 
     # -- members -------------------------------------------------------------------------------------------------------
 
-    def running(self) -> list[Node]:
+    def running(self) -> list[ObservedNode]:
         """Return the runtimes that have not ended."""
-        return [node for node in self.nodes.values() if not node.run.over and not node.driver.ended]
+        return [node for node in self.nodes.values() if not node.process.exited and not node.driver.ended]
 
-    def began(self, node: Node) -> None:
+    def began(self, node: ObservedNode) -> None:
         """Record a new runtime."""
         before, self.nodes[node.node_id] = self.nodes.get(node.node_id), node
         self._logs.setdefault(node.node_id, {})[node.incarnation] = node.durable
@@ -153,14 +154,16 @@ class Oracle:
         self.world.counts["starts with an uncommitted membership change"] += bool(pending)
         node.committed_before = self.committed_index
 
-    def _check_refusals(self, node: Node) -> None:
-        node.questioned = node.raft.membership_index
+    def _check_refusals(self, node: ObservedNode) -> None:
+        node.rejections_checked_index = node.raft.membership_index
         check_refusals(node.driver.admission, node.image)
 
     def reverted(self, incarnation: str, node_id: str, term: int) -> None:
         """Record that a disk went back in time."""
         self.lost.add(incarnation)
-        self._forgetful[incarnation] = max(term, self._forgetful.get(incarnation, 0))  # it may happen twice
+        self._rolled_back_terms[incarnation] = max(
+            term, self._rolled_back_terms.get(incarnation, 0)
+        )  # it may happen twice
         self.core.replaced(node_id)
 
     def holds(self, node_id: str, index: int, term: int) -> bool:
@@ -170,7 +173,7 @@ class Oracle:
             for log in self._logs.get(node_id, {}).values()
         )
 
-    def can_decide(self, membership: Membership, *without: str) -> bool:
+    def has_intact_quorum(self, membership: Membership, *without: str) -> bool:
         """Return whether a majority of the voters has not lost its data, if these incarnations lose their own."""
         gone = self.lost.union(without)
         for voters in filter(None, (membership.voters, membership.outgoing)):
@@ -180,14 +183,15 @@ class Oracle:
         return True
 
     def has_majority(self, *without: str) -> bool:
-        """Return :meth:`can_decide` for each membership that a voter with data may go by."""
+        """Return :meth:`has_intact_quorum` for each membership that a voter with data may go by."""
         intact = [node for node in self.nodes.values() if node.incarnation not in self.lost]
         voters = [node for node in intact if self.membership.is_voter(node.node_id) or not self.memberships]
         return all(
-            self.can_decide(one, *without) for one in (self.membership, *(node.raft.membership for node in voters))
+            self.has_intact_quorum(one, *without)
+            for one in (self.membership, *(node.raft.membership for node in voters))
         )
 
-    def can_spare(self, node: Node | None) -> bool:
+    def can_spare(self, node: ObservedNode | None) -> bool:
         """Return whether a node may lose its data: it has none, or the others know its incarnation and are enough."""
         if node is None or not node.raft.term:
             return True
@@ -197,34 +201,34 @@ class Oracle:
         members = [self.nodes.get(node_id) for node_id in self.membership.ids]
         waits = self.world.options.start == "both"  # then an empty peer gets no vote from another empty one
 
-        def knows(one: Node | None) -> bool:
+        def knows(one: ObservedNode | None) -> bool:
             if waits and (one is None or not one.durable.last_index()):
                 return True
             return bool(one and (one.durable.hard_state.commit >= record.bound_index or one.incarnation in self.lost))
 
         return all(map(knows, members)) and self.has_majority(node.incarnation)
 
-    def leaderless_s(self, node: Node) -> float:
+    def leaderless_s(self, node: ObservedNode) -> float:
         """Return the time since the node's incarnation last had a leader."""
         return self.world.now - self.led_at[node.incarnation]
 
-    def is_member(self, node: Node) -> bool:
+    def is_member(self, node: ObservedNode) -> bool:
         """Return whether the newest membership binds the node's incarnation."""
         record = self.membership.members.get(node.node_id)
         return record is not None and record.incarnation == node.incarnation
 
-    def _check_cluster(self, node: Node) -> None:
+    def _check_cluster(self, node: ObservedNode) -> None:
         """Check that all nodes that commit entries belong to one cluster."""
         origin = node.driver.admission.origin
         self._cluster_id, self._origin = self._cluster_id or node.cluster_id, self._origin or origin
         if node.cluster_id != self._cluster_id or origin not in ("", self._origin):
-            broken("one cluster", f"{node.node_id} has committed entries of a second cluster")
+            violated("one cluster", f"{node.node_id} has committed entries of a second cluster")
         index = node.raft.membership_index
         if index > max(self.memberships, default=-1) and self.membership != node.raft.membership:
             self.memberships[index] = self.membership = node.raft.membership
             self.world.log(f"from entry {index} on: {describe(self.membership)}")
 
-    def _check_incarnation(self, node: Node) -> None:
+    def _check_incarnation(self, node: ObservedNode) -> None:
         """Check that a node does not answer in the place of an earlier incarnation that has made promises."""
         record, logs = self.membership.members.get(node.node_id), self._logs[node.node_id]
         if (
@@ -233,17 +237,17 @@ class Oracle:
             and record.incarnation in logs
             and logs[record.incarnation].hard_state.term
         ):
-            broken("lost disks do not vote", f"{node.node_id} votes or acknowledges with another disk than its own")
+            violated("lost disks do not vote", f"{node.node_id} votes or acknowledges with another disk than its own")
 
     # -- consensus -----------------------------------------------------------------------------------------------------
 
-    def _is_bound(self, node: Node) -> bool:
+    def _is_bound(self, node: ObservedNode) -> bool:
         """Return whether the promises of Raft bind the node: it has data, and no fault has made it forget any."""
-        return node.raft.term > self._forgetful.get(node.incarnation, 0) and not node.driver.outdated
+        return node.raft.term > self._rolled_back_terms.get(node.incarnation, 0) and not node.driver.outdated
 
-    def sending(self, node: Node, message: Message) -> None:
+    def sending(self, node: ObservedNode, message: Message) -> None:
         """Check a message."""
-        self.core.note_vote(message)
+        self.core.record_vote(message)
         if self._is_bound(node):
             if isinstance(message, RequestVote):
                 self.observe(node)
@@ -251,34 +255,34 @@ class Oracle:
                 self._check_incarnation(node)
             self.core.observe_sent(message, node.image)
 
-    def observe(self, node: Node) -> None:
+    def observe(self, node: ObservedNode) -> None:
         """Check a core and its commit index."""
         raft = node.raft
         if node.driver.outdated and node.incarnation not in self.lost and self.is_member(node):
-            broken("no false alarm", f"{node.node_id} takes its disk for an old one, but it has lost nothing")
+            violated("no false alarm", f"{node.node_id} takes its disk for an old one, but it has lost nothing")
         if raft.log.committed:
             self._check_cluster(node)
         if not self._is_bound(node):
             return
         self.core.observe(raft)
         if raft.role is Role.LEADER:
-            self._note_leader(node)
+            self._check_leader_commit(node)
         if raft.log.committed > self.committed_index:
-            self._note_committed(node)
+            self._check_committed(node)
 
-    def after_turn(self, node: Node) -> None:
+    def after_iteration(self, node: ObservedNode) -> None:
         """Check a node after a turn."""
         self.observe(node)
         if node.raft.role is Role.LEADER:
-            self.read_leases.check(node.run, node.driver)
+            self.read_leases.check(node.process, node.driver)
             if node.ticks != node.driver.ticks and node.raft.term == max(one.raft.term for one in self.nodes.values()):
-                self.tenures.compare_deadlines(node.run, node.driver)
+                self.lease_invariants.compare_deadlines(node.process, node.driver)
         node.ticks = node.driver.ticks
-        self.core.observe_heard(node.raft, node.driver.ticks, node.driver.voter_manager.last_contact)
+        self.core.observe_quorum_contact(node.raft, node.driver.ticks, node.driver.voter_manager.last_contact)
         log = node.raft.log
         applied, durable = node.driver.applier.index, node.durable.last_index()
         if not applied <= min(log.committed, durable):
-            broken(
+            violated(
                 "durable before applied",
                 f"{node.node_id} has applied {applied}, but its commit index is {log.committed}, and {durable} is on"
                 " its disk",
@@ -289,28 +293,30 @@ class Oracle:
             or admission.membership is node.raft.membership
             or admission.membership == node.raft.membership
         ):
-            broken("one configuration", f"{node.node_id} admits peers by other members than those at entry {applied}")
-        if node.questioned != node.raft.membership_index:
+            violated("one configuration", f"{node.node_id} admits peers by other members than those at entry {applied}")
+        if node.rejections_checked_index != node.raft.membership_index:
             self._check_refusals(node)
         if node.volume is not None:
-            if node.volume.condemned == node.incarnation and not node.driver.outdated:
-                broken("old disks do not vote", f"{node.node_id} takes part with a disk that it has marked as outdated")
+            if node.volume.outdated_incarnation == node.incarnation and not node.driver.outdated:
+                violated(
+                    "old disks do not vote", f"{node.node_id} takes part with a disk that it has marked as outdated"
+                )
             node.volume.snapshot_index = node.image.snapshot().index
         self._compare_digest(node)
 
-    def _note_leader(self, node: Node) -> None:
+    def _check_leader_commit(self, node: ObservedNode) -> None:
         """Check that a leader commits by counting only entries of its own term; older ones follow with them (5.4.2)."""
         raft = node.raft
         term, committed = node.led
         if term == raft.term and committed < raft.log.committed and raft.log.term(raft.log.committed) != raft.term:
-            broken(
+            violated(
                 "commits in the own term",
                 f"{node.node_id} leads term {raft.term}, but commits entry {raft.log.committed} of term"
                 f" {raft.log.term(raft.log.committed)} by counting",
             )
         node.led = (raft.term, raft.log.committed)
 
-    def _note_committed(self, node: Node) -> None:
+    def _check_committed(self, node: ObservedNode) -> None:
         """Check that newly committed entries are on the disks of a majority."""
         raft = node.raft
         index = raft.log.committed
@@ -320,21 +326,21 @@ class Oracle:
             for voters in (membership.voters, membership.outgoing):
                 holding = [node_id for node_id in voters if self.holds(node_id, index, term)]
                 if voters and 2 * len(holding) <= len(voters):
-                    broken(
+                    violated(
                         "majority before committed",
                         f"{node.node_id} commits entry {index} of term {term}, which is only on the disks of"
                         f" {sorted(holding)}, of the voters {sorted(voters)}",
                     )
         self.committed_index = index
 
-    def committed(self, node: Node, entries: Sequence[Entry], previous: int) -> None:
+    def committed(self, node: ObservedNode, entries: Sequence[Entry], previous: int) -> None:
         """Check the order of the committed entries for a machine."""
         self.observe(node)
         self.core.observe_applied(node.node_id, entries)
         expected = previous + 1
         for entry in entries:
             if entry.index != expected:
-                broken("applied in order", f"{node.node_id} applies {entry.index}, but {expected} is next")
+                violated("applied in order", f"{node.node_id} applies {entry.index}, but {expected} is next")
             expected += 1
             if entry.kind == EntryKind.MEMBERSHIP and entry.index > max(self.memberships, default=0):
                 for change in MembershipChange.decode(entry.data).changes:
@@ -344,7 +350,7 @@ class Oracle:
 
     # -- machines ------------------------------------------------------------------------------------------------------
 
-    def applied(self, node: Node, commands: Sequence[bytes], results: Sequence[bytes]) -> None:
+    def applied(self, node: ObservedNode, commands: Sequence[bytes], results: Sequence[bytes]) -> None:
         """Check the last commands that a replica has applied."""
         replica = node.replica
         position = replica.position - len(commands)
@@ -357,22 +363,22 @@ class Oracle:
                 self.world.counts["commands"] += 1
             elif known[0] != command or known[1] != result:
                 if known[0] == command and command[1] == _CUSTOM:
-                    broken(
+                    violated(
                         "state machine",
                         f"that of {node.node_id} has another result for {command[HEADER_BYTES:]!r:.100} at position"
                         f" {position} than others: apply depends on more than the commands",
                     )
                 what = "result" if known[0] == command else "command"
-                broken("equal replicas", f"{node.node_id} has another {what} at position {position} than others")
-        machines = self.machines
-        if machines is not None and machines.violation:
-            broken("state machine", machines.violation)
-        self._copies.applied(replica)
-        self.tenures.chosen |= {number: lease for lease, number in replica.map.leases.numbers.items()}
-        self._note_changes(node)
-        self._note_executions(commands, results, position - len(commands))
+                violated("equal replicas", f"{node.node_id} has another {what} at position {position} than others")
+        machine_factory = self.machine_factory
+        if machine_factory is not None and machine_factory.violation:
+            violated("state machine", machine_factory.violation)
+        self._snapshot_invariants.applied(replica)
+        self.lease_invariants.chosen |= {number: lease for lease, number in replica.map.leases.numbers.items()}
+        self._record_changes(node)
+        self._record_executions(commands, results, position - len(commands))
 
-    def _note_executions(self, commands: Sequence[bytes], results: Sequence[bytes], position: int) -> None:
+    def _record_executions(self, commands: Sequence[bytes], results: Sequence[bytes], position: int) -> None:
         for command, result in zip(commands, results, strict=True):
             position += 1
             if position <= self._position or len(command) < HEADER_BYTES:
@@ -385,24 +391,24 @@ class Oracle:
                 continue
             if command[HEADER_BYTES] == _REVOKE:
                 lease = REVOKE.unpack_from(command, HEADER_BYTES)[1]
-                self.tenures.ended(self.tenures.chosen.get(lease, lease), by_leader=not session)
+                self.lease_invariants.ended(self.lease_invariants.chosen.get(lease, lease), by_leader=not session)
             if not session:
                 continue
             # A repeated sequence number gets the stored result: the same bytes, with the same revision.
             first = self._executed.setdefault((session, sequence), result)
             if first != result:
-                broken("exactly once", f"command {sequence} of session {session} is applied again at {position}")
+                violated("exactly once", f"command {sequence} of session {session} is applied again at {position}")
 
-    def _note_changes(self, node: Node) -> None:
+    def _record_changes(self, node: ObservedNode) -> None:
         """Record the changes that this replica is the first to have, and compare the others."""
         keyspace = node.replica.keyspace
         since = min(max(node.revision, keyspace.floor), self.revision)
         try:
             for revision, changes in keyspace._changes(since, sys.maxsize):
                 if revision > self.revision:
-                    self._note_change(node, revision, changes)
+                    self._record_change(node, revision, changes)
                 elif self.changes[revision] not in (None, changes):
-                    broken("equal changes", f"{node.node_id} has other changes at revision {revision} than others")
+                    violated("equal changes", f"{node.node_id} has other changes at revision {revision} than others")
         except CompactedError:
             self.changes |= dict.fromkeys(range(self.revision + 1, keyspace.revision + 1))
             self.map, self.revision = dict(keyspace.scan()), keyspace.revision
@@ -411,19 +417,19 @@ class Oracle:
                 listener(self.revision, None)
         node.revision = keyspace.revision
 
-    def _note_change(self, node: Node, revision: int, changes: Changes) -> None:
+    def _record_change(self, node: ObservedNode, revision: int, changes: Changes) -> None:
         if revision != self.revision + 1:
-            broken("chained changes", f"{node.node_id} has revision {revision} after {self.revision}")
+            violated("chained changes", f"{node.node_id} has revision {revision} after {self.revision}")
         if not changes:
-            broken("chained changes", f"revision {revision} of {node.node_id} changes nothing")
+            violated("chained changes", f"revision {revision} of {node.node_id} changes nothing")
         for key, record, previous in changes:
             if self.map.get(key) != previous:
-                broken("chained changes", f"{node.node_id} has a wrong previous value of {key!r} at {revision}")
+                violated("chained changes", f"{node.node_id} has a wrong previous value of {key!r} at {revision}")
             created, modified, version, _, live = RECORD_HEADER.unpack_from(record)
             if live:
                 before = RECORD_HEADER.unpack_from(previous) if previous is not None else (revision, 0, 0, 0, 1)
                 if (created, modified, version) != (before[0], revision, before[2] + 1):
-                    broken(
+                    violated(
                         "chained changes",
                         f"{key!r} has a wrong create revision, revision or version: {created, modified, version}",
                     )
@@ -436,15 +442,15 @@ class Oracle:
         for listener in self.listeners:
             listener(revision, changes)
 
-    def snapshot_seen(self, node: Node, metadata: SnapshotMetadata, digest: bytes) -> None:
+    def snapshot_seen(self, node: ObservedNode, metadata: SnapshotMetadata, digest: bytes) -> None:
         """Check the digest of a snapshot that a node has taken."""
         self.world.counts["snapshots taken"] += 1
         if self._snapshots.setdefault(metadata.index, digest) != digest:
-            broken("equal snapshots", f"{node.node_id} has another state at {metadata.index} than others")
+            violated("equal snapshots", f"{node.node_id} has another state at {metadata.index} than others")
         if not self.core.is_membership_at(metadata.index, metadata.membership):
-            broken("equal snapshots", f"the snapshot of {node.node_id} at {metadata.index} has the wrong members")
+            violated("equal snapshots", f"the snapshot of {node.node_id} at {metadata.index} has the wrong members")
 
-    def _compare_digest(self, node: Node) -> None:
+    def _compare_digest(self, node: ObservedNode) -> None:
         applier = node.driver.applier
         if not applier.at_boundary:
             return
@@ -455,7 +461,7 @@ class Oracle:
                 return
             self._digest_at = self.world.now + DIGEST_S
             self._digests[index] = node.replica.digest()
-            self._copies.sample(node.replica)
+            self._snapshot_invariants.sample(node.replica)
             node.digested_index = index
             self.compare_machines(node)
         elif node.digested_index != index:
@@ -463,16 +469,16 @@ class Oracle:
             self.world.counts["replicas compared"] += 1
             self.compare_machines(node)
             if node.replica.digest() != known:
-                broken("equal replicas", f"{node.node_id} has another state at entry {index} than others")
+                violated("equal replicas", f"{node.node_id} has another state at entry {index} than others")
 
-    def compare_machines(self, node: Node) -> None:
+    def compare_machines(self, node: ObservedNode) -> None:
         """Compare the application's machine with those of other replicas, before a digest of all state is compared."""
         replica = node.replica
         if replica.custom is None or not replica.has_custom_state:
             return
         state = b"".join(replica.custom.snapshot())
-        if self._machines.setdefault(node.driver.applier.index, state) != state:
-            broken(
+        if self._machine_states.setdefault(node.driver.applier.index, state) != state:
+            violated(
                 "state machine",
                 f"after the same {replica.position} commands, that of {node.node_id} has another state than others:"
                 f" apply, snapshot or restore depends on more than the commands",

@@ -19,13 +19,13 @@ from replikv.testing.simulator.host import Host
 from replikv.testing.simulator.network import between
 from replikv.testing.simulator.oracle import describe
 from replikv.testing.simulator.process import Process
-from replikv.testing.simulator.world import broken
+from replikv.testing.simulator.world import violated
 
 __all__ = ["Outage"]
 
 _RESUME_S: Final = 30.0
 """Limit for the first write. Earlier faults may have left restarts, elections and snapshot transfers to be done."""
-_WATCHED_TIMEOUTS: Final = 6
+_OBSERVED_TIMEOUTS: Final = 6
 _STALL_TIMEOUTS_MAX: Final = 5
 """The longest stall after that, in election timeouts: two elections, as after a transfer to a voter that hangs."""
 _STALLS_MAX: Final = 2
@@ -41,26 +41,26 @@ class Outage:
         self._world = site.world
         self._random = site.world.random("outage")
         self._timeout_s = site.settings.election_timeout_s
-        self._broken: list[Host] = []
+        self._faulty_hosts: list[Host] = []
         self._writers: set[Process] = set()
         self._writes: list[float] = []
         self._began = site.world.now
-        self._over = False
+        self._finished = False
 
     def run(self) -> None:
         """Break a minority, check the others, and heal it."""
         site, world, membership = self._site, self._world, self._site.oracle.membership
-        voters = [host for host in site.wanted() if host.node_id in membership.voters and host.node is not None]
+        voters = [host for host in site.enabled_hosts() if host.node_id in membership.voters and host.node is not None]
         kind = "partitioned" if world.options.in_memory else world.options.outage
         if len(voters) < 3 or not all(membership.members[voter].incarnation for voter in membership.voters):
             return
-        self._broken = self._random.sample(voters, self._random.randint(1, (len(voters) - 1) // 2))
+        self._faulty_hosts = self._random.sample(voters, self._random.randint(1, (len(voters) - 1) // 2))
         if not self._is_minority():
             return
-        world.log(f"outage: {[host.name for host in self._broken]} stay {kind}")
+        world.log(f"outage: {[host.name for host in self._faulty_hosts]} stay {kind}")
         if kind == "partitioned":
-            site.network.part(between(self._broken, site.hosts), math.inf, "outage")
-        for host in self._broken:
+            site.network.partition(between(self._faulty_hosts, site.hosts), math.inf, "outage")
+        for host in self._faulty_hosts:
             if kind == "hung":
                 host.volume.hang(world.now, math.inf)
             elif kind == "crashed":
@@ -74,17 +74,17 @@ class Outage:
             for one in [step] if pods and self._random.random() < 0.5 else [*steps, step]:
                 if world.advance_until(self._is_settled, 3.0):
                     one()
-        self._over = True
+        self._finished = True
         site.network.heal()
-        for host in self._broken:
+        for host in self._faulty_hosts:
             host.down, host.volume.hangs_until = False, min(host.volume.hangs_until, world.now)
             host.start()
 
     def _is_minority(self) -> bool:
         """Whether the others are a majority, in each membership that one of them may go by."""
         oracle = self._site.oracle
-        records = [oracle.membership.members.get(host.node_id) for host in self._broken]
-        incarnations = {host.node.incarnation for host in self._broken if host.node is not None}
+        records = [oracle.membership.members.get(host.node_id) for host in self._faulty_hosts]
+        incarnations = {host.node.incarnation for host in self._faulty_hosts if host.node is not None}
         return oracle.has_majority(*incarnations, *(record.incarnation for record in records if record))
 
     def _is_settled(self) -> bool:
@@ -99,17 +99,19 @@ class Outage:
 
     def _working_voters(self) -> list[Host]:
         voters = self._site.oracle.membership.voters
-        return [host for host in self._site.wanted() if host.node_id in voters and host not in self._broken]
+        return [
+            host for host in self._site.enabled_hosts() if host.node_id in voters and host not in self._faulty_hosts
+        ]
 
     def _count_writes(self) -> int:
         for process in self._site.processes():
-            if process.computer not in self._broken and process not in self._writers:
+            if process.host not in self._faulty_hosts and process not in self._writers:
                 self._writers.add(process)
                 process.spawn(self._write)
         return len(self._writes)
 
     async def _write(self, process: Process) -> None:
-        while not self._over:
+        while not self._finished:
             with contextlib.suppress(UnavailableError, OutcomeUnknownError):
                 await process.cluster.store.delete("outage")
                 self._writes.append(self._world.now)
@@ -126,9 +128,9 @@ class Outage:
             self._fail(f"no write within {_RESUME_S:g} s")
         return False
 
-    def _fail(self, what: str) -> None:
-        names, membership = [host.name for host in self._broken], describe(self._site.oracle.membership)
-        broken("minority outage", f"{what} while {names} are {self._world.options.outage}, of {membership}")
+    def _fail(self, message: str) -> None:
+        names, membership = [host.name for host in self._faulty_hosts], describe(self._site.oracle.membership)
+        violated("minority outage", f"{message} while {names} are {self._world.options.outage}, of {membership}")
 
     def _watch(self) -> None:
         world, hosts = self._world, self._working_voters()
@@ -140,9 +142,9 @@ class Outage:
             return
         began = world.now
         for process in self._site.processes():
-            if process.computer in hosts and world.options.outage != "hung":
+            if process.host in hosts and world.options.outage != "hung":
                 process.spawn(self._wait_ready)
-        world.advance_until(lambda: self._count_writes() < 0, _WATCHED_TIMEOUTS * self._timeout_s)
+        world.advance_until(lambda: self._count_writes() < 0, _OBSERVED_TIMEOUTS * self._timeout_s)
         times = [began, *(time for time in self._writes if time > began), world.now]
         stalls = [gap for before, after in itertools.pairwise(times) if (gap := after - before) > 0.8 * self._timeout_s]
         if (
@@ -162,10 +164,12 @@ class Outage:
         with trio.move_on_after(self._timeout_s):
             await process.cluster.wait_ready()
             voters = process.node.raft.membership.voters
-            missing = voters.intersection(host.node_id for host in self._broken)
+            missing = voters.intersection(host.node_id for host in self._faulty_hosts)
             leads = process.node is self._site.leader()
-            if leads and not self._over and 2 * (len(voters) - len(missing) - 1) <= len(voters) and missing:
-                broken("ready means ready", f"wait_ready() returns on {process.name} while {sorted(missing)} are down")
+            if leads and not self._finished and 2 * (len(voters) - len(missing) - 1) <= len(voters) and missing:
+                violated(
+                    "ready means ready", f"wait_ready() returns on {process.name} while {sorted(missing)} are down"
+                )
 
     def _remove_voter(self) -> None:
         """A request to remove a working voter is refused, or leaves a quorum."""
@@ -203,12 +207,12 @@ class Outage:
 
         def replaced() -> bool:
             membership = site.oracle.membership
-            able = [host for host in site.hosts if host not in self._broken and host.node_id not in site.learners]
+            able = [host for host in site.hosts if host not in self._faulty_hosts and host.node_id not in site.learners]
             idle = any(host.ready and host.node_id in membership.learners for host in able)
-            return not idle or membership.voters.isdisjoint(host.node_id for host in self._broken)
+            return not idle or membership.voters.isdisjoint(host.node_id for host in self._faulty_hosts)
 
         due_s = min(after_s, options.remove_after_s or math.inf)
         if options.outage != "hung" and due_s < 10:
             self._world.advance(max(0.0, self._began + max(due_s, 5 * self._timeout_s) + 1.5 - self._world.now))
-            if after_s < 10 and len(self._broken) == 1 and not self._world.advance_until(replaced, _RESUME_S):
+            if after_s < 10 and len(self._faulty_hosts) == 1 and not self._world.advance_until(replaced, _RESUME_S):
                 self._fail("no learner has replaced the silent voter")

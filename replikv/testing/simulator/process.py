@@ -23,16 +23,16 @@ from replikv.peer.system import SYSTEM, System
 from replikv.process.threads import SIMULATED_WAIT
 from replikv.raft.node import RawNode
 from replikv.storage.base import Storage
-from replikv.testing.simulator.disks import CheckedStorage, Mount, Notes, Volume, Writer
-from replikv.testing.simulator.observers import ObservedApplier, ObservedTaker, Observer
-from replikv.testing.simulator.oracle import Node, Oracle, describe
-from replikv.testing.simulator.runs import Run
-from replikv.testing.simulator.world import Computer, broken
+from replikv.testing.simulator.base_process import BaseProcess
+from replikv.testing.simulator.disks import CheckedStorage, Mount, SimulatedLeaseNotes, SimulatedPersister, Volume
+from replikv.testing.simulator.observers import ObservedApplier, ObservedSnapshotTaker, Observer
+from replikv.testing.simulator.oracle import ObservedNode, Oracle, describe
+from replikv.testing.simulator.world import BaseHost, violated
 
 __all__ = ["Process"]
 
 
-class Process(Run):
+class Process(BaseProcess):
     """``core`` replaces fields of the configuration of Raft. An ``old`` program knows only the first commands."""
 
     cluster: Cluster
@@ -40,15 +40,15 @@ class Process(Run):
     """Those that say where its cluster is."""
 
     def __init__(
-        self, computer: Computer, name: str, volume: Volume, oracle: Oracle, *, core: dict[str, Any], old: bool
+        self, host: BaseHost, name: str, volume: Volume, oracle: Oracle, *, core: dict[str, Any], old: bool
     ) -> None:
-        super().__init__(computer, name)
+        super().__init__(host, name)
         self.mount = Mount(volume, self)
-        self.nodes: dict[str, Node] = {}
+        self.nodes: dict[str, ObservedNode] = {}
         """Its peers: with workers, it may have two."""
         self.old = old
         self.oracle = oracle
-        self.busy = computer.random.random() < self.world.options.busy
+        self.busy = host.random.random() < self.world.options.busy
         """Whether its application computes all the time."""
         self.stopped_at = math.inf
         self._used = self.current_time(), 0.0
@@ -59,7 +59,7 @@ class Process(Run):
     @property
     def is_open(self) -> bool:
         """Whether the block of its cluster runs."""
-        return self._application is not None and not self.over
+        return self._application is not None and not self.exited
 
     @property
     def stopping(self) -> bool:
@@ -71,7 +71,7 @@ class Process(Run):
         """What a readiness probe would say, which is also checked. A paused process does not answer."""
         peer = self.cluster._peer
         if self.is_open and peer is not None and peer.leaving.ends_peer and peer.monitor.ready:
-            broken("ready means ready", f"{self.name} is ready while it shuts down")
+            violated("ready means ready", f"{self.name} is ready while it shuts down")
         if not self.is_open or self.stalled or self.stopping or peer is None or not peer.monitor.ready:
             return False
         membership = peer.supervisor.runtime.admission.membership
@@ -79,11 +79,11 @@ class Process(Run):
         record = membership.members.get(node_id)
         waits = node_id in membership.learners and len(membership.voters) < peer.settings.voters_max
         if record is None or membership.joint or (waits and not is_permanent_learner(record.attributes)):
-            broken("ready means ready", f"{self.name} is ready before {node_id} votes: {describe(membership)}")
+            violated("ready means ready", f"{self.name} is ready before {node_id} votes: {describe(membership)}")
         return True
 
     @property
-    def node(self) -> Node:
+    def node(self) -> ObservedNode:
         """The peer that the application uses. That of a worker has the longer name."""
         return self.nodes[max(self.nodes)]
 
@@ -94,7 +94,7 @@ class Process(Run):
         with self._stopping:
             async with self.cluster, trio.open_nursery() as nursery:
                 if self.world.options.backup and not self.node.raft.log.last_index():
-                    broken("recovery keeps the newest data", f"the block of {self.name} begins before the restore")
+                    violated("recovery keeps the newest data", f"the block of {self.name} begins before the restore")
                 self._application = nursery
                 if self.world.options.drills or self.world.options.focus == "deploy":
                     self.spawn(Process._await_ready)
@@ -107,7 +107,7 @@ class Process(Run):
         committed = self.oracle.committed_index
         await self.cluster.wait_ready()
         if not self.oracle.closed and self.node.driver.applier.index < committed:
-            broken("ready means ready", f"wait_ready() returns in {self.name} before it has entry {committed}")
+            violated("ready means ready", f"wait_ready() returns in {self.name} before it has entry {committed}")
 
     def compute(self, *, busy: bool) -> None:
         """Let the application begin or cease to compute."""
@@ -128,17 +128,17 @@ class Process(Run):
             except* ClusterClosedError:
                 pass
             except* Exception as group:
-                if not self.over:
+                if not self.exited:
                     self.world.fail(group)
             finally:
                 then()
 
         assert self._application is not None
-        self._inside(self._application.start_soon, (run,))
+        self._call_in_context(self._application.start_soon, (run,))
         self.schedule()
 
     def _system(self) -> System:
-        random, mount = self.computer.random, self.mount
+        random, mount = self.host.random, self.mount
 
         def new_id() -> str:
             return f"{random.getrandbits(128):032x}"
@@ -148,12 +148,12 @@ class Process(Run):
             new_id=new_id,
             disk=partial(CheckedStorage, mount, new_id=new_id),
             filesystem=lambda: mount,  # type: ignore[arg-type, return-value]
-            lease_notes=partial(Notes, mount),
+            lease_notes=partial(SimulatedLeaseNotes, mount),
             replica=self._replica,
             node=lambda config, image, chance: RawNode(dataclasses.replace(config, **self._core), image, chance),
-            persister=partial(Writer, mount),
+            persister=partial(SimulatedPersister, mount),
             applier=ObservedApplier,
-            taker=ObservedTaker,
+            taker=ObservedSnapshotTaker,
             cpu_s=self._cpu_s,
             observer=self._observer,
         )

@@ -9,11 +9,11 @@ from typing import Final, NamedTuple
 
 from replikv.peer.driver import Driver
 from replikv.raft.messages import Heartbeat, Message, RequestVote, RequestVoteResponse, TimeoutNow
-from replikv.testing.simulator.mandates import is_majority
-from replikv.testing.simulator.runs import Run
-from replikv.testing.simulator.world import World, broken
+from replikv.testing.simulator.base_process import BaseProcess
+from replikv.testing.simulator.election_invariants import is_majority
+from replikv.testing.simulator.world import World, violated
 
-__all__ = ["ReadLeases"]
+__all__ = ["ReadLeaseInvariants"]
 
 _SLACK_S: Final = 1e-6
 
@@ -26,7 +26,7 @@ class _Promise(NamedTuple):
     lasts_s: float
 
 
-class ReadLeases:
+class ReadLeaseInvariants:
     """Tracks the promises in simulated time."""
 
     def __init__(self, world: World) -> None:
@@ -34,14 +34,14 @@ class ReadLeases:
         self._promises: dict[str, _Promise] = {}
         # The terms of elections that a leader has asked for, which the promises do not cover.
         self._transfers: set[int] = set()
-        self._abdicated: set[int] = set()
+        self._transferring_terms: set[int] = set()
         self._checked: dict[str, tuple[float, int]] = {}
 
-    def stepped(self, run: Run, driver: Driver, message: Message) -> None:
+    def stepped(self, process: BaseProcess, driver: Driver, message: Message) -> None:
         """Record the promise that a follower makes by answering a heartbeat."""
         settings = driver.settings
         if settings.lease_reads and isinstance(message, Heartbeat) and message.term == driver.node.raft.term:
-            lasts_s = (settings.election_ticks - 1) * settings.heartbeat_interval_s / run.computer.rate
+            lasts_s = (settings.election_ticks - 1) * settings.heartbeat_interval_s / process.host.rate
             self._promises[driver.node_id] = _Promise(message.term, self._world.now, lasts_s)
 
     def binds(self, node_id: str) -> bool:
@@ -54,7 +54,7 @@ class ReadLeases:
         if isinstance(message, RequestVote) and message.transfer:
             self._transfers.add(message.term)
         elif isinstance(message, TimeoutNow):
-            self._abdicated.add(message.term)
+            self._transferring_terms.add(message.term)
         votes = isinstance(message, RequestVote) or (isinstance(message, RequestVoteResponse) and not message.reject)
         if (
             votes
@@ -64,31 +64,31 @@ class ReadLeases:
         ):
             after_s = self._world.now - promise.since
             if message.term > promise.term and after_s < 0.9 * promise.lasts_s:
-                broken("promises are kept", f"{message.sender} votes {after_s:.3f} s after it answered a leader")
+                violated("promises are kept", f"{message.sender} votes {after_s:.3f} s after it answered a leader")
 
-    def check(self, run: Run, driver: Driver) -> None:
+    def check(self, process: BaseProcess, driver: Driver) -> None:
         """Check a leader's lease whenever it has been extended, or the membership has changed."""
         raft, now = driver.node.raft, self._world.now
         if not raft.lease.holds(0.0) or self._checked.get(raft.id) == (raft.lease.expires, raft.membership_index):
             return
         self._checked[raft.id] = raft.lease.expires, raft.membership_index
         self._world.counts["read leases extended"] += 1
-        if raft.term in self._abdicated:
-            broken("read leases are backed", f"{raft.id} has a lease after it has asked another voter to campaign")
+        if raft.term in self._transferring_terms:
+            violated("read leases are backed", f"{raft.id} has a lease after it has asked another voter to campaign")
         tick_s, clock_s = (
             driver.settings.heartbeat_interval_s,
             driver._clock.now() * driver.settings.heartbeat_interval_s,
         )
-        if abs(clock_s - run.current_time() - run.computer.asleep_s) > _SLACK_S:
-            broken("read leases are backed", f"the lease clock of {raft.id} has not run while its machine slept")
-        left_s = (raft.lease.expires * tick_s - clock_s) / run.computer.rate
+        if abs(clock_s - process.current_time() - process.host.asleep_s) > _SLACK_S:
+            violated("read leases are backed", f"the lease clock of {raft.id} has not run while its machine slept")
+        left_s = (raft.lease.expires * tick_s - clock_s) / process.host.rate
         share = 1.0 if self._world.options.drift else 0.9  # the rest is the margin for clocks that drift
         bound = [
             name for name, one in self._promises.items() if one.since + share * one.lasts_s + _SLACK_S >= now + left_s
         ]
         backers = {raft.id, *bound}
         if left_s > 0 and not is_majority(raft.membership, backers):
-            broken(
+            violated(
                 "read leases are backed",
                 f"{raft.id} has a lease for {left_s:.3f} s, but only {sorted(backers)} have promised that long",
             )

@@ -13,16 +13,16 @@ from replikv.store.txn import Put
 from replikv.testing.simulator.actors import Actor
 from replikv.testing.simulator.holders import expected_errors
 from replikv.testing.simulator.host import Site
+from replikv.testing.simulator.lease_invariants import ManagedLease
 from replikv.testing.simulator.process import Process
-from replikv.testing.simulator.tenures import BlockTenure
-from replikv.testing.simulator.world import broken
+from replikv.testing.simulator.world import violated
 
-__all__ = ["Ledger", "User"]
+__all__ = ["QueueLedger", "RecipeUser"]
 
-_PATIENCE_S: Final = 3.0
+_TIMEOUT_S: Final = 3.0
 
 
-class Ledger:
+class QueueLedger:
     """What the users know about the items of the queue."""
 
     def __init__(self) -> None:
@@ -31,64 +31,64 @@ class Ledger:
         self.delivered: set[str] = set()
         self.acknowledged: set[str] = set()
 
-    def judge(self, store: Store) -> None:
+    def check_final_state(self, store: Store) -> None:
         """Check at the end that no item is lost or doubled, and that no service is left."""
         found = Queue(store, "queue").statistics()
         size = found.waiting + found.held + found.dead + found.delayed
         least, most = len(self.put - self.delivered), len(self.offered - self.acknowledged)
         if not least <= size <= most:
-            broken("queues", f"{size} items are left, but there must be {least} to {most}")
+            violated("queues", f"{size} items are left, but there must be {least} to {most}")
         if left := ServiceRegistry(store).resolve("service"):
-            broken("services", f"{left[0].address} is registered after the end of its block and of all leases")
+            violated("services", f"{left[0].address} is registered after the end of its block and of all leases")
 
 
-class User(Actor):
+class RecipeUser(Actor):
     """Uses one recipe after the other."""
 
-    ends_in_calm = True
+    stops_with_faults = True
 
-    def __init__(self, site: Site, name: str, ledger: Ledger) -> None:
+    def __init__(self, site: Site, name: str, ledger: QueueLedger) -> None:
         super().__init__(site, name)
         self._ledger = ledger
         self._ttl_s = self.world.options.lease_ttl_s
 
     async def work(self, process: Process) -> None:
         """As :meth:`Actor.work`."""
-        with expected_errors(self.world), trio.move_on_after(_PATIENCE_S):
+        with expected_errors(self.world), trio.move_on_after(_TIMEOUT_S):
             await self.random.choice((*[self._hold] * 3, self._lose_lease, self._use_queue, self._register))(process)
 
     async def _hold(self, process: Process) -> None:
-        cluster, tenures = process.cluster, self.oracle.tenures
+        cluster, lease_invariants = process.cluster, self.oracle.lease_invariants
         name = self.random.choice(("lock", "leadership"))
         outer = cluster.store.lease(self._ttl_s) if self.random.random() < 0.3 else contextlib.nullcontext()
         async with outer, (cluster.lock if name == "lock" else cluster.leading)(name, ttl_s=self._ttl_s) as claim:
-            tenure = BlockTenure(process, claim.lease)
+            held = ManagedLease(process, claim.lease)
             try:
-                if tenure.believed():
-                    tenures.acquired(name, tenure, claim.token)
+                if held.is_relied_on():
+                    lease_invariants.acquired(name, held, claim.token)
                     self.world.counts[f"blocks of a {name}"] += 1
                 await trio.sleep(self.random.expovariate(1 / self._ttl_s))
                 if not claim.lease.remaining_s:
                     await trio.sleep(0.01)
-                    broken("holders stop in time", f"the block of {process.name} goes on without its lease")
+                    violated("holders stop in time", f"the block of {process.name} goes on without its lease")
                 if written := await cluster.store.txn([claim.fence], [Put(f"f{name}", claim.token)]):
-                    tenures.wrote(name, claim.token, written.revision)
+                    lease_invariants.wrote(name, claim.token, written.revision)
             finally:
                 with trio.CancelScope(shield=True):
                     await trio.sleep(self.random.choice((0.0, 0.1)))  # a cleanup, which the revocation has to wait for
-                if tenures.was_revoked(claim.lease.id) and not process.over:
-                    broken("holders stop in time", f"the lease of {process.name} was revoked while its block ran")
-                tenure.over = True
+                if lease_invariants.was_revoked(claim.lease.id) and not process.exited:
+                    violated("holders stop in time", f"the lease of {process.name} was revoked while its block ran")
+                held.released = True
 
     async def _lose_lease(self, process: Process) -> None:
         """Have a lease revoked behind the back of its block, which must end."""
         store = process.cluster.store
         async with store.lease(self._ttl_s) as lease:
-            self.oracle.tenures.excuse(lease.id)
+            self.oracle.lease_invariants.forget_holder(lease.id)
             await store.revoke_lease(lease.id)
             await trio.sleep(self._ttl_s)
             await trio.sleep(0.01)
-            broken("holders stop in time", f"the block of {process.name} outlasts its revoked lease")
+            violated("holders stop in time", f"the block of {process.name} outlasts its revoked lease")
 
     async def _use_queue(self, process: Process) -> None:
         ledger, queue = self._ledger, Queue(process.cluster.store, "queue", visibility_s=self._ttl_s)
@@ -101,7 +101,7 @@ class User(Actor):
             ledger.delivered.add(delivery.item)
             await delivery.acknowledge()
             if delivery.item in ledger.acknowledged:
-                broken("queues", f"{delivery.item} is acknowledged twice")
+                violated("queues", f"{delivery.item} is acknowledged twice")
             ledger.acknowledged.add(delivery.item)
             self.world.counts["items acknowledged"] += 1
 
@@ -110,6 +110,6 @@ class User(Actor):
         async with registry.register("service", self.name):
             found = [endpoint.address for endpoint in registry.resolve("service")]
             if self.name not in found and self.world.now < began + self._ttl_s / 2:
-                broken("services", f"{self.name} has registered, but finds only {found}")
+                violated("services", f"{self.name} has registered, but finds only {found}")
             self.world.counts["services registered"] += 1
             await trio.sleep(self.random.expovariate(1 / self._ttl_s))

@@ -20,12 +20,12 @@ from replikv.raft.membership import ChangeKind, MemberChange, MembershipChange, 
 from replikv.storage.generations import Generation
 from replikv.testing.simulated_disk import SimulatedDisk
 from replikv.testing.simulator.disasters import Disasters
-from replikv.testing.simulator.disks import BACKUPS, Backups, Mount, Volume
+from replikv.testing.simulator.disks import BACKUPS, Mount, SimulatedBackupLocation, Volume
 from replikv.testing.simulator.host import Host, Site
 from replikv.testing.simulator.network import between
-from replikv.testing.simulator.oracle import Node
+from replikv.testing.simulator.oracle import ObservedNode
 from replikv.testing.simulator.process import Process
-from replikv.testing.simulator.world import EPOCH, Script, broken
+from replikv.testing.simulator.world import EPOCH, Script, violated
 
 __all__ = ["Recoveries", "check_recovery"]
 
@@ -33,9 +33,9 @@ _LEASE_TTL_S: Final = 120.0
 """Longer than any wait for a recovery."""
 
 
-def check_recovery(site: Site, node: Node) -> None:
+def check_recovery(site: Site, node: ObservedNode) -> None:
     """Check the conditions of a quorum recovery that this peer is about to make."""
-    hosts = {host.node_id: host for host in site.hosts if host.wanted or host.deleted}
+    hosts = {host.node_id: host for host in site.hosts if host.enabled or host.deleted}
     running = _nodes(hosts.values())
     alive = {one.incarnation for one in running if not one.driver.ended} | {node.incarnation}
     alive |= {host.volume.incarnation for host in hosts.values() if not host.processes}
@@ -43,19 +43,21 @@ def check_recovery(site: Site, node: Node) -> None:
     present = {name for name, record in newest.members.items() if record.incarnation in alive}
     quorum = all(2 * len(half & present) > len(half) for half in (newest.voters, newest.outgoing) if half)
     if quorum and node.raft.log.last_index():  # founders may be waiting in vain for the one that reads the backup
-        broken("recovery is the last resort", f"{node.node_id} recovers although {sorted(present)} are a quorum")
+        violated("recovery is the last resort", f"{node.node_id} recovers although {sorted(present)} are a quorum")
     if durable := [name for name in newest.members if name in site.durable]:
-        broken("recovery is the last resort", f"{node.node_id} recovers although {durable} are durable")
+        violated("recovery is the last resort", f"{node.node_id} recovers although {durable} are durable")
     for other in (node, *running):
         leaderless_s = site.oracle.leaderless_s(other)
         if leaderless_s < 0.7 * dns_staleness_max_s(node.driver.settings) and not site.world.options.clock_jumps:
-            broken(
+            violated(
                 "recovery is the last resort", f"{other.node_id} had a leader {leaderless_s:.1f} s before a recovery"
             )
         if other.raft.log.last_entry_id()[::-1] > node.raft.log.last_entry_id()[::-1]:
-            broken("recovery keeps the newest data", f"{node.node_id} recovers, but {other.node_id} has a newer log")
-    if holders := [process.name for process, lease in site.long_leases if not process.over and lease.remaining_s]:
-        broken("holders stop in time", f"{node.node_id} recovers, which ends all leases, but {holders} rely on theirs")
+            violated("recovery keeps the newest data", f"{node.node_id} recovers, but {other.node_id} has a newer log")
+    if holders := [process.name for process, lease in site.long_leases if not process.exited and lease.remaining_s]:
+        violated(
+            "holders stop in time", f"{node.node_id} recovers, which ends all leases, but {holders} rely on theirs"
+        )
 
 
 class Recoveries(Disasters):
@@ -73,18 +75,18 @@ class Recoveries(Disasters):
         site, world, random, options = self._site, self._world, self._random, self._options
         if not options.pods or options.own_limits or options.old_peers or site.durable:
             return False
-        while len(site.wanted()) < max(2, options.peers):
-            site.add_host().want()
-        self._expect(site.wanted(), self._origin)
+        while len(site.enabled_hosts()) < max(2, options.peers):
+            site.add_host().enable()
+        self._expect_writable(site.enabled_hosts(), self._origin)
         mixed = not options.in_memory and random.random() < 0.15
         if mixed:
             durable = site.add_host()
             durable.ephemeral = False
             site.durable.add(durable.node_id)
-            durable.want()
-            self._expect([durable], self._origin)
+            durable.enable()
+            self._expect_writable([durable], self._origin)
         world.advance(1.0)
-        hosts, membership = site.wanted(), site.processes()[0].node.raft.membership
+        hosts, membership = site.enabled_hosts(), site.processes()[0].node.raft.membership
         voters = [host for host in hosts if host.node_id in membership.voters]
         if len(voters) < 2 or membership.joint:
             return False
@@ -99,12 +101,14 @@ class Recoveries(Disasters):
         self._spawn(survivors[-1:], self._hold)
         writers = [self._spawn(victims, self._keep_writing), self._spawn(hosts, self._keep_writing)]
         world.advance(1.0)
-        site.network.part(between(survivors[: random.randint(0, len(survivors))], victims), math.inf, "survivors lag")
+        site.network.partition(
+            between(survivors[: random.randint(0, len(survivors))], victims), math.inf, "survivors lag"
+        )
         world.advance(random.choice((0.3, 2.5)))
         if len(survivors) >= 2 and not (options.in_memory or mixed) and random.random() < 0.3:
             self._roll_back(survivors[-1])
-        site.network.part(between(survivors, victims), math.inf, "the majority is unreachable")
-        if (leader := site.leader()) and leader.run.computer in survivors:
+        site.network.partition(between(survivors, victims), math.inf, "the majority is unreachable")
+        if (leader := site.leader()) and leader.process.host in survivors:
             self._propose(MembershipChange((MemberChange(ChangeKind.ADD_LEARNER, victims[0].node_id),)))
         waited_s = dns_staleness_max_s(site.settings)
         world.advance(random.choice((0.0, 0.0, waited_s + 3.0)))  # they are listed, so nobody may recover yet
@@ -123,7 +127,7 @@ class Recoveries(Disasters):
             world.advance(waited_s + 5.0)
             return True
         for _ in range(random.randint(0, len(victims))):
-            site.add_host().want()
+            site.add_host().enable()
         if random.random() < 0.4 and not options.in_memory:  # workers are replaced more often than recovery waits
             world.play(self._keep_restarting(survivors, until=world.now + 3 * waited_s))
         foreign = (
@@ -133,11 +137,11 @@ class Recoveries(Disasters):
             site.backups.disk.open(foreign, create=True).close()  # as if another cluster had taken the location
         before = world.counts["quorum recoveries"]
         self._written.clear()
-        self._expect(site.wanted(), self._origin)
+        self._expect_writable(site.enabled_hosts(), self._origin)
         if planted and foreign in site.backups.disk.files():
             site.backups.disk.unlink(foreign)
         if world.counts["quorum recoveries"] > before + 1:
-            broken("recovery is the last resort", "the cluster was recovered twice")
+            violated("recovery is the last resort", "the cluster was recovered twice")
         self._check_data(site, kept, renumbered=world.counts["quorum recoveries"] > before)
         return True
 
@@ -146,8 +150,8 @@ class Recoveries(Disasters):
         deposed = survivors[0]
         self._spawn([deposed], lambda process: process.cluster.transfer_leadership(deposed.node_id))
         self._world.advance(0.3)
-        self._site.network.part(between([deposed], self._site.hosts), math.inf, "deposition")
-        writers = [self._spawn([deposed], self._write_in_vain) for _ in range(3)]
+        self._site.network.partition(between([deposed], self._site.hosts), math.inf, "deposition")
+        writers = [self._spawn([deposed], self._write_without_quorum) for _ in range(3)]
         self._world.advance(2.5 * self._site.settings.election_timeout_s)
         for stop_writing in writers:
             stop_writing()
@@ -158,9 +162,9 @@ class Recoveries(Disasters):
         self._propose(MembershipChange(changes, Transition.JOINT_EXPLICIT))
 
     def _propose(self, change: MembershipChange) -> None:
-        if (leader := self._site.leader()) is not None and not leader.run.stalled:
+        if (leader := self._site.leader()) is not None and not leader.process.stalled:
             with contextlib.suppress(ProposalDroppedError, InvalidChangeError):
-                leader.run.do(leader.driver.node.propose_membership, change)
+                leader.process.do(leader.driver.node.propose_membership, change)
 
     def _roll_back(self, host: Host) -> None:
         """Leave a survivor that has noticed a disk rollback, and is about to rejoin."""
@@ -171,7 +175,7 @@ class Recoveries(Disasters):
         host.start()
         self._world.advance_until(lambda: any(node.driver.outdated for node in _nodes([host])), 1.0, 0.002)
 
-    async def _write_in_vain(self, process: Process) -> None:
+    async def _write_without_quorum(self, process: Process) -> None:
         while True:
             with trio.move_on_after(0.02), contextlib.suppress(OutcomeUnknownError, UnavailableError):
                 await process.cluster.store.delete("nothing")
@@ -185,7 +189,7 @@ class Recoveries(Disasters):
         kept: set[str] = set()
         for again in range(random.choice((1, 2, 2))):
             self._written.clear()
-            stop_writing = self._spawn(site.wanted(), self._keep_writing)
+            stop_writing = self._spawn(site.enabled_hosts(), self._keep_writing)
             if not again and random.random() < 0.3:
                 site.backups.disk.fail(errno.EIO)
                 world.advance(2.0)
@@ -200,29 +204,29 @@ class Recoveries(Disasters):
                     world.advance(2.5)
                 self._start_staging()
                 if idle:
-                    stop_writing = self._spawn(site.wanted(), self._keep_writing)
+                    stop_writing = self._spawn(site.enabled_hosts(), self._keep_writing)
                     world.advance(3.5)
             stop_writing()
             gracefully = options.fast and not stepping_in and random.random() < 0.5
             kept |= set(self._acknowledged) if gracefully else self._backed_up(world.now)
             self._replace_all(gracefully=gracefully)
             if options.start == "expect" and options.pods and random.random() < 0.4:
-                self._delete_first_founder()
+                self._delete_first_initial_member()
             elif random.random() < 0.5:
                 site.backups.disk.fail(errno.EIO, random.choice(("*", "open", "list_directory")))
                 world.after(4.0, site.backups.disk.heal)
-            self._origin = self._expect(site.wanted(), None)
+            self._origin = self._expect_writable(site.enabled_hosts(), None)
             self._check_data(site, kept, renumbered=True)
             self._acknowledged = {key: one for key, one in self._acknowledged.items() if key in kept}
         return True
 
-    def _delete_first_founder(self) -> None:
+    def _delete_first_initial_member(self) -> None:
         """The founder that is to restore the backup is deleted before it has. The others must not start empty."""
-        site, hosts = self._site, self._site.wanted()
+        site, hosts = self._site, self._site.enabled_hosts()
         site.backups.disk.fail(errno.EIO)
         if self._world.advance_until(lambda: len(_nodes(hosts)) == len(hosts), 10.0):
             min(hosts, key=lambda host: host.node_id).delete(gracefully=False)
-            site.add_host().want()
+            site.add_host().enable()
         site.backups.disk.heal()
 
     def _fail_leaders_backups(self) -> None:
@@ -235,7 +239,9 @@ class Recoveries(Disasters):
                     and peer.supervisor._backup
                     and len(self._hosts) > 1
                 ):
-                    peer.supervisor._backup.location = Backups(Mount(Volume(SimulatedDisk(self._random)), process))
+                    peer.supervisor._backup.location = SimulatedBackupLocation(
+                        Mount(Volume(SimulatedDisk(self._random)), process)
+                    )
                     self._intervals_behind = 2.5
 
     def _start_staging(self) -> None:
@@ -243,31 +249,31 @@ class Recoveries(Disasters):
         other = Site(self._site.network, "x")
         other.oracle.closed, other.backups = True, self._site.backups
         self._sites.append(other)
-        for host in other.first:
-            host.want()
-        self._expect(other.first, None)
+        for host in other.initial_hosts:
+            host.enable()
+        self._expect_writable(other.initial_hosts, None)
         self._world.advance(3.0)
-        stop_writing = self._spawn(other.first, self._write_in_staging)
+        stop_writing = self._spawn(other.initial_hosts, self._write_in_staging)
         self._world.advance(3.0)
         stop_writing()
-        for host in other.first:
+        for host in other.initial_hosts:
             host.delete(gracefully=True)
         self._world.advance(3.0)
 
     def _replace_all(self, *, gracefully: bool) -> None:
-        site, world, hosts = self._site, self._world, self._site.wanted()
+        site, world, hosts = self._site, self._world, self._site.enabled_hosts()
         for host in hosts:
             host.down = True
             for process in list(host.processes.values()):
                 process.stop() if gracefully else host.kill()
         if not world.advance_until(lambda: not any(host.processes for host in hosts), self._options.calm_s):
-            broken("liveness", "a graceful shutdown does not end")
+            violated("liveness", "a graceful shutdown does not end")
         for host in hosts:
             host.lose_disk()
             host.down = False
             if self._options.start == "expect":
                 host.delete(gracefully=False)
-                site.add_host().want()
+                site.add_host().enable()
             host.start()
 
     def _keep_restarting(self, hosts: list[Host], until: float) -> Script:
@@ -277,7 +283,7 @@ class Recoveries(Disasters):
             if self._world.counts["quorum recoveries"] > recoveries:
                 return
             if self._world.now > until + 20.0:
-                broken("liveness", "survivors that restart again and again never recover")
+                violated("liveness", "survivors that restart again and again never recover")
             self._world.counts["restarts while waiting for recovery"] += 1
             for host in hosts:
                 host.kill()
@@ -334,22 +340,22 @@ class Recoveries(Disasters):
         for process in (process for process in site.processes() if self._written.get(process)):
             keyspace = process.node.replica.keyspace
             if missing := sorted(key for key in kept if keyspace.get_value(key) is None):
-                broken("recovery keeps the newest data", f"{process.name} lacks {missing[0]} to {missing[-1]}")
+                violated("recovery keeps the newest data", f"{process.name} lacks {missing[0]} to {missing[-1]}")
             if keyspace.get_value("staging") is not None:
-                broken("recovery keeps the newest data", f"{process.name} has the data of another cluster")
+                violated("recovery keeps the newest data", f"{process.name} has the data of another cluster")
             if renumbered and keyspace.revision < issued + 1_000_000:
-                broken("tokens grow", f"{process.name} continues at revision {keyspace.revision}, after {issued}")
+                violated("tokens grow", f"{process.name} continues at revision {keyspace.revision}, after {issued}")
             held = keyspace.get("held")  # a grant that was waiting for a leader may succeed after the recovery
             if renumbered and held is not None and mod_revision_of(held) < issued + 1_000_000:
-                broken("ended leases are over", f"{process.name} has a key of a lease from before the recovery")
+                violated("ended leases are over", f"{process.name} has a key of a lease from before the recovery")
 
 
-def _nodes(hosts: Iterable[Host]) -> list[Node]:
+def _nodes(hosts: Iterable[Host]) -> list[ObservedNode]:
     """The peers that hold the data of these machines, in the processes that are running."""
     return [node for host in hosts for process in host.processes.values() if (node := process.nodes.get(host.node_id))]
 
 
-def _has(node: Node, key: str) -> bool:
+def _has(node: ObservedNode, key: str) -> bool:
     """Whether the put of a key is in the replica, or in the durable log."""
     log = node.durable
     entries = log.entries(log.first_index(), log.last_index() + 1)

@@ -26,25 +26,25 @@ from replikv.recipes import runs, schedule
 from replikv.storage import backups, generations
 from replikv.store.leadership import candidates
 from replikv.testing.linearizability import Operation, check, check_revisions
+from replikv.testing.simulator.base_process import BaseProcess, deterministic_trio
 from replikv.testing.simulator.chaos import Chaos
 from replikv.testing.simulator.clients import Client
 from replikv.testing.simulator.drills import run_drills
-from replikv.testing.simulator.holders import Holder
+from replikv.testing.simulator.holders import LeaseHolder
 from replikv.testing.simulator.host import Host, Site
 from replikv.testing.simulator.jobs import LATE_S, JobError
 from replikv.testing.simulator.network import Network
 from replikv.testing.simulator.options import Options
-from replikv.testing.simulator.oracle import Node, describe
+from replikv.testing.simulator.oracle import ObservedNode, describe
 from replikv.testing.simulator.outages import Outage
 from replikv.testing.simulator.patching import Patch
 from replikv.testing.simulator.process import Process
 from replikv.testing.simulator.reach import COUNTED_EVENTS
-from replikv.testing.simulator.recipes import Ledger, User
+from replikv.testing.simulator.recipes import QueueLedger, RecipeUser
 from replikv.testing.simulator.recoveries import Recoveries, check_recovery
 from replikv.testing.simulator.rules import check_rules
-from replikv.testing.simulator.runs import Run, hosting
 from replikv.testing.simulator.watchers import Watcher, history_of
-from replikv.testing.simulator.world import BrokenInvariantError, World, broken
+from replikv.testing.simulator.world import InvariantViolationError, World, violated
 from replikv.testing.watch_validation import WatchStream, validate
 
 __all__ = ["EVERYTHING", "Report", "Simulation", "run"]
@@ -56,7 +56,7 @@ _CHECK_S: Final = 60.0
 """Limit for each linearizability check, on the wall clock. Nothing else in a run depends on the wall clock."""
 _WARM_UP_S: Final = 5.0
 _QUIET_S: Final = 1.5
-_WAITING_MAX: Final = 200_000
+_PENDING_EVENTS_MAX: Final = 200_000
 """Events that wait. If frames multiply, simulated time hardly advances, and a run would never end. A sound leader can
 reach 256 * 256 for a follower: where frames overtake each other, each answer to a full window may cause another one."""
 
@@ -91,18 +91,18 @@ class Simulation(World):
     """A cluster with its clients and faults."""
 
     def __init__(self, options: Options, *, transcript: bool = False) -> None:
-        super().__init__(options, transcript=transcript, waiting_max=_WAITING_MAX)
+        super().__init__(options, transcript=transcript, pending_events_max=_PENDING_EVENTS_MAX)
         self.site = site = Site(Network(self))
         self.oracle = site.oracle
         self._sites = [site]
-        self._ledger = Ledger()
+        self._ledger = QueueLedger()
         self._chaos: Chaos | None = None
         self.clients = [Client(site, f"c{number + 1}") for number in range(options.clients)]
         self.watchers = [Watcher(site, f"w{number + 1}") for number in range(options.watchers)]
         for number in range(options.holders):
-            Holder(site, f"h{number + 1}")
+            LeaseHolder(site, f"h{number + 1}")
         for number in range(options.users):
-            User(site, f"u{number + 1}", self._ledger)
+            RecipeUser(site, f"u{number + 1}", self._ledger)
 
     def whole_history(self) -> list[Operation]:
         """Return all operations of clients, including those without an answer yet."""
@@ -114,7 +114,7 @@ class Simulation(World):
         with self.running(), contextlib.suppress(_RecoveredError):
             chaos = self._chaos = Chaos(self.site)
             if self.options.warm:
-                self.advance_until(lambda: all(host.ready for host in self.site.first), _WARM_UP_S)
+                self.advance_until(lambda: all(host.ready for host in self.site.initial_hosts), _WARM_UP_S)
             chaos.begin()
             self.advance(self.options.chaos_s)
             chaos.end()
@@ -123,7 +123,7 @@ class Simulation(World):
             recovered = self.recover()
             if recovered and self.options.drills:
                 run_drills(self.site)
-            self._judge(recovered)
+            self._check_final_state(recovered)
             self.oracle.closed = True
             for name in self.options.disaster.split("+") if recovered and self.options.disaster != "none" else ():
                 self.log(f"disaster: {name}")
@@ -134,23 +134,23 @@ class Simulation(World):
         """Let processes run during a block. Their log lines go to the transcript."""
 
         def write(_: Logger, level: str, event: str, fields: dict[str, object], error: BaseException | None) -> None:
-            if Run.current is None or Run.current.over or level == "debug":
+            if BaseProcess.current is None or BaseProcess.current.exited or level == "debug":
                 return
             if error is not None and not isinstance(error, JobError):
                 self.fail(error)
             if event.startswith("malformed"):  # a new attempt would hide the cause
-                self.fail(BrokenInvariantError(f"sound frames: {Run.current.name} logs {event} {fields}"))
+                self.fail(InvariantViolationError(f"sound frames: {BaseProcess.current.name} logs {event} {fields}"))
             if event in COUNTED_EVENTS:
                 self.counts[COUNTED_EVENTS[event]] += 1
             if self.with_transcript:
-                self.log(f"{Run.current.name} logs {event} {fields}")
-            if isinstance(Run.current, Process):
+                self.log(f"{BaseProcess.current.name} logs {event} {fields}")
+            if isinstance(BaseProcess.current, Process):
                 try:
-                    self._logged(Run.current, event)
+                    self._on_log_event(BaseProcess.current, event)
                 except Exception as exc:
                     self.fail(exc)
 
-        with hosting(self), Patch() as patch:
+        with deterministic_trio(self), Patch() as patch:
             patch.set(Logger, "_write", write)
             if self.options.slow_transfers:
                 patch.set(receiving, "WRITE_BYTES", 256)
@@ -167,20 +167,20 @@ class Simulation(World):
                     process.mount.close()
                     process.finish()
 
-    def _logged(self, process: Process, event: str) -> None:
-        host = process.computer
+    def _on_log_event(self, process: Process, event: str) -> None:
+        host = process.host
         assert isinstance(host, Host)
         if event == "recovering the quorum":
             check_recovery(host.site, process.nodes[host.node_id])
             if not process.oracle.closed:
-                self._excuse_lost_majority()
+                self._record_lost_majority()
                 raise _RecoveredError
         elif self._chaos is not None and not process.oracle.closed:
-            self._chaos.logged(host, event)
+            self._chaos.on_log_event(host, event)
 
-    def _excuse_lost_majority(self) -> None:
+    def _record_lost_majority(self) -> None:
         if self.options.undisturbed:
-            broken(
+            violated(
                 "graceful shutdown", f"graceful shutdowns have cost the quorum of {describe(self.oracle.membership)}"
             )
         self.counts["majorities lost for good"] += 1
@@ -190,8 +190,8 @@ class Simulation(World):
         random = self.random("names")
 
         def time_of_day() -> float:
-            assert Run.current is not None
-            return Run.current.computer.time_of_day()
+            assert BaseProcess.current is not None
+            return BaseProcess.current.host.time_of_day()
 
         def now(zone: datetime.tzinfo) -> datetime.datetime:
             return datetime.datetime.fromtimestamp(time_of_day(), zone)
@@ -202,7 +202,7 @@ class Simulation(World):
             patch.set(module, "uuid", types.SimpleNamespace(uuid4=lambda: uuid.UUID(int=random.getrandbits(128))))
         for module in (health, seeding):
             patch.set(module, "time", types.SimpleNamespace(time=time_of_day))
-        patch.set(lease_clock, "asleep_s", lambda: Run.current.computer.asleep_s if Run.current else 0.0)
+        patch.set(lease_clock, "asleep_s", lambda: BaseProcess.current.host.asleep_s if BaseProcess.current else 0.0)
         patch.set(schedule, "time_of_day", time_of_day)
         patch.set(schedule, "LATE_S", LATE_S)
 
@@ -212,7 +212,7 @@ class Simulation(World):
         answered = {client.name: client.answered for client in self.clients}
         reason: str | None = "no client has tried"
         # The term, and since when everything but leases has been well in it. From then on, leases must expire.
-        well: tuple[int, float] = (-1, 0.0)
+        healthy_since: tuple[int, float] = (-1, 0.0)
         # The longest lease time, plus time for users to end, and for the leader to notice the end and to commit it.
         lease_bound_s = 1.5 * options.lease_ttl_s + 2 * self.site.settings.election_timeout_s + 4.0
         self.advance(min(_QUIET_S, options.calm_s))
@@ -220,10 +220,10 @@ class Simulation(World):
             committed = self.oracle.committed_index
             self.advance(0.5)
             leader = self.site.leader()
-            reason = "there is no leader" if leader is None else self._unwell(leader, answered, committed)
+            reason = "there is no leader" if leader is None else self._unhealthy_reason(leader, answered, committed)
             if leader is None and not self.oracle.has_majority():
-                if all(host.complaints() for host in self.site.hosts if host.processes):
-                    self._excuse_lost_majority()
+                if all(host.doctor_findings() for host in self.site.hosts if host.processes):
+                    self._record_lost_majority()
                     return False
                 reason = "the majority is lost, and doctor() does not say so everywhere"
             if reason is None and (job := self.site.jobs.idle(began)):
@@ -233,13 +233,13 @@ class Simulation(World):
             if not (abandoned := self._abandoned_leases(leader)):
                 self.counts["seconds to recover"] += round(self.now - began)
                 return True
-            well = max(well, (leader.raft.term, self.now), key=lambda since: since[0])
+            healthy_since = max(healthy_since, (leader.raft.term, self.now), key=lambda since: since[0])
             reason = f"lease {min(abandoned)} has not expired, although it has no holder"
-            if self.now > well[1] + lease_bound_s:
+            if self.now > healthy_since[1] + lease_bound_s:
                 break
-        return broken("liveness", f"{self.now - began:.1f} s after the last fault: {reason}")
+        return violated("liveness", f"{self.now - began:.1f} s after the last fault: {reason}")
 
-    def _abandoned_leases(self, node: Node) -> set[int]:
+    def _abandoned_leases(self, node: ObservedNode) -> set[int]:
         """Return the leases of a replica, except those of jobs: all other holders stop when the faults end."""
         leases = node.replica.map.leases.table.keys()
         keys = (key for key, _ in node.replica.keyspace.scan() if key.startswith(candidates("job j")[:-1]))
@@ -248,32 +248,32 @@ class Simulation(World):
         }
         return leases - ({int(key.rpartition("/")[2], 16) for key in keys} & held)
 
-    def _unwell(self, leader: Node, answered: dict[str, int], committed: int) -> str | None:
+    def _unhealthy_reason(self, leader: ObservedNode, answered: dict[str, int], committed: int) -> str | None:
         """Return what does not work yet, or None."""
         membership = leader.raft.membership
         if membership.joint or leader.raft.pending_membership_index > leader.raft.log.applied:
             return f"{leader.node_id} has not completed a change: {describe(membership)}"
         for host in self.site.hosts:
             working = sum(process.is_open and not process.stalled for process in host.processes.values())
-            if host.wanted and working < (host.workers or 1):
-                return f"{host.name} has not started: {host.complaints()}"
+            if host.enabled and working < (host.workers or 1):
+                return f"{host.name} has not started: {host.doctor_findings()}"
             for node in (node for process in host.processes.values() for node in process.nodes.values()):
                 record = membership.members.get(node.node_id)
                 if record is None or record.incarnation != node.incarnation or node.driver.ended:
-                    return f"{node.node_id} is no member, and has not ended: {host.complaints()}"
+                    return f"{node.node_id} is no member, and has not ended: {host.doctor_findings()}"
                 if node.driver.applier.index < committed or node.raft.leader != leader.node_id:
-                    return f"{node.node_id} lags behind: {host.complaints()}"
+                    return f"{node.node_id} lags behind: {host.doctor_findings()}"
                 if not record.address.startswith(host.address.partition(":")[0]) or not node.driver.admission.origin:
                     return f"the address or the origin of {node.node_id} is not recorded"
-            if host.wanted and not host.ready:
-                return f"{host.name} is not ready: {host.complaints()}"
+            if host.enabled and not host.ready:
+                return f"{host.name} is not ready: {host.doctor_findings()}"
         gone = membership.ids - {node.node_id for node in self.oracle.running()}
         if gone and self.options.remove_after_s and self.options.disposable:
             return f"{min(gone)} is gone, and has not been removed"
         unanswered = (client.name for client in self.clients if client.answered <= answered[client.name])
         return next((f"{name} has got no answer" for name in unanswered), None)
 
-    def _judge(self, recovered: bool) -> None:
+    def _check_final_state(self, recovered: bool) -> None:
         """Check the replicas, leases, watches and operations at the end."""
         digests: dict[int, bytes] = {}
         for node in self.oracle.running():
@@ -282,35 +282,35 @@ class Simulation(World):
                 self.oracle.compare_machines(node)
                 index, digest = node.driver.applier.index, node.replica.digest()
                 if digests.setdefault(index, digest) != digest:
-                    broken("equal replicas", f"{node.node_id} has another state at entry {index} in the end")
+                    violated("equal replicas", f"{node.node_id} has another state at entry {index} in the end")
             if keyspace.revision == self.oracle.revision and dict(keyspace.scan()) != self.oracle.map:
-                broken("equal changes", f"{node.node_id} has another map in the end than its changes give")
+                violated("equal changes", f"{node.node_id} has another map in the end than its changes give")
             if stray := keyspace.attachments.leases() - node.replica.map.leases.table.keys():
-                broken("leases last", f"{node.node_id} has keys of leases {sorted(stray)} that are not there")
-        self.oracle.tenures.judge()
-        self._judge_watchers()
+                violated("leases last", f"{node.node_id} has keys of leases {sorted(stray)} that are not there")
+        self.oracle.lease_invariants.check_fenced_writes()
+        self._check_watchers()
         history = self.whole_history()
         if recovered:
             newest = max(self.site.processes(), key=lambda process: process.node.replica.position)
-            self._judge_increments(history, newest.node)
+            self._check_increments(history, newest.node)
             if not self._abandoned_leases(newest.node):
-                newest.do(self._ledger.judge, newest.cluster.store)
+                newest.do(self._ledger.check_final_state, newest.cluster.store)
         verdict = check(history, timeout_s=_CHECK_S)
         if verdict.outcome == "violation":
-            broken("linearizable", str(verdict))
+            violated("linearizable", str(verdict))
         self.counts[f"histories {verdict.outcome}"] += 1
         verdict = check_revisions(history, timeout_s=_CHECK_S)
         if verdict.outcome == "violation":
-            broken("linearizable", f"revisions: {verdict}")
+            violated("linearizable", f"revisions: {verdict}")
 
-    def _judge_watchers(self) -> None:
+    def _check_watchers(self) -> None:
         ends = [watcher.finish() for watcher in self.watchers]
         last = {(end.watcher, end.stream): end for end in ends if end is not None}
         streams = [last.get((one.watcher, one.stream), one) for one in self.oracle.streams]
         for violation in validate(streams, history_of(self.oracle.changes)):
-            broken("watches", str(violation))
+            violated("watches", str(violation))
 
-    def _judge_increments(self, history: list[Operation], newest: Node) -> None:
+    def _check_increments(self, history: list[Operation], newest: ObservedNode) -> None:
         """Check that each successful increment counts once, and each unknown one at most once."""
         for key in ("n0", "n1"):
             mine = [one for one in history if one.op == "increment" and one.key == key]
@@ -319,7 +319,9 @@ class Simulation(World):
             value = newest.replica.keyspace.get_value(key)
             found = 0 if value is None else decode_value(value)
             if not sure <= found <= sure + unsure:
-                broken("exactly once", f"{key} is {found} after {sure} increments and {unsure} with an unknown outcome")
+                violated(
+                    "exactly once", f"{key} is {found} after {sure} increments and {unsure} with an unknown outcome"
+                )
 
 
 def run(options: Options, *, transcript: bool = False) -> Report:
@@ -335,7 +337,7 @@ def run(options: Options, *, transcript: bool = False) -> Report:
         failure = str(exc) if ": " in str(exc) else f"{type(exc).__name__}: {exc}"
         simulation.transcript.append(f"{simulation.now:.6f} broken: {failure}")
         if not type(exc).__module__.startswith("replikv."):
-            failure = f"{type(exc).__name__}: {exc} at {_place(exc)}"
+            failure = f"{type(exc).__name__}: {exc} at {_location_of(exc)}"
     counts = simulation.counts
     counts["events"] = simulation.events
     lines = simulation.transcript if transcript else None
@@ -343,7 +345,7 @@ def run(options: Options, *, transcript: bool = False) -> Report:
     return Report(options, failure, counts, simulation.now, lines, simulation.whole_history(), streams)
 
 
-def _place(exc: BaseException) -> str:
+def _location_of(exc: BaseException) -> str:
     traceback = exc.__traceback__
     while traceback is not None and traceback.tb_next is not None:
         traceback = traceback.tb_next

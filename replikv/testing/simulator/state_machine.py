@@ -15,9 +15,9 @@ from types import FrameType
 from typing import Any, Final
 
 from replikv.machine.base import StateMachine
-from replikv.testing.simulator.world import broken
+from replikv.testing.simulator.world import violated
 
-__all__ = ["CheckedMachine", "Machines"]
+__all__ = ["CheckedStateMachine", "StateMachineFactory"]
 
 _CLOCKS: Final = frozenset(
     getattr(time, name + suffix)
@@ -33,17 +33,17 @@ _LOGGERS: Final = frozenset({"logging", "structlog"})
 """Packages that may read the clock: a log line does not change the state."""
 
 
-class Machines:
+class StateMachineFactory:
     """Makes the machines of all peers in a run, and the commands of its clients."""
 
     def __init__(self, machine: str, commands: str) -> None:
         """``machine`` and ``commands`` are names, as in ``module:Class``. Raises ValueError if they are wrong."""
-        self._kind = _load(machine)
-        if not (inspect.isclass(self._kind) and issubclass(self._kind, StateMachine)):
+        self._machine_class = _load(machine)
+        if not (inspect.isclass(self._machine_class) and issubclass(self._machine_class, StateMachine)):
             raise ValueError(f"{machine} must be a subclass of StateMachine")
         if commands:
             self._commands = _load(commands)
-        elif (found := getattr(self._kind, "commands", None)) is not None:
+        elif (found := getattr(self._machine_class, "commands", None)) is not None:
             self._commands = found
         else:
             raise ValueError(
@@ -59,9 +59,9 @@ class Machines:
         self.violation = ""
         """What a machine has done against its contract, where the peer would take it for an error of a command."""
 
-    def make(self) -> CheckedMachine:
+    def make(self) -> CheckedStateMachine:
         """Return a new machine for a process."""
-        return CheckedMachine(self, self._kind())
+        return CheckedStateMachine(self, self._machine_class())
 
     def command(self, random: random.Random) -> bytes:
         """Return the next command of a client."""
@@ -69,19 +69,19 @@ class Machines:
         return command
 
 
-class CheckedMachine(StateMachine):
+class CheckedStateMachine(StateMachine):
     """Calls the machine of the application, and checks what it does."""
 
-    def __init__(self, machines: Machines, machine: StateMachine) -> None:
-        self._machines = machines
+    def __init__(self, machine_factory: StateMachineFactory, machine: StateMachine) -> None:
+        self._factory = machine_factory
         self._machine = machine
         self._name = type(machine).__qualname__
         vars(self)["version"] = machine.version
         # The state at the last snapshot, its chunks, and how many commands may still change them.
         self._pinned: tuple[bytes, Iterator[bytes], int] | None = None
 
-    def __deepcopy__(self, memo: object) -> CheckedMachine:
-        return self._machines.make()
+    def __deepcopy__(self, memo: object) -> CheckedStateMachine:
+        return self._factory.make()
 
     def activate(self, version: int) -> None:
         """As the machine does."""
@@ -99,7 +99,7 @@ class CheckedMachine(StateMachine):
         """Check that the machine reads no clock and draws no random number, and leaves the last snapshot alone."""
         before, collects = sys.getprofile(), gc.isenabled()
         gc.disable()  # a collection calls functions of others, which may read the clock
-        sys.setprofile(self._watch)
+        sys.setprofile(self._profile_hook)
         try:
             return self._machine.apply(position, command)
         finally:
@@ -108,13 +108,13 @@ class CheckedMachine(StateMachine):
                 gc.enable()
             self._check_pinned()
 
-    def _watch(self, frame: FrameType, event: str, function: Any) -> None:
+    def _profile_hook(self, frame: FrameType, event: str, function: Any) -> None:
         """Called by Python for each call in ``apply``."""
-        if event == "c_call" and not self._machines.violation and (called := _forbidden(function)):
-            place = _caller(frame)
-            if place is not None:
-                self._machines.violation = (
-                    f"{self._name}.apply calls {called} at {place}, so replicas would differ: make its result a part of"
+        if event == "c_call" and not self._factory.violation and (called := _forbidden(function)):
+            where = _caller(frame)
+            if where is not None:
+                self._factory.violation = (
+                    f"{self._name}.apply calls {called} at {where}, so replicas would differ: make its result a part of"
                     " the command"
                 )
 
@@ -130,7 +130,7 @@ class CheckedMachine(StateMachine):
         expected, chunks, left = self._pinned
         self._pinned = (expected, chunks, left - 1) if left > 1 else None
         if self._pinned is None and b"".join(chunks) != expected:
-            self._machines.violation = (
+            self._factory.violation = (
                 f"{self._name}.snapshot shares state with the machine: commands that were applied after the call have"
                 " changed its chunks, so return a copy"
             )
@@ -141,7 +141,7 @@ class CheckedMachine(StateMachine):
         expected = list(chunks)
         self._machine.restore(iter(expected))
         if self.content() != b"".join(expected):
-            broken("state machine", f"{self._name} has another snapshot after restore than the one that it was given")
+            violated("state machine", f"{self._name} has another snapshot after restore than the one that it was given")
 
 
 def _load(name: str) -> Any:

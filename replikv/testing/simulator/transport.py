@@ -14,8 +14,8 @@ import trio
 
 from replikv.errors import AddressError, ConfigurationError
 from replikv.settings import Settings
-from replikv.testing.simulator.network import End, Network
-from replikv.testing.simulator.runs import Run
+from replikv.testing.simulator.base_process import BaseProcess
+from replikv.testing.simulator.network import Endpoint, Network
 from replikv.transport.base import Channel, Hello, Receiver
 from replikv.transport.links import Link, LinkedTransport, admit_expected, admit_non_member
 from replikv.transport.outbox import FRAME_OVERHEAD_BYTES
@@ -29,19 +29,19 @@ _FIELDS: Final = [field.name for field in dataclasses.fields(Hello)]
 
 
 class SimulatedTransport(LinkedTransport):
-    """A transport of the process ``run``."""
+    """A transport of the process ``process``."""
 
     receiver: Receiver
     settings: Settings
 
-    def __init__(self, network: Network, run: Run) -> None:
+    def __init__(self, network: Network, process: BaseProcess) -> None:
         super().__init__()
         self._network = network
-        self._process = run
+        self._process = process
         # Connections that members have opened -> node id and kind. This peer's own channels have no node id.
-        self._ends: dict[End, tuple[str, bytes]] = {}
-        self._strangers = 0
-        self._events, self._next_events = trio.open_memory_channel[End | Exception](1 << 20)
+        self._endpoints: dict[Endpoint, tuple[str, bytes]] = {}
+        self._non_member_calls = 0
+        self._events, self._next_events = trio.open_memory_channel[Endpoint | Exception](1 << 20)
 
     def __copy__(self) -> SimulatedTransport:
         return SimulatedTransport(self._network, self._process)
@@ -71,7 +71,7 @@ class SimulatedTransport(LinkedTransport):
         finally:
             self._nursery = None
             del self._network.listeners[listen]
-            for end in self._ends:
+            for end in self._endpoints:
                 end.close(trio.BrokenResourceError)
 
     def check_address(self, address: str) -> None:
@@ -82,7 +82,7 @@ class SimulatedTransport(LinkedTransport):
     async def resolve(self, address: str) -> Sequence[str]:
         """As :meth:`Transport.resolve`."""
         await trio.lowlevel.checkpoint()
-        if self._network.world.now < self._network.nameless_until:
+        if self._network.world.now < self._network.dns_down_until:
             return []
         return self._network.names[address]() if address in self._network.names else [address]
 
@@ -94,7 +94,7 @@ class SimulatedTransport(LinkedTransport):
             end = await self.dial(_CHANNEL, self._addresses[node_id], node_id, self.settings)
         except PeerConnectionError as exc:
             raise OSError(errno.ECONNREFUSED, f"no channel to {node_id}: {exc}") from exc
-        self._ends[end] = "", _CHANNEL
+        self._endpoints[end] = "", _CHANNEL
         return end
 
     async def call(self, address: str, hello: Hello, settings: Settings) -> Channel:
@@ -105,7 +105,7 @@ class SimulatedTransport(LinkedTransport):
         except PeerConnectionError as exc:
             raise OSError(errno.ECONNREFUSED, f"no call to {address}: {exc}") from exc
 
-    async def dial(self, kind: bytes, address: str, who: str | Hello, settings: Settings) -> End:
+    async def dial(self, kind: bytes, address: str, who: str | Hello, settings: Settings) -> Endpoint:
         """Connect to the member ``who``, or as the stranger ``who``. Raises PeerConnectionError."""
         with (
             trio.move_on_after(settings.connect_timeout_s),
@@ -133,14 +133,14 @@ class SimulatedTransport(LinkedTransport):
             return end
         raise PeerConnectionError(f"{address} did not answer")
 
-    def _accept(self, end: End) -> None:
+    def _accept(self, end: Endpoint) -> None:
         if self._nursery is None:
             end.close()
         else:
-            self._ends[end] = "", b""
+            self._endpoints[end] = "", b""
             self._events.send_nowait(end)
 
-    async def _serve(self, end: End) -> None:
+    async def _serve(self, end: Endpoint) -> None:
         with contextlib.closing(end), contextlib.suppress(*_ENDED):
             with trio.move_on_after(self.settings.connect_timeout_s) as silence:
                 first = await end.receive()
@@ -151,50 +151,50 @@ class SimulatedTransport(LinkedTransport):
                 pass
             elif declined:
                 self.receiver.turned_away(hello, declined.decode())
-            elif reason := admit_non_member(self._strangers) if kind == _CALL else self.receiver.admit(hello):
+            elif reason := admit_non_member(self._non_member_calls) if kind == _CALL else self.receiver.admit(hello):
                 await end.send(reason.encode())
             else:
                 await (
                     self._serve_stranger(hello, end) if kind == _CALL else self._serve_member(hello.node_id, kind, end)
                 )
-        del self._ends[end]
+        del self._endpoints[end]
 
-    async def _serve_stranger(self, hello: Hello, end: End) -> None:
-        self._strangers += 1
+    async def _serve_stranger(self, hello: Hello, end: Endpoint) -> None:
+        self._non_member_calls += 1
         try:
             await end.send(b"")
             await self.receiver.serve_stranger(hello, end)
         finally:
-            self._strangers -= 1
+            self._non_member_calls -= 1
 
-    async def _serve_member(self, node_id: str, kind: bytes, end: End) -> None:
+    async def _serve_member(self, node_id: str, kind: bytes, end: Endpoint) -> None:
         if kind == _LINK:
             self._hang_up(node_id, (_LINK,))  # an earlier process of this node may have left one open
             self._admitted(node_id)
-            end.take = functools.partial(self._take, node_id, end)
-        self._ends[end] = node_id, kind
+            end.on_frame = functools.partial(self._on_frame, node_id, end)
+        self._endpoints[end] = node_id, kind
         await end.send(b"")
         await (end.receive() if kind == _LINK else self.receiver.serve_channel(node_id, end))
 
-    def _take(self, node_id: str, end: End, frame: bytes) -> None:
+    def _on_frame(self, node_id: str, end: Endpoint, frame: bytes) -> None:
         if not end.open:
             return
         self._count_received(node_id, 1)
         try:
             self.receiver.receive(node_id, frame)
-        except Exception as exc:  # ``run`` raises it
+        except Exception as exc:  # ``process`` raises it
             self._events.send_nowait(exc)
 
     def _hang_up(self, node_id: str, kinds: Sequence[bytes] = (_LINK, _CHANNEL)) -> None:
-        for end, (who, kind) in self._ends.items():
+        for end, (who, kind) in self._endpoints.items():
             if who == node_id and kind in kinds:
                 end.close(trio.BrokenResourceError)
 
     def _make_link(self, node_id: str) -> Link:
-        return _Link(self, node_id)
+        return _SimulatedLink(self, node_id)
 
 
-class _Link(Link):
+class _SimulatedLink(Link):
     """Its outbox is empty again as soon as time passes."""
 
     def __init__(self, transport: SimulatedTransport, node_id: str) -> None:
@@ -213,13 +213,13 @@ class _Link(Link):
         if queued > self._settings.outbox_bytes_max:
             return False
         self._queued = self._world.now, queued
-        return self._end.scatter(frame)
+        return self._end.send_unreliable(frame)
 
     def _discard(self) -> int:
         return 0
 
     async def _connect_and_hold(self, address: str) -> None:
-        self._end: End = await self._transport.dial(_LINK, address, self.node_id, self._settings)
+        self._end: Endpoint = await self._transport.dial(_LINK, address, self.node_id, self._settings)
         with contextlib.closing(self._end), contextlib.suppress(*_ENDED):
             await trio.lowlevel.checkpoint_if_cancelled()  # the address may have changed
             self._up()

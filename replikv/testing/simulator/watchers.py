@@ -20,7 +20,7 @@ from replikv.testing.watch_validation import ChangeHistory, HistoryChange, Strea
 
 __all__ = ["Watcher", "history_of"]
 
-_ASKED: Final[tuple[dict[str, Any], ...]] = (
+_KEY_FILTERS: Final[tuple[dict[str, Any], ...]] = (
     {},
     {},
     {"prefix": "r"},
@@ -39,7 +39,7 @@ class Watcher(Actor):
     def __init__(self, site: Site, name: str) -> None:
         super().__init__(site, name)
         random = self.random
-        self._asked = random.choice(_ASKED)
+        self._key_filter = random.choice(_KEY_FILTERS)
         self._kinds = random.choice(_KINDS)
         self._previous = random.random() < 0.8
         self._progress = random.random() < 0.5
@@ -54,28 +54,28 @@ class Watcher(Actor):
     async def work(self, process: Process) -> None:
         """As :meth:`Actor.work`."""
         snapshot = self._bookmark is None and self.random.random() < 0.5
-        asked = {"prefix": "", "key": None, "start": None, "stop": None, **self._asked}
-        asked |= {"kinds": self._kinds, "previous": self._previous, "snapshot": snapshot}
+        arguments = {"prefix": "", "key": None, "start": None, "stop": None, **self._key_filter}
+        arguments |= {"kinds": self._kinds, "previous": self._previous, "snapshot": snapshot}
         store = process.cluster.store
         try:
             async with store.watch(
-                **asked, progress=self._progress, since=self._bookmark, buffer=self._buffer
+                **arguments, progress=self._progress, since=self._bookmark, buffer=self._buffer
             ) as watch:
                 self._process, self._watch = process, watch
-                await self._read(process, watch, asked)
+                await self._read(process, watch, arguments)
         except CompactedError:  # at its opening
             self.world.counts["watches compacted"] += 1
             self._bookmark = None
         finally:
             self._process = None
 
-    async def _read(self, process: Process, watch: Watch, asked: dict[str, Any]) -> None:
+    async def _read(self, process: Process, watch: Watch, arguments: dict[str, Any]) -> None:
         world, random = self.world, self.random
         stream = self._stream = WatchStream(
             watcher=self.name,
             stream=len(self.oracle.streams) + 1,
             since=watch._position,
-            **asked,
+            **arguments,
         )
         self.oracle.streams.append(stream)
         world.log(f"{self.name} watches at {process.name} from {stream.since} on")
@@ -83,9 +83,9 @@ class Watcher(Actor):
             self._bookmark = stream.since
         try:
             async for change in watch:
-                if process.over or self.oracle.closed:
+                if process.exited or self.oracle.closed:
                     return
-                self._note(stream, change)
+                self._record_event(stream, change)
                 if random.random() < self._slow:
                     await trio.sleep(random.expovariate(2.0))
                 elif random.random() < 0.002:
@@ -99,7 +99,7 @@ class Watcher(Actor):
             stream.events.append(StreamEvent(event="lagged", rev=exc.revision))
             self._bookmark = exc.revision
 
-    def _note(self, stream: WatchStream, change: Change) -> None:
+    def _record_event(self, stream: WatchStream, change: Change) -> None:
         revision = change.revision
         if change.kind == "progress":
             self.world.counts["marks of progress"] += 1

@@ -14,10 +14,10 @@ from replikv.testing.simulator.options import Options
 from replikv.testing.simulator.planted import planted
 from replikv.testing.simulator.simulation import Report, run
 
-__all__ = ["begin_work", "run_seed"]
+__all__ = ["init_worker", "run_seed"]
 
 
-def begin_work() -> None:
+def init_worker() -> None:
     """Prepare a worker: only the parent handles Ctrl-C, and garbage collection skips the imported modules."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     gc.freeze()

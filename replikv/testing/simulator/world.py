@@ -11,7 +11,7 @@ from typing import Any, Final, NoReturn, TypeAlias
 
 from replikv.testing.simulator.options import Options
 
-__all__ = ["EPOCH", "SKEW_S", "BrokenInvariantError", "Computer", "Script", "World", "broken"]
+__all__ = ["EPOCH", "SKEW_S", "BaseHost", "InvariantViolationError", "Script", "World", "violated"]
 
 EPOCH: Final = 1_700_000_000
 """The Unix time at which each run begins."""
@@ -22,27 +22,27 @@ Script: TypeAlias = Generator[float, None, None]
 """A sequence of steps that yields the seconds to wait between them."""
 
 
-class BrokenInvariantError(Exception):
+class InvariantViolationError(Exception):
     """An invariant is violated. The message begins with its name."""
 
 
-def broken(invariant: str, what: str) -> NoReturn:
+def violated(invariant: str, message: str) -> NoReturn:
     """Raise BrokenInvariantError."""
-    raise BrokenInvariantError(f"{invariant}: {what}")
+    raise InvariantViolationError(f"{invariant}: {message}")
 
 
 class World:
     """The events, the transcript and the counts of a run."""
 
-    def __init__(self, options: Options, *, transcript: bool = False, waiting_max: float = math.inf) -> None:
+    def __init__(self, options: Options, *, transcript: bool = False, pending_events_max: float = math.inf) -> None:
         self.options = options
-        self._waiting_max = waiting_max
+        self._pending_events_max = pending_events_max
         self.with_transcript = transcript
         self.transcript: list[str] = []
         self.counts: collections.Counter[str] = collections.Counter()
         self.now = 0.0
         self.events = 0
-        self.calm = False
+        self.faults_ended = False
         """Whether the faults have ended."""
         self._failure: BaseException | None = None
         self._heap: list[tuple[float, int, Callable[..., object], tuple[Any, ...]]] = []
@@ -92,14 +92,14 @@ class World:
         while heap and heap[0][0] <= until and self._failure is None:
             self.now, _, event, arguments = heapq.heappop(heap)
             event(*arguments)
-            if len(heap) > self._waiting_max:
-                broken("bounded traffic", f"more than {self._waiting_max:,} frames and timers wait")
+            if len(heap) > self._pending_events_max:
+                violated("bounded traffic", f"more than {self._pending_events_max:,} frames and timers wait")
         if self._failure is not None:
             raise self._failure
         self.now = until
 
 
-class Computer:
+class BaseHost:
     """A machine with a clock, for any number of processes."""
 
     def __init__(self, world: World, name: str) -> None:

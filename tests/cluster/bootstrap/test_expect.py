@@ -10,8 +10,8 @@ import trio
 from replikv import Cluster, ConfigurationError, MemoryNetwork, MemoryTransport
 from replikv.demo.ports import HOST, free_ports
 from replikv.testing.simulator import Options, Simulation, run
+from replikv.testing.simulator.base_process import BaseProcess
 from replikv.testing.simulator.network import between
-from replikv.testing.simulator.runs import Run
 
 
 class Pods:
@@ -171,12 +171,12 @@ def test_older_answers_of_the_name_service_cause_no_second_founding(cut_off):
     hosts = sorted(site.hosts, key=lambda host: host.node_id)
     with simulation.running():
         for host in hosts:
-            host.want()
+            host.enable()
         while not simulation.counts["clusters founded by expect"]:
             simulation.advance(0.0005)
         right, old = site.network.names[site.service], [host.address for host in hosts[2:]]
-        site.network.names[site.service] = lambda: old if Run.current.computer in hosts[2:] else right()
-        site.network.part(between(hosts[:2], hosts[2:]) if cut_off else [], 14.0, "cut")
+        site.network.names[site.service] = lambda: old if BaseProcess.current.host in hosts[2:] else right()
+        site.network.partition(between(hosts[:2], hosts[2:]) if cut_off else [], 14.0, "cut")
         simulation.advance(14.0)
         site.network.names[site.service] = right
         assert simulation.recover()

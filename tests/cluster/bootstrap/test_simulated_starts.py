@@ -12,10 +12,10 @@ from replikv.testing.simulator.network import between
 def test_founders_with_different_addresses_in_their_lists_agree():
     """One member has moved before its first start, and the list of another still has the old address."""
     with machines() as (simulation, (first, second, third)):
-        second.want()
+        second.enable()
         third.move()
-        first.want()
-        third.want()
+        first.enable()
+        third.enable()
         assert simulation.recover()
         assert {third.address} == {node.raft.membership.members["n3"].address for node in simulation.oracle.running()}
 
@@ -24,14 +24,14 @@ def test_members_in_memory_that_have_met_the_last_old_process_found_anew():
     """They wait while it has the data, and not after its end."""
     with machines(in_memory=True) as (simulation, hosts):
         for host in hosts:
-            host.want()
+            host.enable()
         assert simulation.recover()
         simulation.oracle.closed = True
         for host in hosts[1:]:
             host.kill()
             host.start()
         simulation.advance(10.0)
-        assert all("joining for" in host.complaints()[0] for host in hosts[1:])
+        assert all("joining for" in host.doctor_findings()[0] for host in hosts[1:])
         hosts[0].kill()
         simulation.advance(15.0)
         assert 3 == sum(process.cluster.ready() for process in simulation.site.processes())
@@ -42,7 +42,7 @@ def test_a_member_in_memory_that_has_only_the_hellos_of_old_processes_founds_ane
     """They end before their refusals arrive, and their successors have other incarnations."""
     with machines(in_memory=True) as (simulation, hosts):
         for host in hosts:
-            host.want()
+            host.enable()
         assert simulation.recover()
         simulation.oracle.closed = True
         hosts[0].kill()
@@ -58,13 +58,13 @@ def test_a_member_in_memory_that_has_only_the_hellos_of_old_processes_founds_ane
 def test_an_empty_peer_that_is_killed_while_it_joins_again_goes_on():
     """The cluster has committed its next incarnation, and its directory still has the first."""
     with machines(start="members") as (simulation, (first, second, third)):
-        first.want()
-        second.want()
+        first.enable()
+        second.enable()
         assert simulation.recover()
         first.processes[0].spawn(lambda process: process.cluster.remove_member("n3"))
         simulation.advance(5.0)
         assert "n3" not in simulation.oracle.membership.ids
-        third.want()
+        third.enable()
         while "n3" not in simulation.oracle.membership.ids:
             simulation.advance(0.0005)
         third.kill()
@@ -75,7 +75,7 @@ def test_a_peer_that_is_killed_before_its_first_snapshot_raises_no_alarm():
     """It returns empty, with its new incarnation. The leader does not expect the entries of the former one."""
     with machines() as (simulation, hosts):
         for host in hosts:
-            host.want()
+            host.enable()
         assert simulation.recover()
         host = next(host for host in hosts if host.node is not simulation.site.leader())
         host.lose_disk()
@@ -100,9 +100,9 @@ def test_a_peer_that_applies_an_old_address_of_its_leader_catches_up(seed):
     small = {"message_bytes_max": 100, "inflight_messages_max": 2, "snapshot_log_entries": 1000}
     with machines(seed=seed, **small) as (simulation, (first, second, third)):
         for host in (first, second, third):
-            host.want()
+            host.enable()
         assert simulation.recover()
-        third.wanted = False
+        third.enabled = False
         third.kill()
         for _ in range(2):
             for host in (first, second):
@@ -112,24 +112,24 @@ def test_a_peer_that_applies_an_old_address_of_its_leader_catches_up(seed):
             assert simulation.recover()
             first.processes[0].spawn(put)
             simulation.advance(2.0)
-        third.want()
+        third.enable()
         assert simulation.recover()
 
 
 def test_a_learner_without_a_leader_is_not_ready_and_says_why():
     with machines(spares=1, voters_max=3) as (simulation, (*voters, learner)):
         for host in (*voters, learner):
-            host.want()
+            host.enable()
         assert simulation.recover()
         simulation.advance(5.0)
         cluster = learner.processes[0].cluster
         assert {"n4"} == simulation.oracle.membership.learners
         assert cluster.ready()
-        simulation.site.network.part(between([learner], voters), 8.0, "cut")
+        simulation.site.network.partition(between([learner], voters), 8.0, "cut")
         simulation.advance(2.5)
         assert not cluster.ready()
         simulation.advance(5.0)
-        assert "no leader" in learner.complaints()[0]
+        assert "no leader" in learner.doctor_findings()[0]
         assert simulation.recover()
         simulation.advance(1.0)
         assert cluster.ready()
@@ -139,15 +139,15 @@ def test_a_removed_peer_that_joins_again_tells_the_others_of_its_removal():
     """It alone knows that the change is committed. Until the other voter knows that, too, it cannot be elected."""
     with machines(peers=2) as (simulation, hosts):
         for host in hosts:
-            host.want()
+            host.enable()
         assert simulation.recover()
         removed, other = sorted(hosts, key=lambda host: host.node is not simulation.site.leader())
         leader, change = removed.node, MembershipChange((MemberChange(ChangeKind.REMOVE, removed.node_id),))
         simulation.site.removals.add(removed.node_id)
-        leader.run.do(lambda: (leader.driver.node.propose_membership(change), leader.driver.wake()))
+        leader.process.do(lambda: (leader.driver.node.propose_membership(change), leader.driver.wake()))
         while other.node.raft.log.last_index() < leader.raft.log.last_index():
             simulation.advance(0.0001)
-        simulation.site.network.part([(removed.name, other.name)], 15.0, "one way")
+        simulation.site.network.partition([(removed.name, other.name)], 15.0, "one way")
         simulation.advance(14.0)
         assert 1 == simulation.counts["peers ended by RemovedError"]
         assert 2 == len(other.node.raft.membership.voters)

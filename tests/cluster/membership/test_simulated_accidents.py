@@ -29,18 +29,18 @@ def is_stranded(host):
 
 def cut_off(simulation, *hosts):
     """Returns the function that reconnects them."""
-    return simulation.site.network.part(between(hosts, simulation.site.hosts), math.inf, "test")
+    return simulation.site.network.partition(between(hosts, simulation.site.hosts), math.inf, "test")
 
 
 @pytest.mark.parametrize("in_memory", [False, slow(True)])
 def test_a_member_that_missed_the_bootstrap_starts_no_second_cluster(in_memory):
     """It has heard that the first member is empty. Much later it hears the same of one that has lost its data."""
     with machines(in_memory=in_memory) as (simulation, (first, second, third)):
-        first.want()
-        third.want()
+        first.enable()
+        third.enable()
         simulation.advance(1.0)
         reconnect_third = cut_off(simulation, third)
-        second.want()
+        second.enable()
         assert can_write(simulation, first)
         simulation.advance(6.0)
         reconnect_first = cut_off(simulation, first)
@@ -48,7 +48,7 @@ def test_a_member_that_missed_the_bootstrap_starts_no_second_cluster(in_memory):
         reconnect_third()
 
         assert not can_write(simulation, third, 8.0)
-        assert "waiting for n1 to start the first election" in third.complaints()[0]
+        assert "waiting for n1 to start the first election" in third.doctor_findings()[0]
 
         reconnect_first()
         assert simulation.recover()
@@ -59,7 +59,7 @@ def test_a_member_that_missed_the_bootstrap_starts_no_second_cluster(in_memory):
 def test_a_bootstrap_goes_on_after_all_members_restart_in_its_first_election(seed):
     with machines(seed=seed) as (simulation, hosts):
         for host in hosts:
-            host.want()
+            host.enable()
         assert simulation.advance_until(lambda: hosts[0].volume.durable.hard_state.term, 5.0, 0.0005)
         for host in hosts:
             host.cut_power()
@@ -69,10 +69,10 @@ def test_a_bootstrap_goes_on_after_all_members_restart_in_its_first_election(see
 def test_an_empty_voter_keeps_its_vote_when_it_meets_an_emptied_member():
     """It was cut off just after the hellos, and the first member needs that vote."""
     with machines(in_memory=True) as (simulation, (first, second, third)):
-        third.want()
-        second.want()
+        third.enable()
+        second.enable()
         simulation.advance(1.0)
-        first.want()
+        first.enable()
         assert simulation.advance_until(lambda: has_heard(first, third), 1.0, 0.0005)
         reconnect_third = cut_off(simulation, third)
         assert can_write(simulation, first)
@@ -157,7 +157,7 @@ def test_a_late_refusal_does_not_stop_a_member_that_was_killed_while_joining(pau
         _, paused, joining, *_ = start(simulation, hosts)
         paused.processes[0].stalled_until = simulation.now + pause_s
         others = [host for host in hosts if host is not joining]
-        simulation.site.network.part(between([paused], others), pause_s + 2.0, "lagging")
+        simulation.site.network.partition(between([paused], others), pause_s + 2.0, "lagging")
         joining.lose_disk()
         joining.start()
         assert simulation.advance_until(lambda: joining.volume.incarnation, 1.0, 0.0005)
@@ -175,13 +175,13 @@ def test_a_founder_that_is_deleted_before_its_first_connection_is_replaced_and_r
     with machines(start="expect", ephemeral=True) as (simulation, hosts):
         for host in hosts:
             host.settings = dataclasses.replace(host.settings, memory_member_remove_after_s=5.0)
-            host.want()
+            host.enable()
         assert simulation.advance_until(lambda: any(host.node for host in hosts), 5.0, 0.0005)
         gone = next(host for host in hosts if host.node is None)
         founder = next(host for host in hosts if host.node is not None)
         assert gone.node_id in founder.node.raft.membership.voters
         gone.delete(gracefully=False)
-        simulation.site.add_host().want()
+        simulation.site.add_host().enable()
 
         assert simulation.advance_until(lambda: gone.node_id not in founder.node.raft.membership.ids, 20.0)
 
@@ -245,7 +245,7 @@ def test_a_founder_rejoins_when_the_cause_of_its_removal_is_forgotten():
     with machines(start="expect", peers=4, remove_after_s=5.0, trailing_entries=1) as (simulation, hosts):
         *others, host = start(simulation, hosts)
         cluster = DrillCluster(simulation.site)
-        host.down, host.given = True, "join"
+        host.down, host.start_mode = True, "join"
         host.kill()
         cluster.expect(lambda: host.node_id in simulation.oracle.removed, "it is still a member")
         cluster.compact(others)
@@ -336,7 +336,7 @@ def test_an_earlier_disk_heals_although_the_others_have_moved():
         host.lose_disk()
         assert can_write(simulation, host)
         assert simulation.recover()
-        host.down, host.given = True, "directory"
+        host.down, host.start_mode = True, "directory"
         host.kill()
         simulation.oracle.lost.add(host.volume.incarnation)
         host.insert(former)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from replikv.testing.simulator.drills import leaders, members, requests
 from replikv.testing.simulator.drills.cluster import DrillCluster
-from replikv.testing.simulator.drills.returns import Absence
+from replikv.testing.simulator.drills.returns import AbsenceDrill
 from replikv.testing.simulator.host import Site
 
 __all__ = ["run_drills"]
@@ -18,7 +18,7 @@ def run_drills(site: Site) -> None:
     """Run as many drills as the options say."""
     cluster = DrillCluster(site)
     kinds = (
-        *[lambda cluster: Absence(cluster).run()] * 7,
+        *[lambda cluster: AbsenceDrill(cluster).run()] * 7,
         *(leaders.lose_leader, leaders.lose_leader, leaders.fail_transfer, leaders.interrupt_snapshot),
         *(leaders.lose_frames, leaders.renew_late, leaders.split, leaders.load_leader),
         *(members.end_holder, members.end_holder, members.move_two, members.replace_members),

@@ -12,10 +12,10 @@ from replikv.testing.simulator.drills.cluster import DrillCluster
 from replikv.testing.simulator.host import Host
 from replikv.testing.simulator.process import Process
 
-__all__ = ["Calls"]
+__all__ = ["InFlightCalls"]
 
 
-class Calls:
+class InFlightCalls:
     """Reads, writes and renewals from several machines, spread over half an election timeout."""
 
     def __init__(self, cluster: DrillCluster, hosts: list[Host], lease: int) -> None:

@@ -16,7 +16,7 @@ from replikv.testing.simulator.host import Host, Site
 from replikv.testing.simulator.network import between
 from replikv.testing.simulator.oracle import describe
 from replikv.testing.simulator.process import Process
-from replikv.testing.simulator.world import broken
+from replikv.testing.simulator.world import violated
 
 __all__ = ["LIMIT_S", "DrillCluster", "runtime_of"]
 
@@ -40,26 +40,28 @@ class DrillCluster:
         self.timeout_s = site.settings.election_timeout_s
         self._drill = ""
         self._isolated: list[Host] = []
-        site.operated = False
-        site.first[0].joins |= len(site.first) == 1  # alone on its list, it would have no address to join at
+        site.has_operator = False
+        site.initial_hosts[0].joins |= (
+            len(site.initial_hosts) == 1
+        )  # alone on its list, it would have no address to join at
 
     def begin(self, drill: str) -> None:
         """Name the drill that follows."""
         self._drill = drill
         self.world.log(f"drill: {drill}")
 
-    def fail(self, what: str) -> None:
+    def fail(self, description: str) -> None:
         """Report a wrong outcome."""
-        broken("drills", f"{what} ({self._drill})")
+        violated("drills", f"{description} ({self._drill})")
 
-    def expect(self, condition: Callable[[], object], what: str, limit_s: float = LIMIT_S) -> None:
+    def expect(self, condition: Callable[[], object], description: str, limit_s: float = LIMIT_S) -> None:
         """Let time pass until the condition holds, which it must within the limit."""
         if not self.world.advance_until(condition, limit_s, min(0.05, limit_s / 20)):
-            self.fail(f"after {limit_s:g} s, {what}")
+            self.fail(f"after {limit_s:g} s, {description}")
 
     def up(self, *without: Host) -> list[Host]:
         """Return the machines that run."""
-        return [host for host in self.site.wanted() if not host.down and host not in without]
+        return [host for host in self.site.enabled_hosts() if not host.down and host not in without]
 
     def voters(self, *without: Host) -> list[Host]:
         """Return those of them that vote."""
@@ -70,17 +72,17 @@ class DrillCluster:
         self.expect(self.site.leader, "there is no leader")
         return next(host for host in self.site.hosts if host.node is self.site.leader())
 
-    def cut_off(self, host: Host) -> Callable[[], None]:
+    def isolate(self, host: Host) -> Callable[[], None]:
         """Isolate a machine, also from those that are added before :meth:`heal`. Returns what ends the present cut."""
         self._isolated.append(host)
-        return self.site.network.part(between([host], self.site.hosts), 1000.0, "drill")
+        return self.site.network.partition(between([host], self.site.hosts), 1000.0, "drill")
 
     def heal(self) -> None:
         """End all cuts."""
         self._isolated.clear()
         self.site.network.heal()
 
-    def call(self, host: Host, what: str, call: Callable[[Cluster], Awaitable[object]]) -> None:
+    def call(self, host: Host, description: str, call: Callable[[Cluster], Awaitable[object]]) -> None:
         """Make a call, and repeat it until it succeeds."""
         done: list[object] = []
 
@@ -90,10 +92,10 @@ class DrillCluster:
                     done.append(await call(process.cluster))
                 await trio.sleep(0.1)
 
-        self.world.log(f"{host.name} is to {what}")
+        self.world.log(f"{host.name} is to {description}")
         self.expect(lambda: host.processes and host.processes[0].is_open, f"{host.name} has not started")
         host.processes[0].spawn(repeat)
-        self.expect(lambda: done, f"{host.name} cannot {what}")
+        self.expect(lambda: done, f"{host.name} cannot {description}")
 
     def write(self, host: Host, times: int) -> None:
         """Append some entries."""
@@ -123,10 +125,10 @@ class DrillCluster:
 
     def remove(self, host: Host, *away: Host) -> None:
         """Ask some other member to remove this one."""
-        asked = self.random.choice(self.up(host, *away))
-        self.call(asked, f"remove {host.node_id}", lambda cluster: cluster.remove_member(host.node_id))
+        requester = self.random.choice(self.up(host, *away))
+        self.call(requester, f"remove {host.node_id}", lambda cluster: cluster.remove_member(host.node_id))
 
-    def watch_end(self, host: Host) -> list[ReplikvError]:
+    def expect_exit(self, host: Host) -> list[ReplikvError]:
         """Return a list for the error that the process is expected to end with. The machine then stays down."""
         host.errors = []
         return host.errors
@@ -144,11 +146,11 @@ class DrillCluster:
 
     def grow(self) -> Host:
         """Add a machine, and return it once it is ready."""
-        host = next((host for host in self.site.hosts if not host.wanted), None) or self.site.add_host()
+        host = next((host for host in self.site.hosts if not host.enabled), None) or self.site.add_host()
         host.learner = len(self.voters()) >= 3 and self.random.random() < 0.25
         for other in self._isolated:
-            self.site.network.part(between([other], [host]), 1000.0, "drill")
-        host.want()
+            self.site.network.partition(between([other], [host]), 1000.0, "drill")
+        host.enable()
         self.expect(lambda: host.ready, f"{host.name} has not joined")
         return host
 
@@ -159,7 +161,7 @@ class DrillCluster:
             self.grow()
         while len(self.up()) > 6:
             self._retire(self.up()[-1])
-        self.expect(lambda: not self._flaw(), "the cluster has not grown")
+        self.expect(lambda: not self._unhealthy_reason(), "the cluster has not grown")
 
     def restore_arguments(self) -> None:
         """Leave only processes with the usual arguments, which disasters expect."""
@@ -169,11 +171,11 @@ class DrillCluster:
                 self._retire(host)
             elif (process := host.processes[0]).arguments != host.arguments():
                 host.stop(process)
-                self.expect(lambda: process.over, f"{host.name} has not stopped")
+                self.expect(lambda: process.exited, f"{host.name} has not stopped")
                 self.settle()
 
     def _retire(self, host: Host) -> None:
-        errors = self.watch_end(host)
+        errors = self.expect_exit(host)
         self.remove(host)
         self.expect_removed(host, errors, self.timeout_s)
         host.delete(gracefully=False)
@@ -181,18 +183,18 @@ class DrillCluster:
     def settle(self) -> None:
         """Check that the cluster heals, and that every process then gets its answers at once."""
         self.heal()
-        if not self.world.advance_until(lambda: not self._flaw(), LIMIT_S, 0.1):
-            self.fail(f"after {LIMIT_S:g} s, {self._flaw()}")
+        if not self.world.advance_until(lambda: not self._unhealthy_reason(), LIMIT_S, 0.1):
+            self.fail(f"after {LIMIT_S:g} s, {self._unhealthy_reason()}")
         waiting, term = set(self.up()), self.leader().processes[0].node.raft.term
 
         async def use(process: Process) -> None:
             await process.cluster.store.put("drill", process.name)
             await process.cluster.store.get("drill")
             await process.cluster.wait_ready()
-            waiting.difference_update([process.computer])
+            waiting.difference_update([process.host])
 
         for host in self.up():
-            host.errors, host.given = None, "usual"
+            host.errors, host.start_mode = None, "usual"
             host.processes[0].spawn(use)
         self.expect(lambda: not waiting, "a put, a get and wait_ready() have not returned", 0.6 * self.timeout_s)
         self.world.advance(0.3 * self.timeout_s)
@@ -200,10 +202,10 @@ class DrillCluster:
             if not host.ready or host.processes[0].node.raft.term != term:
                 self.fail(f"{host.name} has lost the leader of term {term} for no reason")
 
-    def _flaw(self) -> str:
-        membership, hosts, leader = self.site.oracle.membership, self.site.wanted(), self.site.leader()
+    def _unhealthy_reason(self) -> str:
+        membership, hosts, leader = self.site.oracle.membership, self.site.enabled_hosts(), self.site.leader()
         if unready := [host for host in hosts if not host.ready]:
-            return f"{unready[0].name} is not ready: {unready[0].complaints()}"
+            return f"{unready[0].name} is not ready: {unready[0].doctor_findings()}"
         willing = {host.node_id for host in hosts if not host.learner}
         enough = min(len(willing), self.options.voters_max) <= len(membership.voters)
         if not (enough and membership.voters <= willing and membership.ids == {host.node_id for host in hosts}):

@@ -8,7 +8,7 @@ import errno
 import trio
 
 from replikv.errors import LeaseExpiredError, UnavailableError
-from replikv.testing.simulator.drills.calls import Calls
+from replikv.testing.simulator.drills.calls import InFlightCalls
 from replikv.testing.simulator.drills.cluster import LIMIT_S, DrillCluster, runtime_of
 from replikv.testing.simulator.network import between
 from replikv.testing.simulator.process import Process
@@ -28,7 +28,7 @@ def lose_leader(cluster: DrillCluster) -> None:
         world.advance(3.5 * timeout_s)  # the followers rest
     elif random.random() < 0.6:
         lagging = random.choice(sorted(cluster.voters(host), key=lambda one: one.node_id)[:2])
-        reconnect = site.network.part(between([lagging], [host]), LIMIT_S, "lagging")
+        reconnect = site.network.partition(between([lagging], [host]), LIMIT_S, "lagging")
         cluster.write(host, 1)
         reconnect()
     host.down = True
@@ -37,12 +37,12 @@ def lose_leader(cluster: DrillCluster) -> None:
     elif way == "killed":
         host.kill()
     elif way == "cut off":
-        cluster.cut_off(host)
+        cluster.isolate(host)
     elif way == "hung":
         host.volume.hang(world.now, LIMIT_S)
     else:
         host.volume.disk.fail(errno.ENOSPC, "pwrite")
-    calls = Calls(cluster, others, lease)
+    calls = InFlightCalls(cluster, others, lease)
     prompt = way == "stopped" or (way == "killed" and not cluster.options.lease_reads)
     waits_s = timeout_s * (way == "stopped" and cluster.options.disposable)  # for a learner that may succeed it
     limit_s = waits_s + (0.75 if prompt else 8) * timeout_s
@@ -61,7 +61,7 @@ def fail_transfer(cluster: DrillCluster) -> None:
     host, random = cluster.leader(), cluster.random
     successor = random.choice(cluster.voters(host))
     cluster.begin(f"{host.name} transfers leadership to {successor.name}, which is cut off")
-    lease, reconnect = cluster.grant(host), cluster.cut_off(successor)
+    lease, reconnect = cluster.grant(host), cluster.isolate(successor)
 
     async def transfer(process: Process) -> None:
         with contextlib.suppress(UnavailableError):
@@ -69,7 +69,7 @@ def fail_transfer(cluster: DrillCluster) -> None:
             cluster.fail("the transfer is reported as done")
 
     random.choice(cluster.up(successor)).processes[0].spawn(transfer)
-    calls = Calls(cluster, cluster.up(successor), lease)
+    calls = InFlightCalls(cluster, cluster.up(successor), lease)
     cluster.world.advance(1.2 * cluster.timeout_s)
     calls.expect_answers()
     cluster.world.advance(cluster.timeout_s)
@@ -83,7 +83,7 @@ def interrupt_snapshot(cluster: DrillCluster) -> None:
     for _ in range(3):
         way = random.choice(("reset", "transfer", "kill", "stop", "stop"))
         cluster.begin(f"{host.name} needs a snapshot, then: {way}")
-        reconnect = cluster.cut_off(host)
+        reconnect = cluster.isolate(host)
         world.advance(1.2 * cluster.timeout_s)
         cluster.compact(cluster.voters(host))
         receiver = runtime_of(host).receiver
@@ -107,31 +107,33 @@ def lose_frames(cluster: DrillCluster) -> None:
     host = cluster.random.choice(cluster.up(leader))
     cluster.begin(f"frames between {host.name} and the leader are lost")
     lease = cluster.grant(host)
-    cluster.site.network.part([cluster.random.choice(between([host], [leader]))], 0.55 * cluster.timeout_s, "drill")
-    Calls(cluster, [host], lease).expect_answers(3.5)
+    cluster.site.network.partition(
+        [cluster.random.choice(between([host], [leader]))], 0.55 * cluster.timeout_s, "drill"
+    )
+    InFlightCalls(cluster, [host], lease).expect_answers(3.5)
 
 
 def renew_late(cluster: DrillCluster) -> None:
     """A renewal that arrives while the revocation waits for slow disks is not granted."""
     world, host, ttl_s = cluster.world, cluster.leader(), cluster.timeout_s / 2
     cluster.begin("a lease is renewed while it is being revoked")
-    lease, tenures, told = cluster.grant(host, ttl_s), cluster.site.oracle.tenures, trio.Event()
+    lease, lease_invariants, notified = cluster.grant(host, ttl_s), cluster.site.oracle.lease_invariants, trio.Event()
     for one in cluster.voters():
         one.volume.hang(world.now, 1.8 * ttl_s)
 
     async def renew(process: Process) -> None:
         with contextlib.suppress(LeaseExpiredError):
             sent = world.now
-            tenures.promised(lease, await process.cluster.store.keep_alive(lease), sent)
+            lease_invariants.record_grant(lease, await process.cluster.store.keep_alive(lease), sent)
             while True:  # a question is no renewal
                 await process.cluster.store.time_to_live(lease)
                 await trio.sleep(ttl_s / 4)
-        told.set()
+        notified.set()
 
     world.advance(cluster.random.choice((0.7, 1.6, 1.6)) * ttl_s)
     host.processes[0].spawn(renew)
     cluster.expect(lambda: lease not in host.processes[0].node.replica.map.leases.table, "it lasts", 3 * ttl_s)
-    cluster.expect(told.is_set, "its holder has not been told", 2 * cluster.timeout_s)
+    cluster.expect(notified.is_set, "its holder has not been told", 2 * cluster.timeout_s)
 
 
 def split(cluster: DrillCluster) -> None:
@@ -143,33 +145,33 @@ def split(cluster: DrillCluster) -> None:
         return
     pair = [leader, random.choice(partners)]
     cluster.begin(f"{pair[0].name} and {pair[1].name} are cut off")
-    site.network.part(between(pair, cluster.up(*pair)), LIMIT_S, "drill")
+    site.network.partition(between(pair, cluster.up(*pair)), LIMIT_S, "drill")
     for host in pair if cluster.options.pods and not cluster.options.in_memory else ():
-        host.asks = [one.address for one in pair]
+        host.join_override = [one.address for one in pair]
         host.kill()
         host.start()
-    Calls(cluster, [host for host in pair if host.processes[0].is_open], 1 << 40)
+    InFlightCalls(cluster, [host for host in pair if host.processes[0].is_open], 1 << 40)
     world.advance(7 * cluster.timeout_s)
     if any(host.ready for host in pair):
         cluster.fail("one of them is ready")
     for host in pair:
-        host.asks = []
+        host.join_override = []
 
 
 def load_leader(cluster: DrillCluster) -> None:
     """The application computes wherever the leader is. Leadership moves, unless the user has placed it, and rests."""
     world, first, voters = cluster.world, cluster.leader(), cluster.voters()
-    placed = cluster.random.random() < 0.25
-    cluster.begin(f"the leader is busy{', and chosen by the user' * placed}")
+    pinned = cluster.random.random() < 0.25
+    cluster.begin(f"the leader is busy{', and chosen by the user' * pinned}")
     if len(voters) > 3:
         return
-    if placed:
+    if pinned:
         cluster.make_leader(first := voters[0])
     placement = first.processes[0].node.driver.placement
-    moves = not placed and placement._pinned_term != first.processes[0].node.raft.term
+    moves = not pinned and placement._pinned_term != first.processes[0].node.raft.term
     moves = moves and all(one.processes[0].node.driver.placement._backoff_until < 0 for one in voters)
     leaders = [first]
-    for _ in range(30 if placed else 90):
+    for _ in range(30 if pinned else 90):
         if cluster.leader() is not leaders[-1]:
             leaders.append(cluster.leader())
         for host in cluster.up():
@@ -177,5 +179,5 @@ def load_leader(cluster: DrillCluster) -> None:
         world.advance(cluster.timeout_s / 10)
     for host in cluster.up():
         host.processes[0].compute(busy=False)
-    if len(set(leaders)) < len(leaders) or (placed and len(leaders) > 1) or (moves and len(leaders) == 1):
+    if len(set(leaders)) < len(leaders) or (pinned and len(leaders) > 1) or (moves and len(leaders) == 1):
         cluster.fail(f"the leaders are {[host.name for host in leaders]}")

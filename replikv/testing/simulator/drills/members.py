@@ -49,11 +49,11 @@ def end_holder(cluster: DrillCluster) -> None:
     world.advance(4 * timeout_s if way == "gone" or options.pods else 0.1)
     if len(process.cluster._open_peer().lease_holders.running & held()) < 4:
         cluster.fail("a lease has ended while its holder runs")
-    errors, committed = cluster.watch_end(host), process.node.raft.log.committed
+    errors, committed = cluster.expect_exit(host), process.node.raft.log.committed
     host.down = way != "restarted"
     if way == "stopped":
         host.stop(process)
-        cluster.expect(lambda: process.over, f"{host.name} has not stopped", (0.9 + options.disposable) * timeout_s)
+        cluster.expect(lambda: process.exited, f"{host.name} has not stopped", (0.9 + options.disposable) * timeout_s)
         if options.disposable and cluster.site.oracle.membership.is_voter(host.node_id):
             cluster.fail(f"{host.name} has stopped with its vote")
         if not options.in_memory and host.volume.durable.hard_state.commit < committed:
@@ -61,7 +61,7 @@ def end_holder(cluster: DrillCluster) -> None:
     elif way == "removed":
         cluster.remove(host)
         cluster.expect_removed(host, errors, timeout_s)
-        host.given = "join" if options.in_memory else "usual"
+        host.start_mode = "join" if options.in_memory else "usual"
     else:
         host.kill()
         host.start()
@@ -76,7 +76,7 @@ def move_two(cluster: DrillCluster) -> None:
         hosts = cluster.random.sample(cluster.up(cluster.leader()), 2)
         cluster.begin(f"{hosts[0].name} and {hosts[1].name} move")
         for host in hosts:
-            host.given = "directory"
+            host.start_mode = "directory"
             host.kill()
             host.move()
         cluster.site.publish()
@@ -91,7 +91,7 @@ def replace_members(cluster: DrillCluster) -> None:
     old = random.sample(cluster.voters(leader), random.choice((0, 1))) + [leader] * (random.random() < 0.7)
     cluster.begin(f"{[host.name for host in old]} are replaced")
     new, names = cluster.grow(), [host.node_id for host in old]
-    ends = [cluster.watch_end(host) for host in old]
+    ends = [cluster.expect_exit(host) for host in old]
     cluster.world.advance(0.2)
     wanted = min(len(oracle.membership.voters), cluster.options.voters_max)
     promote = [] if new.learner else [new.node_id]
@@ -102,5 +102,5 @@ def replace_members(cluster: DrillCluster) -> None:
         cluster.fail(f"the change is confirmed, and the voters are {sorted(membership.voters)}")
     for host, errors in zip(old, ends, strict=True):
         cluster.expect_removed(host, errors, 2 * cluster.timeout_s)
-        host.given = "join" if cluster.options.in_memory else "usual"
+        host.start_mode = "join" if cluster.options.in_memory else "usual"
         cluster.start(host)

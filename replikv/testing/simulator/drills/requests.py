@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from replikv.errors import ConfigurationError, ReplikvError, UnavailableError, WrongClusterError
 from replikv.raft.membership import ChangeKind, MemberChange, MembershipChange, Transition
-from replikv.testing.simulator.drills.calls import Calls
+from replikv.testing.simulator.drills.calls import InFlightCalls
 from replikv.testing.simulator.drills.cluster import LIMIT_S, DrillCluster
 from replikv.testing.simulator.host import Host
 from replikv.testing.simulator.process import Process
@@ -28,7 +28,7 @@ def risk_quorum(cluster: DrillCluster) -> None:
     if hangs:
         host.volume.hang(world.now, LIMIT_S)
     else:
-        cluster.cut_off(host)
+        cluster.isolate(host)
     errors: list[ReplikvError] = []
 
     async def change(process: Process) -> None:
@@ -59,16 +59,16 @@ def take_address(cluster: DrillCluster) -> None:
         site.deleted.remove(old)
         old.superseded = True
         new.move(old.address)
-        errors = cluster.watch_end(new)
-        new.want()
+        errors = cluster.expect_exit(new)
+        new.enable()
         cluster.expect(lambda: new.ready or errors, f"{new.name} has not joined")
         if errors or old.node_id in site.oracle.membership.ids:
             cluster.fail(f"{old.node_id} is still a member: {errors}")
         return
     cluster.begin(f"{new.name} asks for the node id of {old.name}")
-    new.node_id, new.given = old.node_id, "join"
-    errors = cluster.watch_end(new)
-    new.want()
+    new.node_id, new.start_mode = old.node_id, "join"
+    errors = cluster.expect_exit(new)
+    new.enable()
     cluster.expect(lambda: errors, f"{new.name} has not ended", 2 * LIMIT_S)
     new.delete(gracefully=False)
     if not isinstance(errors[0], WrongClusterError | ConfigurationError) or not old.ready:
@@ -86,12 +86,12 @@ def stay_joint(cluster: DrillCluster) -> None:
         changes = tuple(MemberChange(ChangeKind.ADD_LEARNER, other.node_id) for other in others)
         process.do(node.propose_membership, MembershipChange(changes, Transition.JOINT_EXPLICIT))
         cluster.write(host, 1)
-        calls = Calls(cluster, [host, others[0]], lease)
+        calls = InFlightCalls(cluster, [host, others[0]], lease)
         cluster.world.advance(0.2 * cluster.timeout_s)
         calls.expect_answers()
         process.do(node.propose_membership, MembershipChange())
     else:
-        cluster.cut_off(others[0])
+        cluster.isolate(others[0])
         change = MembershipChange((MemberChange(ChangeKind.ADD_VOTER, host.node_id),), Transition.JOINT_IMPLICIT)
         process.do(node.propose_membership, change)
         process.do(node.transfer_leadership, others[0].node_id)

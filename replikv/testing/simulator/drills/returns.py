@@ -9,10 +9,10 @@ from replikv.testing.simulator.disks import Volume
 from replikv.testing.simulator.drills.cluster import DrillCluster
 from replikv.testing.simulator.host import Host
 
-__all__ = ["Absence"]
+__all__ = ["AbsenceDrill"]
 
 
-class Absence:
+class AbsenceDrill:
     """One such drill."""
 
     def __init__(self, cluster: DrillCluster) -> None:
@@ -21,38 +21,38 @@ class Absence:
         self._random = random = cluster.random
         self._host = host = random.choice(cluster.up())
         self._incarnation = host.processes[0].node.incarnation
-        self._runs = random.random() < 0.3
+        self._alive = random.random() < 0.3
         removals = ("none", "none", "request", *["silence"] * (2 if self._options.remove_after_s else 0))
         self._removal = random.choice(removals)
         self._change = random.choice(("none", "none", "newcomer", "newcomer", "restart", "restart"))
         disks = ("same", "same", "empty", "old" if self._removal == self._change == "none" else "same")
-        self._disk = "same" if self._runs else "empty" if self._options.in_memory else random.choice(disks)
-        host.given = random.choice(("usual", "usual", "join", "usual" if self._disk == "empty" else "directory"))
+        self._disk = "same" if self._alive else "empty" if self._options.in_memory else random.choice(disks)
+        host.start_mode = random.choice(("usual", "usual", "join", "usual" if self._disk == "empty" else "directory"))
 
     def run(self) -> None:
         """Run the drill, and then the remedy that an error calls for."""
         cluster, host, began = self._cluster, self._host, self._world.now
         cluster.begin(
-            f"{host.name} is {'cut off' if self._runs else 'down'}, removal: {self._removal}, change: {self._change},"
-            f" disk: {self._disk}, arguments: {host.given}"
+            f"{host.name} is {'cut off' if self._alive else 'down'}, removal: {self._removal}, change: {self._change},"
+            f" disk: {self._disk}, arguments: {host.start_mode}"
         )
-        former = self._leave()
-        self._meanwhile(began)
-        expected = self._fates(self._world.now - began)
+        previous_disk = self._leave()
+        self._change_cluster(began)
+        expected = self._expected_outcomes(self._world.now - began)
         by_name = self._disk == "empty" and host.node_id not in self._site.oracle.membership.ids
         if by_name := by_name and not host.learner and self._random.random() < 0.5:
             self._add(learner=True)
             expected = {"rejoins"}
-        fate = self._return(expected)
+        outcome = self._return(expected)
         if by_name:
             self._add(learner=False)
-        if fate == "WrongClusterError":
+        if outcome == "WrongClusterError":
             cluster.remove(host)
-        if fate.endswith("Error"):
-            host.given = "join" if self._options.in_memory or host.given == "directory" else host.given
+        if outcome.endswith("Error"):
+            host.start_mode = "join" if self._options.in_memory or host.start_mode == "directory" else host.start_mode
             self._return({"rejoins"})
-        elif fate == "rejoins" and former is not None and not by_name and self._random.random() < 0.4:
-            self._restore_former_disk(former)
+        elif outcome == "rejoins" and previous_disk is not None and not by_name and self._random.random() < 0.4:
+            self._restore_previous_disk(previous_disk)
 
     def _leave(self) -> Volume | None:
         """Returns a copy of the disk, if there is one."""
@@ -63,8 +63,8 @@ class Absence:
         if self._disk == "old":
             cluster.write(host, 2)
             self._world.advance(0.1)
-        if self._runs:
-            cluster.cut_off(host)
+        if self._alive:
+            cluster.isolate(host)
             return copy
         host.down, term = True, host.processes[0].node.raft.term
         self._random.choice((host.kill, host.cut_power))()
@@ -77,7 +77,7 @@ class Absence:
             host.joins = joins
         return copy
 
-    def _meanwhile(self, began: float) -> None:
+    def _change_cluster(self, began: float) -> None:
         cluster, host, options = self._cluster, self._host, self._options
         self._world.advance(self._random.choice((0.0, 0.3, 2.5)) * cluster.timeout_s)
         if self._removal != "none" or self._change != "none":
@@ -111,10 +111,10 @@ class Absence:
         if len(voters := cluster.voters(self._host)) < 3 or self._random.random() < 0.4:
             return None
         other = self._random.choice(voters)
-        errors = cluster.watch_end(other)
+        errors = cluster.expect_exit(other)
         cluster.remove(other, self._host)
         cluster.expect_removed(other, errors, 2 * cluster.timeout_s)
-        other.given = "join"
+        other.start_mode = "join"
         cluster.start(other)
         cluster.expect(lambda: other.ready, f"{other.name} has not joined")
         return other
@@ -132,34 +132,34 @@ class Absence:
         voters = self._site.oracle.membership.voters
         return self._options.disposable or len(voters) > 3 or self._host.node_id not in voters
 
-    def _fates(self, away_s: float) -> set[str]:
+    def _expected_outcomes(self, away_s: float) -> set[str]:
         """What may become of the member. Members that have compacted their logs may differ in what they remember."""
         host, options, oracle = self._host, self._options, self._site.oracle
-        replaces = host.given == "usual" and options.start != "members" and not host.learner
+        replaces = host.start_mode == "usual" and options.start != "members" and not host.learner
         if host.node_id in oracle.membership.ids:
             if self._disk == "empty":
                 return {"rejoins" if replaces or options.disposable else "WrongClusterError"}
             return {"rejoins" if self._disk == "old" else "continues"}
         silent = oracle.removed[host.node_id]
 
-        def fate(*, remembered: bool) -> str:
-            if self._runs:
+        def outcome(*, remembered: bool) -> str:
+            if self._alive:
                 rejoins = silent
             elif self._disk == "empty":
-                listed = host.given == "usual" and options.start == "members" and not host.joins
+                listed = host.start_mode == "usual" and options.start == "members" and not host.joins
                 rejoins = silent or not (remembered and listed and options.in_memory)
             else:
-                expires = bool(options.remove_after_s) and not options.disposable and host.given != "directory"
+                expires = bool(options.remove_after_s) and not options.disposable and host.start_mode != "directory"
                 rejoins = replaces or (silent if remembered else expires)
             return "rejoins" if rejoins else "RemovedError"
 
         nodes = [other.processes[0].node for other in self._cluster.up(host)]
         memories = {self._change == "none" or host.node_id in node.driver.admission._removed for node in nodes}
         self._world.counts["returns after a forgotten removal"] += False in memories
-        fates = {fate(remembered=remembered) for remembered in memories}
-        if self._runs and options.remove_after_s and away_s > options.remove_after_s - 5 * self._cluster.timeout_s:
-            fates.add("rejoins")  # by its own clock, it may have been removed for its silence
-        return fates
+        outcomes = {outcome(remembered=remembered) for remembered in memories}
+        if self._alive and options.remove_after_s and away_s > options.remove_after_s - 5 * self._cluster.timeout_s:
+            outcomes.add("rejoins")  # by its own clock, it may have been removed for its silence
+        return outcomes
 
     def _add(self, *, learner: bool) -> None:
         host = self._host
@@ -170,16 +170,16 @@ class Absence:
 
     def _return(self, expected: set[str]) -> str:
         cluster, host, world = self._cluster, self._host, self._world
-        errors, starts = cluster.watch_end(host), host.starts
+        errors, starts = cluster.expect_exit(host), host.starts
         cluster.heal()
         cluster.start(host)
-        if expected == {"rejoins"} and host.starts > starts and host.given != "directory":
+        if expected == {"rejoins"} and host.starts > starts and host.start_mode != "directory":
             self._interrupt(errors)
-        cluster.expect(lambda: _fate(host, errors, self._incarnation), f"{host.name} is not back, and has not ended")
-        if (fate := _fate(host, errors, self._incarnation)) not in expected:
-            cluster.fail(f"{host.name}: {errors or fate}, instead of {' or '.join(sorted(expected))}")
-        world.counts[f"returns: {fate}"] += 1
-        return fate
+        cluster.expect(lambda: _outcome(host, errors, self._incarnation), f"{host.name} is not back, and has not ended")
+        if (outcome := _outcome(host, errors, self._incarnation)) not in expected:
+            cluster.fail(f"{host.name}: {errors or outcome}, instead of {' or '.join(sorted(expected))}")
+        world.counts[f"returns: {outcome}"] += 1
+        return outcome
 
     def _interrupt(self, errors: list[ReplikvError]) -> None:
         """Perhaps kill the process at some point of its attempt to join."""
@@ -189,20 +189,20 @@ class Absence:
                 self._host.kill()
                 self._host.start()
 
-    def _restore_former_disk(self, former: Volume) -> None:
+    def _restore_previous_disk(self, previous_disk: Volume) -> None:
         cluster, host, oracle = self._cluster, self._host, self._site.oracle
         cluster.settle()
-        host.given = self._random.choice(("usual", "join", "directory"))
-        cluster.begin(f"{host.name} gets the disk of its earlier incarnation, arguments: {host.given}")
+        host.start_mode = self._random.choice(("usual", "join", "directory"))
+        cluster.begin(f"{host.name} gets the disk of its earlier incarnation, arguments: {host.start_mode}")
         host.down = True
         host.kill()
         oracle.lost.add(host.volume.incarnation)
-        host.insert(former)
+        host.insert(previous_disk)
         oracle.reverted(self._incarnation, host.node_id, sys.maxsize)
         self._return({"rejoins"})
 
 
-def _fate(host: Host, errors: list[ReplikvError], incarnation: str) -> str:
+def _outcome(host: Host, errors: list[ReplikvError], incarnation: str) -> str:
     """What has become of a member; empty while that is open."""
     if errors:
         return type(errors[0]).__name__

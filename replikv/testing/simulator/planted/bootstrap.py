@@ -11,7 +11,7 @@ from replikv.peer.membership.initial_members import initial_membership
 from replikv.peer.network import connections
 from replikv.raft.membership import Membership
 from replikv.testing.simulator.patching import Patch
-from replikv.testing.simulator.planted.catalogue import SMALL, Right, bug, replaces
+from replikv.testing.simulator.planted.catalogue import SMALL, Original, bug, replaces
 from replikv.transport.base import Hello
 
 
@@ -24,21 +24,23 @@ def found_without_asking(patch: Patch) -> None:
 @bug()
 def found_without_a_missing_member(patch: Patch) -> None:
     """With join=, too, a majority without data founds a cluster after some time."""
-    right: Right = patch.set(
-        StaticBootstrap, "__init__", lambda *arguments, waits_for_all: right(*arguments, waits_for_all=False)
+    original: Original = patch.set(
+        StaticBootstrap, "__init__", lambda *arguments, waits_for_all: original(*arguments, waits_for_all=False)
     )
 
 
 @bug(SMALL, start="expect", peers=2, spares=1, disaster="majority", chaos_s=1)
 def found_while_an_address_is_silent(patch: Patch) -> None:
     """The expected number of processes founds a cluster, although a further one does not answer."""
-    right: Right = patch.set(ExpectBootstrap, "_try_bootstrap", lambda self, hellos, silent: right(self, hellos, []))
+    original: Original = patch.set(
+        ExpectBootstrap, "_try_bootstrap", lambda self, hellos, silent: original(self, hellos, [])
+    )
 
 
 @bug()
 @replaces(ExpectBootstrap, "_try_bootstrap")
 def found_with_any_that_are_enough(
-    right: Right, self: ExpectBootstrap, hellos: Sequence[Hello], silent: Sequence[str]
+    original: Original, self: ExpectBootstrap, hellos: Sequence[Hello], silent: Sequence[str]
 ) -> Membership | None:
     """Each process founds a cluster with the first ones that answer, without an agreement."""
     found = [*dict.fromkeys((one.node_id, one.address, one.incarnation) for one in (self.hello(), *hellos))]

@@ -12,10 +12,10 @@ from replikv.testing.simulator.options import FAULT_GROUPS, Options
 from replikv.testing.simulator.patching import Patch
 from replikv.testing.simulator.simulation import Report, run
 
-__all__ = ["CALM", "CATALOGUE", "LAGGING", "SMALL", "Bug", "Right", "bug", "find", "planted", "replaces"]
+__all__ = ["CATALOGUE", "LAGGING", "NO_FAULTS", "SMALL", "Bug", "Original", "bug", "find", "planted", "replaces"]
 
 Plant: TypeAlias = Callable[[Patch], None]
-Right: TypeAlias = Callable[..., Any]
+Original: TypeAlias = Callable[..., Any]
 """The function of the product that a bug replaces."""
 
 
@@ -24,7 +24,7 @@ class Bug:
     """An entry of the catalogue."""
 
     name: str
-    what: str
+    description: str
     seeds: int
     """The simulator detects the bug with one of this many seeds, from 1 on."""
     options: dict[str, str]
@@ -35,16 +35,16 @@ class Bug:
 CATALOGUE: Final[dict[str, Bug]] = {}
 """Name -> bug."""
 
-CALM: Final[dict[str, object]] = dict.fromkeys(sorted(set().union(*FAULT_GROUPS)), 0)
+NO_FAULTS: Final[dict[str, object]] = dict.fromkeys(sorted(set().union(*FAULT_GROUPS)), 0)
 """No faults at all: for bugs that need few kinds of faults in a cluster without others."""
 
-SMALL: Final = CALM | {"peers": 3, "spares": 0, "clients": 2, "holders": 0, "chaos_s": 8, "election_heartbeats": 5}
+SMALL: Final = NO_FAULTS | {"peers": 3, "spares": 0, "clients": 2, "holders": 0, "chaos_s": 8, "election_heartbeats": 5}
 """The same, in a short run of a small cluster."""
 
 LAGGING: Final = SMALL | {"snapshot_log_entries": 8, "trailing_entries": 1, "think_s": 0.1, "partitions": 0.7}
 """The same, with followers that need snapshots."""
 
-_USUAL: Final = {
+_TUNED_BASE: Final = {
     **dict.fromkeys(("warm", "deploys", "ambushes", "straggler", "late_mounts", "own_timing", "backup", "jobs"), 0),
     "focus": "none",
     "outage": "none",
@@ -65,7 +65,7 @@ def bug(options: dict[str, object] | None = None, /, *, seeds: int = 60, **other
 
     Give options only if the default seeds miss the bug.
     """
-    tuned = {**_USUAL, **(options or {}), **others} if options or others else {}
+    tuned = {**_TUNED_BASE, **(options or {}), **others} if options or others else {}
 
     def enter(plant: Plant) -> Plant:
         name = plant.__name__.replace("_", "-")
@@ -79,10 +79,12 @@ def bug(options: dict[str, object] | None = None, /, *, seeds: int = 60, **other
 def replaces(owner: object, name: str) -> Callable[[Callable[..., object]], Plant]:
     """Make a bug of a function that takes the place of ``owner.name``. Its first argument is the replaced function."""
 
-    def make(wrong: Callable[..., object]) -> Plant:
-        @functools.wraps(wrong)
+    def make(replacement: Callable[..., object]) -> Plant:
+        @functools.wraps(replacement)
         def plant(patch: Patch) -> None:
-            right: Right = patch.set(owner, name, lambda *arguments, **named: wrong(right, *arguments, **named))
+            original: Original = patch.set(
+                owner, name, lambda *arguments, **named: replacement(original, *arguments, **named)
+            )
 
         return plant
 
@@ -92,19 +94,19 @@ def replaces(owner: object, name: str) -> Callable[[Callable[..., object]], Plan
 @contextlib.contextmanager
 def planted(name: str | None) -> Iterator[Bug | None]:
     """Put a bug into the code for a block, unless the name is None. Raises KeyError if it is not in the catalogue."""
-    found = None if name is None else CATALOGUE[name]
+    entry = None if name is None else CATALOGUE[name]
     with Patch() as patch:
-        if found is not None:
-            found.plant(patch)
-        yield found
+        if entry is not None:
+            entry.plant(patch)
+        yield entry
 
 
 def find(name: str, seeds: Iterable[int] | None = None) -> Report | None:
     """The first run that detects the bug; None if no seed does."""
-    found = CATALOGUE[name]
+    entry = CATALOGUE[name]
     with planted(name):
-        for seed in seeds if seeds is not None else range(1, found.seeds + 1):
-            report = run(Options.draw(seed).with_values(found.options))
+        for seed in seeds if seeds is not None else range(1, entry.seeds + 1):
+            report = run(Options.draw(seed).with_values(entry.options))
             if report.failure is not None:
                 return report
     return None

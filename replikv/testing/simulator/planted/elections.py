@@ -16,14 +16,14 @@ from replikv.raft.quorum import VoteResult
 from replikv.raft.roles import Role
 from replikv.raft.stable import MemoryStorage
 from replikv.testing.simulator.patching import Patch
-from replikv.testing.simulator.planted.catalogue import SMALL, Right, bug, replaces
+from replikv.testing.simulator.planted.catalogue import SMALL, Original, bug, replaces
 
 
 @bug()
 @replaces(Raft, "send")
-def acknowledge_before_sync(right: Right, self: Raft, message: Message) -> None:
+def acknowledge_before_sync(original: Original, self: Raft, message: Message) -> None:
     """Votes and acknowledgements are sent before their write is durable (figure 2; PySyncObj)."""
-    right(self, message)
+    original(self, message)
     for waiting in [waiting for waiting in self.messages_after_append if waiting.to != self.id]:
         self.messages_after_append.remove(waiting)
         self.messages.append(waiting)
@@ -31,41 +31,41 @@ def acknowledge_before_sync(right: Right, self: Raft, message: Message) -> None:
 
 @bug()
 @replaces(elections, "handle_request")
-def vote_twice(right: Right, raft: Raft, message: RequestVote) -> None:
+def vote_twice(original: Original, raft: Raft, message: RequestVote) -> None:
     """A node forgets its vote when another candidate asks for one (5.2; akka-raft#56)."""
     if not message.pre_vote:
         raft.vote = raft.leader = NO_NODE
-    right(raft, message)
+    original(raft, message)
 
 
 @bug()
 @replaces(MemoryStorage, "initial_state")
-def forget_the_vote_at_restart(right: Right, self: MemoryStorage) -> tuple[HardState, Membership]:
+def forget_the_vote_at_restart(original: Original, self: MemoryStorage) -> tuple[HardState, Membership]:
     """After a restart a node has its term, but not its vote (PySyncObj)."""
-    hard_state, membership = right(self)
+    hard_state, membership = original(self)
     return hard_state._replace(vote=NO_NODE), membership
 
 
 @bug()
 @replaces(Raft, "_enter")
-def forget_the_vote_at_step_down(right: Right, self: Raft, role: Role, term: int) -> None:
+def forget_the_vote_at_step_down(original: Original, self: Raft, role: Role, term: int) -> None:
     """A candidate that becomes a follower in the same term votes again (akka-raft#56)."""
     lost = self.role is Role.CANDIDATE and role is Role.FOLLOWER and term == self.term
-    right(self, role, term)
+    original(self, role, term)
     if lost:
         self.vote = NO_NODE
 
 
 @bug()
 @replaces(RawNode, "_hard_state_due")
-def save_no_term(right: Right, self: RawNode) -> bool:
+def save_no_term(original: Original, self: RawNode) -> bool:
     """Term and vote are written only together with the next entries."""
     return self._commit_unsaved or self.raft.commit_to_save > self._hard_state.commit
 
 
 @bug()
 @replaces(progress, "joint_vote_result")
-def elect_by_one_vote(right: Right, voters: Any, outgoing: Any, votes: Any) -> VoteResult:
+def elect_by_one_vote(original: Original, voters: Any, outgoing: Any, votes: Any) -> VoteResult:
     """A candidate with one vote wins the election (5.2)."""
     return VoteResult.WON if any(votes.get(voter) for voter in voters) else VoteResult.PENDING
 
@@ -78,20 +78,20 @@ def vote_for_any_log(patch: Patch) -> None:
 
 @bug(SMALL, peers=5, clients=0, heartbeat_s=0.05, loss=0.1, duplication=0.8, late=0.5, transfers=8, seeds=60)
 @replaces(Raft, "_handle_term")
-def count_a_stale_vote(right: Right, self: Raft, message: Message) -> bool:
+def count_a_stale_vote(original: Original, self: Raft, message: Message) -> bool:
     """A vote of an older term counts in the current one (little-raft#44)."""
     if isinstance(message, RequestVoteResponse) and 0 < message.term < self.term and not message.pre_vote:
         return True
-    return right(self, message)
+    return original(self, message)
 
 
 @bug(peers=5, spares=0, heartbeat_s=0.05, election_heartbeats=5, loss=0.3, duplication=0.5, late=0.3, depositions=0.5)
 @replaces(elections, "record_vote")
-def count_a_stale_pre_vote(right: Right, raft: Raft, message: RequestVoteResponse) -> bool | None:
+def count_a_stale_pre_vote(original: Original, raft: Raft, message: RequestVoteResponse) -> bool | None:
     """A pre-vote for an earlier campaign counts for the next one (etcd)."""
     if message.pre_vote and not message.reject and raft.role is Role.PRE_CANDIDATE:
         message.term = raft.term + 1
-    return right(raft, message)
+    return original(raft, message)
 
 
 @bug()
@@ -99,24 +99,24 @@ def count_the_votes_of_learners(patch: Patch) -> None:
     """Candidates ask learners for votes as well, and count them (akka-raft#49)."""
     patch.set(Tracker, "voters", lambda self: sorted(self.membership.ids))
 
-    def wrong(self: Tracker, votes: dict[str, bool]) -> VoteResult:
+    def replacement(self: Tracker, votes: dict[str, bool]) -> VoteResult:
         majority = len(self.membership.voters) // 2 + 1
         if sum(votes.values()) >= majority:
             return VoteResult.WON
         return VoteResult.LOST if len(votes) >= len(self.membership.ids) else VoteResult.PENDING
 
-    patch.set(Tracker, "_result_of", wrong)
+    patch.set(Tracker, "_result_of", replacement)
 
 
 @bug()
 @replaces(Raft, "_handle_term")
-def let_the_term_go_back(right: Right, self: Raft, message: Message) -> bool:
+def let_the_term_go_back(original: Original, self: Raft, message: Message) -> bool:
     """A node follows a leader of an older term (nebula#2405)."""
     if isinstance(message, AppendEntries | Heartbeat) and message.term < self.term:
         self.term, self.vote = message.term, NO_NODE
         self.leader = NO_NODE
         return self.role is not Role.LEADER
-    return right(self, message)
+    return original(self, message)
 
 
 @bug()
@@ -127,9 +127,11 @@ def let_learners_campaign(patch: Patch) -> None:
 
 @bug()
 @replaces(elections, "_request_votes")
-def campaign_without_asking_first(right: Right, raft: Raft, *, pre_vote: bool = False, transfer: bool = False) -> None:
+def campaign_without_asking_first(
+    original: Original, raft: Raft, *, pre_vote: bool = False, transfer: bool = False
+) -> None:
     """An isolated node raises its term, and later deposes a working leader by it (thesis 9.6; etcd#9333)."""
-    right(raft, transfer=transfer)
+    original(raft, transfer=transfer)
 
 
 @bug()
@@ -140,6 +142,6 @@ def lead_on_without_a_quorum(patch: Patch) -> None:
 
 @bug(SMALL, loss=0.5, transfers=10, chaos_s=6, heartbeat_s=0.05, election_heartbeats=10, clients=1, think_s=3, seeds=30)
 @replaces(Raft, "_handle_term")
-def ignore_leaders_of_older_terms(right: Right, self: Raft, message: Message) -> bool:
+def ignore_leaders_of_older_terms(original: Original, self: Raft, message: Message) -> bool:
     """A leader of an older term never learns the newer one: nodes in that term have no leader (canonical/raft#279)."""
     return self._handle_newer_term(message) if message.term > self.term else message.term == self.term

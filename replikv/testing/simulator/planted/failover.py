@@ -8,7 +8,7 @@ from replikv.raft import elections, failover
 from replikv.raft.core import Raft
 from replikv.raft.entries import NO_NODE
 from replikv.testing.simulator.patching import Patch
-from replikv.testing.simulator.planted.catalogue import SMALL, Right, bug, replaces
+from replikv.testing.simulator.planted.catalogue import SMALL, Original, bug, replaces
 
 _FAST: Final = SMALL | {"delay_s": 0.001, "jitter_s": 0.001, "write_s": 0.001, "election_heartbeats": 10}
 
@@ -33,7 +33,7 @@ def believe_a_candidate_that_the_leader_is_gone(patch: Patch) -> None:
 
 @bug()
 @replaces(failover, "report_down")
-def end_a_read_lease_with_the_connection(right: Right, raft: Raft, node_id: str) -> None:
+def end_a_read_lease_with_the_connection(original: Original, raft: Raft, node_id: str) -> None:
     """With lease reads, voters elect at once, while the leader that they cannot reach still serves reads."""
     if node_id == raft.leader:
         raft.leader, raft.leader_contact_elapsed = NO_NODE, raft.config.election_ticks
@@ -42,17 +42,17 @@ def end_a_read_lease_with_the_connection(right: Right, raft: Raft, node_id: str)
 
 @bug()
 @replaces(failover, "report_down")
-def forget_the_vote_with_the_leader(right: Right, raft: Raft, node_id: str) -> None:
+def forget_the_vote_with_the_leader(original: Original, raft: Raft, node_id: str) -> None:
     """A voter whose leader seems dead may vote again in the same term."""
     raft.vote = NO_NODE
-    right(raft, node_id)
+    original(raft, node_id)
 
 
 @bug(_FAST, peers=5, voters_max=3, workers=1, disaster="isolated", chaos_s=1)
 @replaces(Raft, "tick")
-def let_a_learner_keep_a_silent_leader(right: Right, self: Raft) -> None:
+def let_a_learner_keep_a_silent_leader(original: Original, self: Raft) -> None:
     """A learner never campaigns, so it never notices that it has no leader."""
     leader = self.leader
-    right(self)
+    original(self)
     if self.id in self.membership.learners:
         self.leader = leader

@@ -14,7 +14,7 @@ from replikv.peer.runtime import Runtime
 from replikv.storage import disk
 from replikv.storage.meta import remove_incarnation
 from replikv.testing.simulator.patching import Patch
-from replikv.testing.simulator.planted.catalogue import SMALL, Right, bug, replaces
+from replikv.testing.simulator.planted.catalogue import SMALL, Original, bug, replaces
 from replikv.transport.base import Hello
 from replikv.transport.refusals import Refused
 
@@ -23,27 +23,27 @@ from replikv.transport.refusals import Refused
 def admit_a_peer_that_has_lost_its_disk(patch: Patch) -> None:
     """A member with an empty disk votes and acknowledges under its old node id."""
 
-    def wrong(self: Admission, hello: Hello) -> str | None:
-        reason: str | None = right(self, hello)
+    def replacement(self: Admission, hello: Hello) -> str | None:
+        reason: str | None = original(self, hello)
         return None if reason and reason.startswith(Refused.INCARNATION) else reason
 
-    right = patch.set(Admission, "_refusal", wrong)
+    original = patch.set(Admission, "_refusal", replacement)
     patch.set(Admission, "is_superseded", lambda self, node_id: False)
 
 
 @bug(SMALL, spares=2, changes=1, cuts_in_writes=1, loss=0.1)
 @replaces(disk.DiskStorage, "draw_incarnation")
-def draw_an_incarnation_at_each_start(right: Right, self: disk.DiskStorage) -> str:
+def draw_an_incarnation_at_each_start(original: Original, self: disk.DiskStorage) -> str:
     """A peer that has crashed while it joined is a stranger with the node id of a member."""
     remove_incarnation(self._filesystem, self._directory)
-    return right(self)
+    return original(self)
 
 
 @bug()
 def send_a_newcomer_any_snapshot(patch: Patch) -> None:
     """The first snapshot of a new member may be older than the entry that adds it."""
-    right: Right = patch.set(
-        Runtime, "send_first_snapshot", lambda self, channel, node_id, index: right(self, channel, node_id, 1)
+    original: Original = patch.set(
+        Runtime, "send_first_snapshot", lambda self, channel, node_id, index: original(self, channel, node_id, 1)
     )
 
 
@@ -85,6 +85,8 @@ def remove_one_of_three_voters(patch: Patch) -> None:
 
 @bug()
 @replaces(MembershipChanges, "_wait_final")
-async def confirm_a_change_when_it_is_proposed(right: Right, self: MembershipChanges, index: int, term: int) -> Answer:
+async def confirm_a_change_when_it_is_proposed(
+    original: Original, self: MembershipChanges, index: int, term: int
+) -> Answer:
     """A removal is confirmed before it is committed."""
     return self._accepted()

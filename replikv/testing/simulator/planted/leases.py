@@ -9,15 +9,15 @@ from replikv.machine.record import Record
 from replikv.peer.leases.server import LeaseServer
 from replikv.peer.network.protocol import LeaseRequests
 from replikv.testing.simulator.patching import Patch
-from replikv.testing.simulator.planted.catalogue import Right, bug, replaces
+from replikv.testing.simulator.planted.catalogue import Original, bug, replaces
 
 
 @bug()
 @replaces(LeaseServer, "_track_new_leases")
-def end_leases_with_their_leader(right: Right, self: LeaseServer, now: float) -> None:
+def end_leases_with_their_leader(original: Original, self: LeaseServer, now: float) -> None:
     """A new leader takes the time of its election for the deadline of all leases (etcd#20273)."""
     known = self._newest
-    right(self, now)
+    original(self, now)
     if not known:
         self._deadlines = dict.fromkeys(self._deadlines, now)
         self._rebuild(now, grant_again=False)
@@ -29,11 +29,11 @@ def end_leases_by_what_was_known_before(patch: Patch) -> None:
 
     def reset(self: LeaseServer) -> None:
         known = {name: value for name, value in vars(self).items() if name in ("_deadlines", "_heap", "_newest")}
-        right(self)
+        original(self)
         vars(self).update(known)
 
-    right = patch.set(LeaseServer, "reset", reset)
-    make: Right = patch.set(
+    original = patch.set(LeaseServer, "reset", reset)
+    make: Original = patch.set(
         LeaseServer, "__init__", lambda self, replica, _, first: make(self, replica, math.inf, first)
     )
 
@@ -41,10 +41,10 @@ def end_leases_by_what_was_known_before(patch: Patch) -> None:
 @bug()
 @replaces(LeaseServer, "handle")
 def keep_leases_alive_without_asking(
-    right: Right, self: LeaseServer, sender: str, requests: LeaseRequests, now: float
+    original: Original, self: LeaseServer, sender: str, requests: LeaseRequests, now: float
 ) -> None:
     """A deposed leader still confirms renewals of leases (etcd#15247)."""
-    right(self, sender, requests, now)
+    original(self, sender, requests, now)
     if self._waiting:
         self._confirmed.append((0, self._waiting))
         self._waiting = []
@@ -53,7 +53,7 @@ def keep_leases_alive_without_asking(
 @bug()
 @replaces(history, "pack_record")
 def lose_what_is_attached_to_leases_in_a_snapshot(
-    right: Right, value: bytes | None, create: int, mod: int, version: int, lease: int
+    original: Original, value: bytes | None, create: int, mod: int, version: int, lease: int
 ) -> Record:
     """A replica that is restored from a snapshot has lost the leases of its keys."""
-    return right(value, create, mod, version, 0)
+    return original(value, create, mod, version, 0)

@@ -18,31 +18,33 @@ from replikv.machine.sessions import Sessions
 from replikv.peer.applier import Applier
 from replikv.store.watches.selection import Selection
 from replikv.testing.simulator.patching import Patch
-from replikv.testing.simulator.planted.catalogue import Right, bug, replaces
+from replikv.testing.simulator.planted.catalogue import Original, bug, replaces
 
 
 @bug()
 @replaces(Sessions, "snapshot")
-def drop_the_session_table_from_snapshots(right: Right, self: Sessions) -> Iterator[bytes]:
+def drop_the_session_table_from_snapshots(original: Original, self: Sessions) -> Iterator[bytes]:
     """A replica that is restored from a snapshot has no sessions."""
-    return iter([next(iter(right(self)))])
+    return iter([next(iter(original(self)))])
 
 
 @bug()
 @replaces(Sessions, "answer")
-def apply_a_retry_twice(right: Right, self: Sessions, position: int, session: int, sequence: int, *more: Any) -> bytes:
+def apply_a_retry_twice(
+    original: Original, self: Sessions, position: int, session: int, sequence: int, *more: Any
+) -> bytes:
     """A repeated command is applied again (raftos#2, ra#145)."""
     if session in self.table:
         self.table[session].results.pop(sequence, None)
-    return right(self, position, session, sequence, *more)
+    return original(self, position, session, sequence, *more)
 
 
 @bug()
 @replaces(Replica, "_apply")
-def answer_by_what_is_pinned_here(right: Right, self: Replica, command: bytes) -> bytes:
+def answer_by_what_is_pinned_here(original: Original, self: Replica, command: bytes) -> bytes:
     """The result of a command depends on the old values that the process still holds."""
     pinned = self.keyspace.pinned_bytes > 0
-    result: bytes = right(self, command)
+    result: bytes = original(self, command)
     return bytes([ResultStatus.FAILED]) if pinned and self.position % 10 == 0 else result
 
 
@@ -51,13 +53,13 @@ def evict_sessions_by_the_local_clock(patch: Patch) -> None:
     """A replica removes idle sessions by its own clock (thesis 6.3)."""
     seen: dict[int, float] = {}
 
-    def wrong(self: Sessions, position: int, nonce: int, node_id: bytes) -> int:
+    def replacement(self: Sessions, position: int, nonce: int, node_id: bytes) -> int:
         now = trio.current_time()
         for session in [id_ for id_, one in self.table.items() if now - seen.setdefault(id(one), now) > 2.0]:
             del self.table[session]
-        return right(self, position, nonce, node_id)
+        return original(self, position, nonce, node_id)
 
-    right = patch.set(Sessions, "register", wrong)
+    original = patch.set(Sessions, "register", replacement)
 
 
 @bug()
@@ -68,53 +70,53 @@ def take_a_snapshot_within_an_entry(patch: Patch) -> None:
 
 @bug()
 @replaces(history, "_chunks")
-def let_the_map_go_on_in_a_snapshot(right: Right, keyspace: Keyspace, pin: Pin, _: int) -> Iterator[bytes]:
+def let_the_map_go_on_in_a_snapshot(original: Original, keyspace: Keyspace, pin: Pin, _: int) -> Iterator[bytes]:
     """A snapshot has the map at the time when its first chunk is read, not at the time of the call."""
-    yield from right(keyspace, pin, keyspace.revision)
+    yield from original(keyspace, pin, keyspace.revision)
 
 
 @bug()
 @replaces(Restorer, "finish")
-def forget_the_position_in_a_snapshot(right: Right, self: Restorer) -> None:
+def forget_the_position_in_a_snapshot(original: Original, self: Restorer) -> None:
     """A replica that is restored from a snapshot counts commands from 0, and so assigns other session ids."""
-    right(self)
+    original(self)
     self._replica.position = 0
 
 
 @bug()
 @replaces(Restorer, "finish")
-def forget_the_limits_in_a_snapshot(right: Right, self: Restorer) -> None:
+def forget_the_limits_in_a_snapshot(original: Original, self: Restorer) -> None:
     """A replica that is restored from a snapshot has the limits of a new cluster."""
-    right(self)
+    original(self)
     self._replica.cluster_settings = self._replica.map.cluster_settings = type(self._cluster_settings)()
 
 
 @bug()
 def set_whatever_is_compared(patch: Patch) -> None:
     """A compare-and-set ignores the comparison."""
-    patch.set(keyvalue, "equal_values", lambda left, right: True)
+    patch.set(keyvalue, "equal_values", lambda left, original: True)
 
 
 @bug()
 def let_any_comparison_hold(patch: Patch) -> None:
     """All comparisons of a transaction succeed."""
-    patch.set(txn, "_compare", lambda left, relation, right: True)
+    patch.set(txn, "_compare", lambda left, relation, original: True)
 
 
 @bug()
 @replaces(KeyValueMachine, "_increment")
-def increment_what_was_there(right: Right, self: KeyValueMachine, data: bytes, offset: int) -> bytes:
+def increment_what_was_there(original: Original, self: KeyValueMachine, data: bytes, offset: int) -> bytes:
     """An increment adds to an older value of the key."""
     with Patch() as inner:
         inner.set(Keyspace, "get", lambda self, key: self.version_at(key, max(self.floor, self.revision - 3)))
-        return right(self, data, offset)
+        return original(self, data, offset)
 
 
 @bug()
 @replaces(Keyspace, "compact")
-def lose_a_live_key_to_compaction(right: Right, self: Keyspace, revision: int) -> int:
+def lose_a_live_key_to_compaction(original: Original, self: Keyspace, revision: int) -> int:
     """Compaction also removes the newest record of a key, if it is old enough."""
-    floor: int = right(self, revision)
+    floor: int = original(self, revision)
     for key in self.first_keys(KeyRange(), 1):
         records = self._records[hash(key) >> keyspace._SHARD_SHIFT]
         if mod_revision_of(records[key]) <= floor:
@@ -126,14 +128,16 @@ def lose_a_live_key_to_compaction(right: Right, self: Keyspace, revision: int) -
 
 @bug(history_revisions=10, crashes=0.3, clients=8, think_s=0.1)
 @replaces(Keyspace, "changes_since")
-def go_on_with_a_watch_behind_a_gap(right: Right, self: Keyspace, revision: int) -> Iterator[tuple[int, Changes]]:
+def go_on_with_a_watch_behind_a_gap(original: Original, self: Keyspace, revision: int) -> Iterator[tuple[int, Changes]]:
     """A watch from a compacted revision skips the missing changes without an error (etcd#15271)."""
     return self._changes(max(revision, self.floor), self.revision)
 
 
 @bug()
 @replaces(Keyspace, "changes_since")
-def tell_a_watch_the_last_change_again(right: Right, self: Keyspace, revision: int) -> Iterator[tuple[int, Changes]]:
+def tell_a_watch_the_last_change_again(
+    original: Original, self: Keyspace, revision: int
+) -> Iterator[tuple[int, Changes]]:
     """A watch that continues after a revision repeats the changes of that revision (etcd#17247)."""
     self._require(revision)
     return self._changes(max(revision - 1, self.floor), self.revision)
@@ -141,19 +145,21 @@ def tell_a_watch_the_last_change_again(right: Right, self: Keyspace, revision: i
 
 @bug()
 @replaces(Keyspace, "_changes")
-def tell_no_previous_value(right: Right, self: Keyspace, revision: int, last: int) -> Iterator[tuple[int, Changes]]:
+def tell_no_previous_value(
+    original: Original, self: Keyspace, revision: int, last: int
+) -> Iterator[tuple[int, Changes]]:
     """A change has no previous value."""
-    for number, changes in right(self, revision, last):
+    for number, changes in original(self, revision, last):
         yield number, tuple((key, record, None) for key, record, _ in changes)
 
 
 @bug()
 @replaces(keyspace, "pack_record")
 def keep_the_mark_of_a_creation(
-    right: Right, value: bytes | None, create: int, mod: int, version: int, lease: int
+    original: Original, value: bytes | None, create: int, mod: int, version: int, lease: int
 ) -> Record:
     """A new key has a create revision that is too low, as if it had existed before."""
-    return right(value, create - 1 if create == mod else create, mod, version, lease)
+    return original(value, create - 1 if create == mod else create, mod, version, lease)
 
 
 @bug()

@@ -12,7 +12,7 @@ from replikv.raft.progress import Tracker
 from replikv.raft.quorum import committed_index, vote_result
 from replikv.raft.stable import MemoryStorage
 from replikv.testing.simulator.patching import Patch
-from replikv.testing.simulator.planted.catalogue import SMALL, Right, bug, replaces
+from replikv.testing.simulator.planted.catalogue import SMALL, Original, bug, replaces
 
 
 @bug()
@@ -29,9 +29,9 @@ def forget_the_outgoing_voters_in_elections(patch: Patch) -> None:
 
 @bug(seeds=30, changes=1, spares=2, crashes=0.5, snapshot_log_entries=8, peers=5, bit_flips=0)
 @replaces(MemoryStorage, "initial_state")
-def forget_the_outgoing_voters_at_restart(right: Right, self: MemoryStorage) -> tuple[HardState, Membership]:
+def forget_the_outgoing_voters_at_restart(original: Original, self: MemoryStorage) -> tuple[HardState, Membership]:
     """A peer that starts from a snapshot of a joint configuration has lost the outgoing voters."""
-    hard_state, membership = right(self)
+    hard_state, membership = original(self)
     if not membership.joint:
         return hard_state, membership
     left = membership.outgoing - membership.voters
@@ -43,7 +43,7 @@ def forget_the_outgoing_voters_at_restart(right: Right, self: MemoryStorage) -> 
 
 @bug()
 @replaces(progress.Tracker, "committed_index")
-def let_a_learners_ack_count(right: Right, self: progress.Tracker) -> int:
+def let_a_learners_ack_count(original: Original, self: progress.Tracker) -> int:
     """The acknowledgements of learners count for the majority."""
     matches = sorted((one.match for one in self.progress.values()), reverse=True)
     return matches[len(self.membership.voters) // 2] if matches else 0
@@ -57,20 +57,20 @@ def let_a_second_change_in(patch: Patch) -> None:
 
 @bug()
 @replaces(Raft, "become_leader")
-def change_before_the_first_commit_of_the_term(right: Right, self: Raft) -> None:
+def change_before_the_first_commit_of_the_term(original: Original, self: Raft) -> None:
     """A new leader accepts a change while its log may have an unapplied one (raft-dev, 2015; copycat#23)."""
-    right(self)
+    original(self)
     self.pending_membership_index = 0
 
 
 @bug()
 @replaces(changer, "apply_change")
 def change_several_voters_at_once(
-    right: Right, membership: Membership, change: MembershipChange, index: int
+    original: Original, membership: Membership, change: MembershipChange, index: int
 ) -> Membership:
     """A change of several voters uses no joint configuration (thesis 4.3)."""
     if membership.joint or not change.changes or change.only_updates:
-        return right(membership, change, index)
+        return original(membership, change, index)
     after = changer._MutableMembership(membership)
     after.apply(change.changes)
     return after.membership(membership, change.changes, index)
@@ -78,18 +78,18 @@ def change_several_voters_at_once(
 
 @bug()
 @replaces(reconfiguration, "maybe_leave_joint")
-def leave_a_joint_configuration_at_once_or_never(right: Right, raft: Raft) -> None:
+def leave_a_joint_configuration_at_once_or_never(original: Original, raft: Raft) -> None:
     """Only the leader at its begin leaves a joint configuration, and only without a transfer (etcd#12136)."""
     if raft.membership_index == raft.log.applied:
-        right(raft)
+        original(raft)
 
 
 @bug()
 @replaces(Tracker, "switch")
-def keep_counting_who_was_removed(right: Right, self: Tracker, membership: Membership, next_index: int) -> None:
+def keep_counting_who_was_removed(original: Original, self: Tracker, membership: Membership, next_index: int) -> None:
     """Removed voters still count for the majority (thesis 4.2)."""
     removed = self.membership.voters - membership.ids
-    right(self, dataclasses.replace(membership, voters=membership.voters | removed), next_index)
+    original(self, dataclasses.replace(membership, voters=membership.voters | removed), next_index)
 
 
 @bug()

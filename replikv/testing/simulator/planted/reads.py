@@ -10,7 +10,7 @@ from replikv.raft.core import Raft
 from replikv.raft.reads import ReadLease
 from replikv.raft.roles import Role
 from replikv.testing.simulator.patching import Patch
-from replikv.testing.simulator.planted.catalogue import SMALL, Right, bug, replaces
+from replikv.testing.simulator.planted.catalogue import SMALL, Original, bug, replaces
 
 
 @bug()
@@ -29,7 +29,7 @@ def answer_reads_without_asking(patch: Patch) -> None:
 
 @bug()
 @replaces(Raft, "read_index")
-def answer_reads_at_the_index_of_their_answer(right: Right, self: Raft, context: int) -> bool:
+def answer_reads_at_the_index_of_their_answer(original: Original, self: Raft, context: int) -> bool:
     """A follower answers reads at its own commit index, without the leader (thesis 6.4)."""
     if self.role is Role.LEADER:
         reads.add_read(self, self.id, context)
@@ -40,14 +40,14 @@ def answer_reads_at_the_index_of_their_answer(right: Right, self: Raft, context:
 
 @bug()
 @replaces(reads, "acknowledge")
-def confirm_reads_by_old_heartbeats(right: Right, raft: Raft, node_id: str, position: int) -> None:
+def confirm_reads_by_old_heartbeats(original: Original, raft: Raft, node_id: str, position: int) -> None:
     """The answer to an old heartbeat confirms newer reads (etcd's TestReadOnlyDuplicateRequest)."""
-    right(raft, node_id, raft.reads.position)
+    original(raft, node_id, raft.reads.position)
 
 
 @bug()
 @replaces(reads, "_confirmed_position")
-def confirm_reads_by_one_answer(right: Right, raft: Raft) -> int:
+def confirm_reads_by_one_answer(original: Original, raft: Raft) -> int:
     """One answer to a heartbeat confirms reads, without a majority (thesis 6.4, step 3)."""
     return max((position for node, position in raft.reads.acknowledged.items() if node != raft.id), default=0)
 
@@ -63,12 +63,12 @@ def look_at_the_clock_of_leases_once_per_tick(patch: Patch) -> None:
     """After a pause, a leader checks its read lease against the time before the pause (thesis 6.4.1)."""
     known: dict[Driver, float] = {}
 
-    def wrong(self: Driver, *, on_arrival: bool = False) -> None:
+    def replacement(self: Driver, *, on_arrival: bool = False) -> None:
         clock = self._clock
         if self._ticks_due or self not in known:
             known[self] = clock.now()
         with Patch() as inner:
             inner.set(clock, "now", lambda: known[self])
-            right(self, on_arrival=on_arrival)
+            original(self, on_arrival=on_arrival)
 
-    right = patch.set(Driver, "_turn", wrong)
+    original = patch.set(Driver, "_turn", replacement)

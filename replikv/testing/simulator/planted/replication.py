@@ -15,12 +15,12 @@ from replikv.raft.progress import Progress, ProgressState
 from replikv.raft.roles import Role
 from replikv.raft.unstable import Unstable
 from replikv.testing.simulator.patching import Patch
-from replikv.testing.simulator.planted.catalogue import SMALL, Right, bug, replaces
+from replikv.testing.simulator.planted.catalogue import SMALL, Original, bug, replaces
 
 
 @bug()
 @replaces(replication, "maybe_commit")
-def commit_earlier_terms_by_counting(right: Right, raft: Raft) -> bool:
+def commit_earlier_terms_by_counting(original: Original, raft: Raft) -> bool:
     """A leader commits entries of earlier terms when a majority has them (paper, figure 8; logcabin#44)."""
     index = raft.tracker.committed_index()
     if index <= raft.log.committed:
@@ -32,17 +32,17 @@ def commit_earlier_terms_by_counting(right: Right, raft: Raft) -> bool:
 @bug(SMALL, depositions=2, transfers=2, clients=6, think_s=0.1, snapshot_log_entries=400, seeds=60)
 @replaces(RaftLog, "maybe_append")
 def skip_the_log_matching_check(
-    right: Right, self: RaftLog, index: int, term: int, entries: Any, committed: int
+    original: Original, self: RaftLog, index: int, term: int, entries: Any, committed: int
 ) -> int | None:
     """A follower appends entries without a check of the previous term (5.3)."""
     if self.first_index() - 1 <= index <= self.last_index():
         term = self.term(index)
-    return right(self, index, term, entries, committed)
+    return original(self, index, term, entries, committed)
 
 
 @bug()
 @replaces(RaftLog, "find_conflict")
-def truncate_without_a_conflict(right: Right, self: RaftLog, entries: Any) -> int:
+def truncate_without_a_conflict(original: Original, self: RaftLog, entries: Any) -> int:
     """A late AppendEntries truncates the log without a conflict (5.3; akka-raft#66)."""
     # The first entry counts as one that conflicts, unless it is committed.
     return next((entry.index for entry in entries if entry.index > self.committed), 0)
@@ -51,10 +51,10 @@ def truncate_without_a_conflict(right: Right, self: RaftLog, entries: Any) -> in
 @bug()
 @replaces(RaftLog, "maybe_append")
 def truncate_on_a_reordered_append(
-    right: Right, self: RaftLog, index: int, term: int, entries: Any, committed: int
+    original: Original, self: RaftLog, index: int, term: int, entries: Any, committed: int
 ) -> int | None:
     """A follower truncates its log after the last entry of a message, also if later entries came first (5.3)."""
-    last: int | None = right(self, index, term, entries, committed)
+    last: int | None = original(self, index, term, entries, committed)
     if last is not None and entries and self.committed < last < self.last_index():
         self.append(entries[-1:])
     return last
@@ -65,9 +65,9 @@ def append_after_step_down(patch: Patch) -> None:
     """A leader appends proposals a moment later, even if it has lost leadership by then (camunda#5360)."""
     waiting: dict[Raft, list[tuple[bytes, EntryKind]]] = {}
 
-    def wrong(raft: Raft, data: bytes, kind: EntryKind) -> int:
+    def replacement(raft: Raft, data: bytes, kind: EntryKind) -> int:
         if kind != EntryKind.COMMANDS:
-            return right(raft, data, kind)
+            return original(raft, data, kind)
         waiting.setdefault(raft, []).append((data, kind))
         return raft.log.last_index() + 1
 
@@ -78,22 +78,22 @@ def append_after_step_down(patch: Patch) -> None:
             replication.broadcast_append(self.raft)
         tock(self, idle=idle)
 
-    right = patch.set(leader, "propose", wrong)
+    original = patch.set(leader, "propose", replacement)
     tock = patch.set(RawNode, "tick", tick)
 
 
 @bug()
 @replaces(Unstable, "truncate_and_append")
-def write_nothing_twice(right: Right, self: Unstable, entries: Any) -> None:
+def write_nothing_twice(original: Original, self: Unstable, entries: Any) -> None:
     """Entries that replace others during their write are never written (etcd: offsetInProgress)."""
     given = self.offset_in_progress
-    right(self, entries)
+    original(self, entries)
     self.offset_in_progress = max(self.offset_in_progress, min(given, self.offset + len(self.entries)))
 
 
 @bug()
 @replaces(progress, "joint_committed_index")
-def count_half_as_a_majority(right: Right, voters: Any, outgoing: Any, match: Any) -> int:
+def count_half_as_a_majority(original: Original, voters: Any, outgoing: Any, match: Any) -> int:
     """The majority is one voter too small (openraft#1802)."""
     acknowledged = sorted((match.get(voter, 0) for voter in voters), reverse=True)
     return int(acknowledged[max(len(acknowledged) // 2 - 1, 0)])
@@ -101,9 +101,9 @@ def count_half_as_a_majority(right: Right, voters: Any, outgoing: Any, match: An
 
 @bug()
 @replaces(replication, "append")
-def acknowledge_alone_before_the_sync(right: Right, raft: Raft, data: bytes, kind: EntryKind) -> int:
+def acknowledge_alone_before_the_sync(original: Original, raft: Raft, data: bytes, kind: EntryKind) -> int:
     """A cluster of one commits entries before they are durable (etcd#14370)."""
-    index: int = right(raft, data, kind)
+    index: int = original(raft, data, kind)
     if raft.membership.voters == {raft.id} and not raft.membership.outgoing:
         raft.tracker.progress[raft.id].maybe_update(index)
         replication.maybe_commit(raft)
@@ -112,9 +112,9 @@ def acknowledge_alone_before_the_sync(right: Right, raft: Raft, data: bytes, kin
 
 @bug()
 @replaces(replication, "broadcast_heartbeat")
-def commit_beyond_what_matches(right: Right, raft: Raft) -> None:
+def commit_beyond_what_matches(original: Original, raft: Raft) -> None:
     """A heartbeat carries a commit index above the follower's match index (figure 2; etcd's bcastHeartbeat)."""
-    right(raft)
+    original(raft)
     for message in raft.messages:
         if isinstance(message, Heartbeat):
             message.commit = raft.log.committed
@@ -122,24 +122,24 @@ def commit_beyond_what_matches(right: Right, raft: Raft) -> None:
 
 @bug()
 @replaces(RaftLog, "commit_to")
-def let_the_commit_index_go_back(right: Right, self: RaftLog, index: int) -> None:
+def let_the_commit_index_go_back(original: Original, self: RaftLog, index: int) -> None:
     """A follower accepts a lower commit index (PySyncObj#166)."""
     self.committed = max(min(index, self.last_index()), self.applying)
 
 
 @bug()
 @replaces(Progress, "maybe_update")
-def let_match_go_back(right: Right, self: Progress, index: int) -> bool:
+def let_match_go_back(original: Original, self: Progress, index: int) -> bool:
     """A late acknowledgement lowers the match index (PySyncObj#167)."""
     if index < self.match:
         self.match = index
-    return bool(right(self, index))
+    return bool(original(self, index))
 
 
 @bug()
 @replaces(leader, "_handle_reject")
 def take_a_rejection_for_an_acknowledgement(
-    right: Right, raft: Raft, known: Progress, message: AppendEntriesResponse
+    original: Original, raft: Raft, known: Progress, message: AppendEntriesResponse
 ) -> None:
     """A leader handles a rejection as an acknowledgement (5.3)."""
     leader._handle_acknowledgement(raft, known, message)
@@ -147,19 +147,19 @@ def take_a_rejection_for_an_acknowledgement(
 
 @bug()
 @replaces(leader, "step")
-def send_again_for_proposals_only(right: Right, raft: Raft, message: Message) -> None:
+def send_again_for_proposals_only(original: Original, raft: Raft, message: Message) -> None:
     """After the answer to a heartbeat, a leader does not repeat a lost probe (etcd#13951)."""
     known = raft.tracker.progress.get(message.sender)
     if isinstance(message, HeartbeatResponse) and known is not None:
         known.recent_active = True
         reads.acknowledge(raft, message.sender, message.read_position)
     else:
-        right(raft, message)
+        original(raft, message)
 
 
 @bug()
 @replaces(Progress, "maybe_decrease_to")
-def probe_the_same_place_again(right: Right, self: Progress, rejected: int, hint: int) -> bool:
+def probe_the_same_place_again(original: Original, self: Progress, rejected: int, hint: int) -> bool:
     """A leader repeats the same probe after a rejection, so a follower with a conflict never catches up (5.3)."""
     self.paused = self.state is ProgressState.PROBE
     return False
@@ -167,7 +167,7 @@ def probe_the_same_place_again(right: Right, self: Progress, rejected: int, hint
 
 @bug()
 @replaces(replication, "_send_snapshot")
-def send_what_is_left_of_a_purged_log(right: Right, raft: Raft, node_id: str, known: Progress) -> bool:
+def send_what_is_left_of_a_purged_log(original: Original, raft: Raft, node_id: str, known: Progress) -> bool:
     """A follower that needs compacted entries receives the remaining ones instead of a snapshot (openraft)."""
     first = raft.log.first_index()
     known.next = first
@@ -186,7 +186,7 @@ def send_what_is_left_of_a_purged_log(right: Right, raft: Raft, node_id: str, kn
 
 @bug()
 @replaces(Raft, "restore")
-def take_an_older_snapshot(right: Right, self: Raft, snapshot: SnapshotMetadata) -> bool:
+def take_an_older_snapshot(original: Original, self: Raft, snapshot: SnapshotMetadata) -> bool:
     """A snapshot replaces a log that is already further (section 7)."""
     if self.role is not Role.FOLLOWER or self.id not in snapshot.membership.ids:
         return False
@@ -199,7 +199,7 @@ def take_an_older_snapshot(right: Right, self: Raft, snapshot: SnapshotMetadata)
 
 @bug()
 @replaces(RaftLog, "max_appliable_index")
-def apply_before_it_is_durable(right: Right, self: RaftLog) -> int:
+def apply_before_it_is_durable(original: Original, self: RaftLog) -> int:
     """Committed entries are applied before they are on this node's disk (thesis 10.2.1)."""
     return self.applying if self.unstable.snapshot else self.committed
 
@@ -208,11 +208,11 @@ def apply_before_it_is_durable(right: Right, self: RaftLog) -> int:
 def drop_proposals_in_a_transfer(patch: Patch) -> None:
     """A leader drops proposals during a transfer without an error, and they never expire (etcd#8975)."""
 
-    def wrong(raft: Raft, data: bytes, kind: EntryKind) -> int:
+    def replacement(raft: Raft, data: bytes, kind: EntryKind) -> int:
         if raft.transferee != NO_NODE:
             return raft.log.last_index()
-        return right(raft, data, kind)
+        return original(raft, data, kind)
 
-    right = patch.set(leader, "propose", wrong)
+    original = patch.set(leader, "propose", replacement)
     patch.set(Proposals, "retry_overdue", lambda self, before_ticks: None)
     patch.set(Proposals, "expire", lambda self, now, not_applied, why: None)

@@ -9,16 +9,16 @@ from replikv.peer.membership.admission import Admission
 from replikv.peer.membership.changes import MembershipChanges
 from replikv.peer.placement import LeaderPlacement
 from replikv.testing.simulator.patching import Patch
-from replikv.testing.simulator.planted.catalogue import Right, bug, replaces
+from replikv.testing.simulator.planted.catalogue import Original, bug, replaces
 from replikv.transport.base import Hello
 
 
 @bug()
 @replaces(LeaderPlacement, "check")
-def insist_on_a_successor_that_hangs(right: Right, self: LeaderPlacement, successor: object) -> None:
+def insist_on_a_successor_that_hangs(original: Original, self: LeaderPlacement, successor: object) -> None:
     """A busy leader transfers leadership to an idle voter again and again, although that one's disk hangs."""
     self._committed, self._backoff_until = 0, -math.inf
-    right(self, successor)
+    original(self, successor)
 
 
 @bug(seeds=100)
@@ -30,9 +30,9 @@ def bootstrap_on_a_stale_report(patch: Patch) -> None:
 
 @bug()
 @replaces(Admission, "admit")
-def lease_reads_among_other_heartbeats(right: Right, self: Admission, hello: Hello) -> object:
+def lease_reads_among_other_heartbeats(original: Original, self: Admission, hello: Hello) -> object:
     """A leader uses its read lease although followers with longer ticks have promised less."""
-    reason = right(self, hello)
+    reason = original(self, hello)
     self.vote_leases_match = True
     return reason
 

@@ -23,7 +23,7 @@ from replikv.storage.snapshotter import Snapshotter
 from replikv.storage.wal import Wal
 from replikv.testing.simulated_disk import SimulatedDisk
 from replikv.testing.simulator.patching import Patch
-from replikv.testing.simulator.planted.catalogue import LAGGING, SMALL, Right, bug, replaces
+from replikv.testing.simulator.planted.catalogue import LAGGING, SMALL, Original, bug, replaces
 
 LONG_WRITES: Final[dict[str, object]] = {
     "clients": 20,
@@ -50,55 +50,55 @@ def skip_a_directory_sync(patch: Patch) -> None:
 
 @bug(SMALL, failing_syncs=1, seeds=30)
 @replaces(Wal, "write")
-def retry_a_failed_sync(right: Right, self: Wal, writes: Any) -> None:
+def retry_a_failed_sync(original: Original, self: Wal, writes: Any) -> None:
     """After a failed sync the write is repeated, as if nothing was lost (fsyncgate)."""
     for _ in range(3):
         try:
-            right(self, writes)
+            original(self, writes)
         except Exception:  # the bug
             self._failure = None
             continue
         return
-    right(self, writes)
+    original(self, writes)
 
 
 @bug()
 @replaces(SnapshotCoordinator, "start_if_due")
-def delete_segments_before_the_snapshot_is_durable(right: Right, self: SnapshotCoordinator) -> None:
+def delete_segments_before_the_snapshot_is_durable(original: Original, self: SnapshotCoordinator) -> None:
     """The log is compacted when a snapshot begins, not when it is durable (canonical/raft#199)."""
     busy = self.taker.busy
-    right(self)
+    original(self)
     if self.taker.busy and not busy and isinstance(self._storage, DiskStorage):
         self._storage._wal.release(self._applier.index)  # type: ignore[union-attr]
 
 
 @bug()
 @replaces(DiskStorage, "write")
-def lose_the_hard_state(right: Right, self: DiskStorage, writes: Any) -> None:
+def lose_the_hard_state(original: Original, self: DiskStorage, writes: Any) -> None:
     """Only entries are written; term and vote stay in memory (PySyncObj)."""
-    right(self, [Write(None, write.entries, write.snapshot) for write in writes])
+    original(self, [Write(None, write.entries, write.snapshot) for write in writes])
 
 
 @bug()
 @replaces(recovery, "classify_tail")
-def refuse_a_torn_tail(right: Right, *arguments: Any) -> Tail:
+def refuse_a_torn_tail(original: Original, *arguments: Any) -> Tail:
     """An incomplete last frame after a power cut counts as damage (etcd#5230)."""
     return Tail.CLEAN if classify_tail(*arguments) is Tail.CLEAN else Tail.DAMAGED
 
 
 @bug(SMALL, bit_flips=2, segment_bytes=16384, snapshot_log_entries=100000, think_s=0.2, seeds=30)
 @replaces(recovery, "classify_tail")
-def take_damage_for_a_torn_tail(right: Right, *arguments: Any) -> Tail:
+def take_damage_for_a_torn_tail(original: Original, *arguments: Any) -> Tail:
     """A damaged frame that was synced is removed, with all later ones, as if it were incomplete (pebble#453)."""
     return Tail.CLEAN if classify_tail(*arguments) is Tail.CLEAN else Tail.TORN
 
 
 @bug(SMALL, cuts_in_writes=2, think_s=0.1, seeds=30)
 @replaces(DiskStorage, "write")
-def write_the_hard_state_apart(right: Right, self: DiskStorage, writes: Any) -> None:
+def write_the_hard_state_apart(original: Original, self: DiskStorage, writes: Any) -> None:
     """The hard state is written and synced before the entries that its commit index covers."""
-    right(self, [Write(write.hard_state) for write in writes])
-    right(self, [Write(None, write.entries, write.snapshot) for write in writes])
+    original(self, [Write(write.hard_state) for write in writes])
+    original(self, [Write(None, write.entries, write.snapshot) for write in writes])
 
 
 @bug()
@@ -115,26 +115,26 @@ def begin_a_segment_without_the_vote(patch: Patch) -> None:
 def publish_a_snapshot_before_it_is_whole(patch: Patch) -> None:
     """A snapshot has its final name before it is complete, and a crash leaves it so (etcd#18055, logcabin#174)."""
 
-    def wrong(self: Snapshotter, metadata: SnapshotMetadata) -> SnapshotWriter:
+    def replacement(self: Snapshotter, metadata: SnapshotMetadata) -> SnapshotWriter:
         path = self._directory / snapshotter._name(metadata)
         return snapshotter._Writer(self, self._filesystem, path, metadata)
 
-    patch.set(Snapshotter, "create", wrong)
+    patch.set(Snapshotter, "create", replacement)
 
     def rename(self: SimulatedDisk, source: Path, target: Path) -> None:
         if source != target:
-            right(self, source, target)
+            original(self, source, target)
 
-    right = patch.set(SimulatedDisk, "rename", rename)
+    original = patch.set(SimulatedDisk, "rename", rename)
 
 
 @bug()
 @replaces(ChunkFileWriter, "finish")
-def rename_a_snapshot_before_it_is_synced(right: Right, self: ChunkFileWriter, extra: bytes = b"") -> None:
+def rename_a_snapshot_before_it_is_synced(original: Original, self: ChunkFileWriter, extra: bytes = b"") -> None:
     """A snapshot gets its final name before its data is durable."""
     with Patch() as inner:
         inner.set(type(self._file), "fsync", lambda file: None)
-        right(self, extra)
+        original(self, extra)
 
 
 @bug(full_disks=0.5, segment_bytes=2048, clients=8, think_s=0.1, crashes=0, cuts_in_writes=0)
@@ -142,16 +142,16 @@ def never_recover_from_a_full_disk(patch: Patch) -> None:
     """After the disk was full once, the log accepts no more writes (arcadedb#5345)."""
     full: set[Wal] = set()
 
-    def wrong(self: Wal, writes: Any) -> None:
+    def replacement(self: Wal, writes: Any) -> None:
         try:
             if self in full:
                 raise StorageFullError("the disk was full before")
-            right(self, writes)
+            original(self, writes)
         except StorageFullError:
             full.add(self)
             raise
 
-    right = patch.set(Wal, "write", wrong)
+    original = patch.set(Wal, "write", replacement)
 
 
 @bug()
@@ -168,16 +168,18 @@ def go_on_with_a_log_that_the_snapshot_contradicts(patch: Patch) -> None:
 
 @bug(LAGGING, partitions=0, segment_bytes=2048, cuts_in_writes=2, chaos_s=15, seeds=60)
 @replaces(Snapshotter, "_publish")
-def remove_the_old_snapshot_before_the_new_one_is_durable(right: Right, self: Snapshotter, *arguments: Any) -> None:
+def remove_the_old_snapshot_before_the_new_one_is_durable(
+    original: Original, self: Snapshotter, *arguments: Any
+) -> None:
     """A crash between the two steps leaves no snapshot."""
     for path in self._paths():
         self._filesystem.unlink(path)
-    right(self, *arguments)
+    original(self, *arguments)
 
 
 @bug(hanging_disks=0.3)
 @replaces(Driver, "tick")
-def let_no_time_pass_while_the_disk_writes(right: Right, self: Driver) -> None:
+def let_no_time_pass_while_the_disk_writes(original: Original, self: Driver) -> None:
     """A peer ignores ticks during a write, so operations do not time out while its disk hangs."""
     if not self.persister.outstanding:
-        right(self)
+        original(self)

@@ -13,14 +13,14 @@ from replikv.peer.snapshots.coordinator import SnapshotCoordinator
 from replikv.peer.snapshots.receiving import PartialSnapshot, SnapshotReceiver
 from replikv.peer.snapshots.sending import SendSlots
 from replikv.testing.simulator.patching import Patch
-from replikv.testing.simulator.planted.catalogue import LAGGING, Right, bug, replaces
+from replikv.testing.simulator.planted.catalogue import LAGGING, Original, bug, replaces
 
 
 @bug()
 def report_no_failed_transfer(patch: Patch) -> None:
     """A leader waits for ever for a snapshot whose connection has broken."""
-    right: Right = patch.set(
-        Driver, "snapshot_sent", lambda self, node_id, failed: failed or right(self, node_id, failed)
+    original: Original = patch.set(
+        Driver, "snapshot_sent", lambda self, node_id, failed: failed or original(self, node_id, failed)
     )
 
 
@@ -29,47 +29,49 @@ def keep_the_turn_of_a_failed_transfer(patch: Patch) -> None:
     """Each failed transfer lowers the number of snapshots that may be sent at a time."""
 
     @contextlib.asynccontextmanager
-    async def wrong(self: SendSlots, *arguments: Any) -> AsyncIterator[None]:
+    async def replacement(self: SendSlots, *arguments: Any) -> AsyncIterator[None]:
         try:
-            async with right(self, *arguments):
+            async with original(self, *arguments):
                 yield
         except Exception:
             self._free = max(0, self._free - 1)
             raise
 
-    right = patch.set(SendSlots, "acquire", wrong)
+    original = patch.set(SendSlots, "acquire", replacement)
 
 
 @bug()
 @replaces(SnapshotCoordinator, "finish_install")
-def install_a_snapshot_without_its_state(right: Right, self: SnapshotCoordinator, *arguments: Any) -> None:
+def install_a_snapshot_without_its_state(original: Original, self: SnapshotCoordinator, *arguments: Any) -> None:
     """The log continues after a received snapshot, but the replica keeps its old state."""
     with Patch() as inner:
         inner.set(Restorer, "finish", lambda self: None)
-        right(self, *arguments)
+        original(self, *arguments)
 
 
 @bug()
 @replaces(PartialSnapshot, "_write")
-def store_a_received_snapshot_without_its_end(right: Right, self: PartialSnapshot) -> None:
+def store_a_received_snapshot_without_its_end(original: Original, self: PartialSnapshot) -> None:
     """The last chunk of a received snapshot reaches the replica, but not the disk."""
     last, self._pending = self._pending[-1:], self._pending[:-1]
-    right(self)
+    original(self)
     for chunk in last:
         self._digest.add(chunk)
 
 
 @bug(LAGGING, slow_transfers=1, loss=0.15, peers=5, chaos_s=15, seeds=40)
 @replaces(sending, "decode_resume")
-def resume_a_transfer_after_the_next_chunk(right: Right, frame: bytes) -> int:
+def resume_a_transfer_after_the_next_chunk(original: Original, frame: bytes) -> int:
     """A sender that continues a transfer leaves out one chunk."""
-    return (had := right(frame)) + bool(had)
+    return (had := original(frame)) + bool(had)
 
 
 @bug(LAGGING, slow_transfers=1, loss=0.2, seeds=40)
 @replaces(SnapshotReceiver, "_receive_offer")
-def resume_a_transfer_with_another_snapshot(right: Right, self: SnapshotReceiver, offer: Any, transfer: Any) -> Any:
+def resume_a_transfer_with_another_snapshot(
+    original: Original, self: SnapshotReceiver, offer: Any, transfer: Any
+) -> Any:
     """A receiver continues a partial snapshot with the chunks of a newer one."""
     if self._partial_snapshot is not None:
         self._partial_snapshot.metadata = offer.header.snapshot
-    return right(self, offer, transfer)
+    return original(self, offer, transfer)

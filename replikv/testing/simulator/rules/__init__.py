@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from replikv.testing.simulator.patching import Patch
 from replikv.testing.simulator.rules.admission import AdmissionChecks
-from replikv.testing.simulator.rules.beliefs import BeliefChecks
 from replikv.testing.simulator.rules.leaders import LeaderChecks
 from replikv.testing.simulator.rules.lifecycle import LifecycleChecks
+from replikv.testing.simulator.rules.peer_state import PeerStateChecks
 from replikv.testing.simulator.rules.recovery import RecoveryChecks
 from replikv.testing.simulator.rules.variations import VariationChecks
 from replikv.testing.simulator.rules.voters import VoterChecks
@@ -23,7 +23,7 @@ def check_rules(world: World, patch: Patch) -> None:
     """Check all rules for as long as the patch lasts."""
     for checks in (
         AdmissionChecks,
-        BeliefChecks,
+        PeerStateChecks,
         LeaderChecks,
         LifecycleChecks,
         RecoveryChecks,

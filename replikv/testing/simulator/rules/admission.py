@@ -20,11 +20,11 @@ from replikv.peer.network.connections import Connections
 from replikv.peer.runtime import Runtime
 from replikv.raft.membership import ChangeKind, Membership
 from replikv.raft.messages import RequestVote
-from replikv.testing.simulator.oracle import Node
+from replikv.testing.simulator.admission_probes import changes_after, foreign_hello
+from replikv.testing.simulator.oracle import ObservedNode
 from replikv.testing.simulator.process import Process
 from replikv.testing.simulator.rules.hooks import Checks, host_of, node_of
-from replikv.testing.simulator.strangers import changes_after, foreigner
-from replikv.testing.simulator.world import broken
+from replikv.testing.simulator.world import violated
 from replikv.transport.base import Hello
 
 __all__ = ["AdmissionChecks"]
@@ -36,21 +36,21 @@ class AdmissionChecks(Checks):
     def install(self) -> None:
         """As :meth:`Checks.install`."""
         # For a process that looks for the others: address -> the start of the last round in which it answered.
-        self._called: dict[ExpectBootstrap, dict[str, float]] = {}
+        self._last_replies: dict[ExpectBootstrap, dict[str, float]] = {}
         self._round_began: dict[ExpectBootstrap, float] = {}
-        self._before(ExpectBootstrap, "_call_all", self._calls)
-        self._after(ExpectBootstrap, "_try_bootstrap", self._discovered)
-        self._after(Runtime, "try_bootstrap", self._bootstrapped)
-        self._after(Runtime, "record_hello", self._heard)
-        self._after(Connections, "hello", self._greeted)
-        self._after(Connections, "admit", self._admitted)
-        self._before(Driver, "receive", self._received)
-        self._before(Joiner, "_choose", self._joins)
+        self._before(ExpectBootstrap, "_call_all", self._record_round_start)
+        self._after(ExpectBootstrap, "_try_bootstrap", self._check_discovery)
+        self._after(Runtime, "try_bootstrap", self._check_bootstrap)
+        self._after(Runtime, "record_hello", self._check_empty_member)
+        self._after(Connections, "hello", self._check_hello)
+        self._after(Connections, "admit", self._check_admission)
+        self._before(Driver, "receive", self._check_frame)
+        self._before(Joiner, "_choose", self._check_join)
 
-    def _calls(self, _: Process, bootstrap: ExpectBootstrap, __: Sequence[str]) -> None:
+    def _record_round_start(self, _: Process, bootstrap: ExpectBootstrap, __: Sequence[str]) -> None:
         self._round_began[bootstrap] = self._world.now
 
-    def _discovered(
+    def _check_discovery(
         self,
         process: Process,
         bootstrap: ExpectBootstrap,
@@ -66,109 +66,111 @@ class AdmissionChecks(Checks):
         enough = len(others) + 1 >= self._options.peers
         self._world.counts["bootstraps delayed by differing views"] += first and enough and not (agreed or silent)
         self._world.counts["bootstraps delayed by a silent address"] += first and enough and bool(silent)
-        called = self._called.setdefault(bootstrap, {})
+        called = self._last_replies.setdefault(bootstrap, {})
         recent = {address for address, at in called.items() if self._world.now < at + self._options.name_age_s}
         called |= {hello.address: self._round_began[bootstrap] for hello in hellos}
         if not (silent or self._options.clock_jumps) and (dropped := recent - {hello.address for hello in hellos}):
-            broken("agreed bootstrap", f"the view of {process.name} loses {min(dropped)} to a stale answer")
+            violated("agreed bootstrap", f"the view of {process.name} loses {min(dropped)} to a stale answer")
         if isinstance(result, Membership) and len(result.voters) != min(
             self._options.peers, self._options.voters_max, 5
         ):
-            broken("agreed bootstrap", f"{process.name} bootstraps with the voters {sorted(result.voters)}")
+            violated("agreed bootstrap", f"{process.name} bootstraps with the voters {sorted(result.voters)}")
         resolved = host_of(process).site.resolved.get(process, ())
         answered = {own.address, *(hello.address for hello in others)}.issuperset(resolved)
         if result is not None and not (agreed and first and enough and answered):
-            broken("agreed bootstrap", f"{process.name} bootstraps: {agreed=}, {first=}, {enough=}, {answered=}")
+            violated("agreed bootstrap", f"{process.name} bootstraps: {agreed=}, {first=}, {enough=}, {answered=}")
 
-    def _bootstrapped(self, process: Process, runtime: Runtime, **_: object) -> None:
+    def _check_bootstrap(self, process: Process, runtime: Runtime, **_: object) -> None:
         """With ``members=``, the first election needs all of them, or a majority and half of the timeout."""
-        bootstrap, first, oracle = runtime.bootstrap, host_of(process).site.first, process.oracle
+        bootstrap, first, oracle = runtime.bootstrap, host_of(process).site.initial_hosts, process.oracle
         if bootstrap is None or runtime.driver.bootstrapping or self._options.start == "expect":
             return
         if self._options.start == "both" and runtime._campaigns_first and runtime.identity.node_id != first[0].node_id:
-            broken("agreed bootstrap", f"{process.name} starts the first election, and is not the first by name")
+            violated("agreed bootstrap", f"{process.name} starts the first election, and is not the first by name")
         if any(node.raft.term for node in oracle.nodes.values()) or oracle.lost:
             return
         started = sum(host.starts > 0 for host in first)
         may_guess = self._options.start == "members" and 2 * started > len(first) and self._world.now >= 1.5
-        if self._options.start == "both" and self._world.now < host_of(process).site.network.nameless_until:
-            broken("agreed bootstrap", f"{process.name} bootstraps without having asked the addresses of join=")
+        if self._options.start == "both" and self._world.now < host_of(process).site.network.dns_down_until:
+            violated("agreed bootstrap", f"{process.name} bootstraps without having asked the addresses of join=")
         if started < len(first) and not may_guess:
-            broken("agreed bootstrap", f"{process.name} bootstraps with {started} of {len(first)} members")
+            violated("agreed bootstrap", f"{process.name} bootstraps with {started} of {len(first)} members")
 
-    def _heard(self, process: Process, runtime: Runtime, *_: object, **__: object) -> None:
+    def _check_empty_member(self, process: Process, runtime: Runtime, *_: object, **__: object) -> None:
         """With ``join=``, an emptied member would answer no candidate, whoever has greeted it."""
         node, bootstrap = node_of(runtime.driver), runtime.bootstrap
         record = process.oracle.membership.members.get(node.node_id)
         if bootstrap is None or self._options.start != "both" or not (runtime.unused and record and record.bound_index):
             return
-        if not process.oracle.is_member(node) and host_of(process).given == "usual":
+        if not process.oracle.is_member(node) and host_of(process).start_mode == "usual":
             for sender, term in itertools.product(sorted(runtime.admission.membership.voters), (1, 2)):
                 request = RequestVote(to=node.node_id, sender=sender, term=term, last_index=0, last_term=0)
-                request.pre_vote = term > 1 or sender != host_of(process).site.first[0].node_id
+                request.pre_vote = term > 1 or sender != host_of(process).site.initial_hosts[0].node_id
                 invited = bootstrap._invited or not runtime.driver.bootstrapping
                 if not invited and copy.copy(bootstrap).accepts(request, runtime.address_book.connected):
-                    broken("lost disks do not vote", f"{process.name} has lost its data, and would answer {request}")
+                    violated("lost disks do not vote", f"{process.name} has lost its data, and would answer {request}")
 
-    def _greeted(self, process: Process, connections: Connections, result: Hello) -> None:
+    def _check_hello(self, process: Process, connections: Connections, result: Hello) -> None:
         """What a hello says about its sender is true: others vote, heal and recover by it."""
-        node, said = node_of(connections._runtime().driver), result.attributes
+        node, attributes = node_of(connections._runtime().driver), result.attributes
         log, membership = node.raft.log, node.driver.admission.membership
-        commit = said.get(REJOINS, "").partition(" ")[0]
+        commit = attributes.get(REJOINS, "").partition(" ")[0]
         settings, leaderless_s = node.driver.settings, process.oracle.leaderless_s(node)
         stranded_s = (dns_staleness_max_s(settings) - settings.election_timeout_s) / (1 + self._options.drift)
         wrong = {
-            EMPTY: (EMPTY in said) != (node.raft.term == log.last_index() == 0),
-            PARTNER: PARTNER in said and (membership.joint or not self._is_one_of_two(node, said[PARTNER])),
+            EMPTY: (EMPTY in attributes) != (node.raft.term == log.last_index() == 0),
+            PARTNER: PARTNER in attributes and (membership.joint or not self._is_one_of_two(node, attributes[PARTNER])),
             REJOINS: commit.isdecimal() and int(commit) > log.committed,
-            STRANDED: STRANDED in said and leaderless_s < stranded_s and not self._options.clock_jumps,
+            STRANDED: STRANDED in attributes and leaderless_s < stranded_s and not self._options.clock_jumps,
         }
         record = membership.members.get(node.node_id)
         if record and record.incarnation == node.incarnation and result.bound_index != record.bound_index:
-            broken("true hellos", f"{process.name} says that it is bound at {result.bound_index}")
-        if lies := [name for name in wrong if wrong[name]]:
-            broken("true hellos", f"{process.name} sends {lies[0]}={said.get(lies[0])!r}")
+            violated("true hellos", f"{process.name} says that it is bound at {result.bound_index}")
+        if false_attributes := [name for name in wrong if wrong[name]]:
+            violated(
+                "true hellos", f"{process.name} sends {false_attributes[0]}={attributes.get(false_attributes[0])!r}"
+            )
 
     @staticmethod
-    def _is_one_of_two(node: Node, partner: str) -> bool:
+    def _is_one_of_two(node: ObservedNode, partner: str) -> bool:
         """Whether the node and this incarnation are the only voters, and no entry in its log would change that."""
         membership, changes = node.driver.admission.membership, changes_after(node.image, node.driver.applier.index)
         voters = {membership.members[node_id].incarnation for node_id in membership.voters - {node.node_id}}
         promotes = any(one.kind is ChangeKind.ADD_VOTER for change in changes for one in change.changes)
         return node.node_id in membership.voters and voters == {partner} and not promotes
 
-    def _admitted(self, process: Process, connections: Connections, hello: Hello, result: str | None) -> None:
+    def _check_admission(self, process: Process, connections: Connections, hello: Hello, result: str | None) -> None:
         admission = connections._runtime().admission
         record = admission.membership.members.get(hello.node_id)
         if result is not None:
             self._world.counts[f"refusals: {result.partition(':')[0]}"] += 1
         elif _is_replaced(hello, admission.membership):
-            broken("lost disks do not vote", f"{process.name} admits an earlier incarnation of {hello.node_id}")
+            violated("lost disks do not vote", f"{process.name} admits an earlier incarnation of {hello.node_id}")
         elif record is None and hello.bound_index <= admission.applied_index:
-            broken("removed members stay out", f"{process.name} admits {hello.node_id}, which is not a member")
+            violated("removed members stay out", f"{process.name} admits {hello.node_id}, which is not a member")
         elif record is None:
             self._world.counts["newer members admitted"] += 1
             if hello.node_id not in connections._runtime().address_book.dialed:
-                broken(
+                violated(
                     "members find each other", f"{process.name} does not dial {hello.node_id}, which may be its leader"
                 )
 
-    def _received(self, process: Process, driver: Driver, sender: str, _: bytes) -> None:
+    def _check_frame(self, process: Process, driver: Driver, sender: str, _: bytes) -> None:
         """A peer adopts the origin of the first sender, and never takes a frame from another cluster."""
         admission = driver.admission
         if (hello := admission.hello_of(sender)) is None:
             return
         if hello.attributes.get(ORIGIN) not in (None, "", admission.origin):
-            broken("one origin", f"{process.name} takes a frame of {sender} without having its origin")
+            violated("one origin", f"{process.name} takes a frame of {sender} without having its origin")
         if _is_replaced(hello, admission.membership):
-            broken("lost disks do not vote", f"{process.name} takes a frame of an earlier incarnation of {sender}")
+            violated("lost disks do not vote", f"{process.name} takes a frame of an earlier incarnation of {sender}")
 
-    def _joins(self, process: Process, joiner: Joiner, *_: object) -> None:
+    def _check_join(self, process: Process, joiner: Joiner, *_: object) -> None:
         node = process.nodes.get(joiner._node_id)
         if node is None or not node.driver.admission.origin:
             return
-        if joiner._other_cluster(foreigner(node.driver.admission, "x", "x")) is None:
-            broken("one origin", f"{node.node_id} would rejoin a cluster with another origin")
+        if joiner._other_cluster(foreign_hello(node.driver.admission, "x", "x")) is None:
+            violated("one origin", f"{node.node_id} would rejoin a cluster with another origin")
 
 
 def _is_replaced(hello: Hello, membership: Membership) -> bool:

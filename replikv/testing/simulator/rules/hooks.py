@@ -8,11 +8,11 @@ from collections.abc import Callable
 from typing import Any, ClassVar
 
 from replikv.peer.driver import Driver
+from replikv.testing.simulator.base_process import BaseProcess
 from replikv.testing.simulator.host import Host
-from replikv.testing.simulator.oracle import Node
+from replikv.testing.simulator.oracle import ObservedNode
 from replikv.testing.simulator.patching import Patch, compiled_module
 from replikv.testing.simulator.process import Process
-from replikv.testing.simulator.runs import Run
 from replikv.testing.simulator.world import World
 
 __all__ = ["Checks", "host_of", "node_of"]
@@ -61,21 +61,21 @@ class Checks(abc.ABC):
             method = self._patch.set(owner, name, call_async if is_async else call)
 
     def _run(self, check: Callable[..., object], *arguments: Any, **result: Any) -> None:
-        process = Run.current
-        if isinstance(process, Process) and not process.over and (self.in_disasters or not process.oracle.closed):
+        process = BaseProcess.current
+        if isinstance(process, Process) and not process.exited and (self.in_disasters or not process.oracle.closed):
             try:
                 check(process, *arguments, **result)
             except Exception as exc:
                 process.world.fail(exc)
 
 
-def node_of(driver: Driver) -> Node:
+def node_of(driver: Driver) -> ObservedNode:
     """Return the oracle's view of a driver."""
-    assert isinstance(driver._observer, Node)
+    assert isinstance(driver._observer, ObservedNode)
     return driver._observer
 
 
-def host_of(process: Run) -> Host:
+def host_of(process: BaseProcess) -> Host:
     """Return the machine of a process."""
-    assert isinstance(process.computer, Host)
-    return process.computer
+    assert isinstance(process.host, Host)
+    return process.host

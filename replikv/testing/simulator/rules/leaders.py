@@ -13,11 +13,11 @@ from replikv.raft.messages import AppendEntries, Heartbeat, Message, RequestVote
 from replikv.raft.node import RawNode
 from replikv.raft.reads import ReadLease, ReadQueue
 from replikv.raft.roles import Role
-from replikv.testing.simulator.mandates import is_majority
-from replikv.testing.simulator.oracle import Node
+from replikv.testing.simulator.election_invariants import is_majority
+from replikv.testing.simulator.oracle import ObservedNode
 from replikv.testing.simulator.process import Process
 from replikv.testing.simulator.rules.hooks import Checks, node_of
-from replikv.testing.simulator.world import broken
+from replikv.testing.simulator.world import violated
 
 __all__ = ["LeaderChecks"]
 
@@ -28,97 +28,105 @@ class LeaderChecks(Checks):
     def install(self) -> None:
         """As :meth:`Checks.install`."""
         # (asker, number of its questions) -> the cluster's commit index when they first arrived.
-        self._asked: dict[tuple[str, int], int] = {}
-        self._heard_at: dict[Driver, float] = {}
+        self._commit_at_request: dict[tuple[str, int], int] = {}
+        self._last_contact_at: dict[Driver, float] = {}
         if not (self._options.drift or self._options.clock_jumps) and self._options.think_s >= 0.3:
-            self._after(Driver, "_step", self._stepped)
+            self._after(Driver, "_step", self._record_contact)
             self._after(SnapshotCoordinator, "step_received", self._received_snapshot)
-            self._after(Driver, "_tick", self._ticked)
-        self._after(Driver, "_apply_membership", self._changed)
-        self._before(ReadQueue, "confirmed", self._confirms)
-        self._before(ReadLease, "confirm", self._confirms)
-        self._before(elections, "_request_votes", self._campaigns)
-        self._after(elections, "record_vote", self._counted)
-        self._before(RawNode, "report_commit", self._reported)
-        self._before(LeaseMessages, "handle", self._taken)
-        self._after(LeaseServer, "release", self._answered)
-        self._before(LeaseServer, "_propose", self._revokes)
+            self._after(Driver, "_tick", self._check_leader_silence)
+        self._after(Driver, "_apply_membership", self._check_demoted_leader)
+        self._before(ReadQueue, "confirmed", self._check_read_quorum)
+        self._before(ReadLease, "confirm", self._check_read_quorum)
+        self._before(elections, "_request_votes", self._check_campaign)
+        self._after(elections, "record_vote", self._check_vote_commit)
+        self._before(RawNode, "report_commit", self._check_reported_commit)
+        self._before(LeaseMessages, "handle", self._record_lease_request)
+        self._after(LeaseServer, "release", self._check_lease_responses)
+        self._before(LeaseServer, "_propose", self._check_revocation)
 
-    def _stepped(self, _: Process, driver: Driver, message: Message, **__: object) -> None:
+    def _record_contact(self, _: Process, driver: Driver, message: Message, **__: object) -> None:
         if isinstance(message, AppendEntries | Heartbeat) and not driver.node.raft.leader_contact_elapsed:
-            self._heard_at[driver] = self._world.now
+            self._last_contact_at[driver] = self._world.now
 
     def _received_snapshot(self, _: Process, snapshots: SnapshotCoordinator, **__: object) -> None:
-        self._heard_at = {driver: at for driver, at in self._heard_at.items() if driver.snapshots is not snapshots}
+        self._last_contact_at = {
+            driver: at for driver, at in self._last_contact_at.items() if driver.snapshots is not snapshots
+        }
 
-    def _ticked(self, process: Process, driver: Driver, **_: object) -> None:
+    def _check_leader_silence(self, process: Process, driver: Driver, **_: object) -> None:
         """A follower counts the silence of its leader truly, also across a rest."""
         node, options = node_of(driver), self._options
         if node.raft.role is not Role.FOLLOWER or not node.raft.leader or driver.outdated or driver.bootstrapping:
             return
-        if process.stalled_until or driver not in self._heard_at:
+        if process.stalled_until or driver not in self._last_contact_at:
             return
-        silent_s, tick_s = self._world.now - self._heard_at[driver], driver.settings.heartbeat_interval_s
+        silent_s, tick_s = self._world.now - self._last_contact_at[driver], driver.settings.heartbeat_interval_s
         counted_s = node.raft.leader_contact_elapsed * tick_s
         slack_s = 2 * tick_s + 4 * options.turn_s * node.raft.leader_contact_elapsed
         if node.raft.leader_contact_elapsed > 1 and abs(counted_s - silent_s) > slack_s:
-            broken("failures are noticed", f"{node.node_id} takes a silence of {silent_s:.2f} s for {counted_s:.2f} s")
+            violated(
+                "failures are noticed", f"{node.node_id} takes a silence of {silent_s:.2f} s for {counted_s:.2f} s"
+            )
 
-    def _changed(self, _: Process, driver: Driver, *__: object, **___: object) -> None:
+    def _check_demoted_leader(self, _: Process, driver: Driver, *__: object, **___: object) -> None:
         """A leader without a vote names a successor, and would not outlast its next check of the quorum."""
         raft = driver.node.raft
         demoted = raft.role is Role.LEADER and not raft.membership.is_voter(raft.id)
         if demoted and (raft.transferee not in raft.membership.voters or leader._still_leading(raft)):
-            broken("check quorum", f"{raft.id} has lost its vote, and would go on leading")
+            violated("check quorum", f"{raft.id} has lost its vote, and would go on leading")
 
-    def _confirms(self, process: Process, owner: ReadQueue | ReadLease, position: int) -> None:
+    def _check_read_quorum(self, process: Process, owner: ReadQueue | ReadLease, position: int) -> None:
         """Reads and read leases rest on the answers of a majority."""
         raft = next(
             node.raft for node in process.nodes.values() if owner is node.raft.reads or owner is node.raft.lease
         )
         answered = {node_id for node_id, known in raft.reads.acknowledged.items() if known >= position}
         if position and not is_majority(raft.membership, answered):
-            broken("linearizable reads", f"{raft.id} confirms round {position}, which only {sorted(answered)} answered")
+            violated(
+                "linearizable reads", f"{raft.id} confirms round {position}, which only {sorted(answered)} answered"
+            )
 
-    def _campaigns(self, process: Process, raft: Raft) -> None:
+    def _check_campaign(self, process: Process, raft: Raft) -> None:
         """A candidate has applied every change that it knows to be committed, and does not wait for a bootstrap."""
         known = [index for index in process.oracle.memberships if raft.membership_index < index <= raft.log.committed]
         if known and raft.role is Role.FOLLOWER:
-            broken("elected by a majority", f"{raft.id} campaigns before it has applied the change at {known[0]}")
+            violated("elected by a majority", f"{raft.id} campaigns before it has applied the change at {known[0]}")
         if process.nodes[raft.id].driver.bootstrapping:
-            broken("agreed bootstrap", f"{raft.id} campaigns while it waits for the other members")
+            violated("agreed bootstrap", f"{raft.id} campaigns while it waits for the other members")
 
-    def _counted(self, _: Process, raft: Raft, message: RequestVoteResponse, **__: object) -> None:
+    def _check_vote_commit(self, _: Process, raft: Raft, message: RequestVoteResponse, **__: object) -> None:
         """A voter may be the only one to know that its own removal is committed."""
         if raft.log.committed < message.commit and raft.log.matches(message.commit, message.commit_term):
-            broken(
+            violated(
                 "commits spread", f"{raft.id} has not learned from {message.sender} that {message.commit} is committed"
             )
 
-    def _reported(self, process: Process, node: RawNode, index: int, term: int) -> None:
+    def _check_reported_commit(self, process: Process, node: RawNode, index: int, term: int) -> None:
         newest = max(one.raft.term for one in process.oracle.nodes.values())
         log = node.raft.log
         if term > newest or (log.first_index() <= index <= log.committed and log.term(index) != term):
-            broken("commits spread", f"{node.raft.id} takes entry {index} of term {term} for committed")
+            violated("commits spread", f"{node.raft.id} takes entry {index} of term {term} for committed")
 
-    def _taken(self, process: Process, _: LeaseMessages, sender: str, content: object) -> None:
+    def _record_lease_request(self, process: Process, _: LeaseMessages, sender: str, content: object) -> None:
         if isinstance(content, LeaseRequests):
-            self._asked.setdefault((sender, content.number), process.oracle.committed_index)
+            self._commit_at_request.setdefault((sender, content.number), process.oracle.committed_index)
 
-    def _answered(
+    def _check_lease_responses(
         self, process: Process, server: LeaseServer, *_: object, result: list[tuple[str, LeaseResponses]]
     ) -> None:
         """An answer reflects all entries that were committed before its question arrived."""
         node = _node_with(process, server)
         for asker, answers in result:
-            if node.driver.applier.index < (committed := self._asked[asker, answers.number]):
-                broken("ended leases are over", f"{node.node_id} answers about leases before it applies {committed}")
+            if node.driver.applier.index < (committed := self._commit_at_request[asker, answers.number]):
+                violated("ended leases are over", f"{node.node_id} answers about leases before it applies {committed}")
 
-    def _revokes(self, process: Process, server: LeaseServer, number: int, _: int) -> None:
+    def _check_revocation(self, process: Process, server: LeaseServer, number: int, _: int) -> None:
         node = _node_with(process, server)
         if node.raft.role is not Role.LEADER or node.driver.applier.term != node.raft.term:
-            broken("leases last", f"{node.node_id} ends lease {number} before it has applied an entry of its own term")
+            violated(
+                "leases last", f"{node.node_id} ends lease {number} before it has applied an entry of its own term"
+            )
 
 
-def _node_with(process: Process, server: LeaseServer) -> Node:
+def _node_with(process: Process, server: LeaseServer) -> ObservedNode:
     return next(node for node in process.nodes.values() if node.driver.lease_messages.lease_server is server)

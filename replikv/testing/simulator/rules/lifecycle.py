@@ -14,11 +14,11 @@ from replikv.raft.core import Raft
 from replikv.raft.messages import Heartbeat, Message
 from replikv.raft.roles import Role
 from replikv.store.leases import Lease
-from replikv.testing.simulator.oracle import Node, describe
+from replikv.testing.simulator.lease_invariants import ManagedLease
+from replikv.testing.simulator.oracle import ObservedNode, describe
 from replikv.testing.simulator.process import Process
 from replikv.testing.simulator.rules.hooks import Checks, host_of, node_of
-from replikv.testing.simulator.tenures import BlockTenure
-from replikv.testing.simulator.world import broken
+from replikv.testing.simulator.world import violated
 from replikv.transport.refusals import FORGOTTEN
 
 __all__ = ["LifecycleChecks"]
@@ -30,109 +30,117 @@ class LifecycleChecks(Checks):
     def install(self) -> None:
         """As :meth:`Checks.install`."""
         # Peer that is shutting down -> whether all other machines were ready when it began to.
-        self._leaving: dict[Node, bool] = {}
+        self._shutting_down: dict[ObservedNode, bool] = {}
         # Process -> when the cluster last answered a block before its peer began to stop, which restarts the time.
         self._answered_at: dict[Process, float] = {}
-        self._before(LeavingTime, "answered", self._answered)
-        self._after(Decisions, "caught_up", self._caught_up)
-        self._after(Quiescence, "sleep", self._rested)
-        self._after(Lease, "__init__", self._granted)
+        self._before(LeavingTime, "answered", self._record_response)
+        self._after(Decisions, "caught_up", self._check_caught_up)
+        self._after(Quiescence, "sleep", self._check_quiescence)
+        self._after(Lease, "__init__", self._record_lease)
         if self._options.lease_reads:
             self._after(Driver, "_step", lambda process, *step, **_: process.oracle.read_leases.stepped(process, *step))
             self._after(Raft, "send", lambda process, _, message, **__: process.oracle.read_leases.sending(message))
-        self._before(Decisions, "_decide", self._decided)
-        self._after(RollbackCheck, "inspect", self._inspected)
-        self._after(Decisions, "on_disk_rollback", self._rolled_back)
-        self._before(Supervisor, "_rejoin", self._rejoining)
-        self._after(Supervisor, "_leave", self._left)
-        self._before(Supervisor, "_leave", self._leaves)
+        self._before(Decisions, "_decide", self._check_decision)
+        self._after(RollbackCheck, "inspect", self._check_heartbeat_commit)
+        self._after(Decisions, "on_disk_rollback", self._check_rollback)
+        self._before(Supervisor, "_rejoin", self._check_rejoin)
+        self._after(Supervisor, "_leave", self._check_shutdown)
+        self._before(Supervisor, "_leave", self._record_shutdown_start)
 
-    def _caught_up(self, process: Process, decisions: Decisions, **_: object) -> None:
+    def _check_caught_up(self, process: Process, decisions: Decisions, **_: object) -> None:
         node = node_of(decisions._runtime.driver)
         if node.driver.applier.index < node.committed_before:
-            broken("ready means ready", f"{process.name} lacks writes from before its start, and counts as caught up")
+            violated("ready means ready", f"{process.name} lacks writes from before its start, and counts as caught up")
 
-    def _rested(self, process: Process, quiescence: Quiescence, **_: object) -> None:
+    def _check_quiescence(self, process: Process, quiescence: Quiescence, **_: object) -> None:
         """A quiescent follower wakes before an election timeout has passed without a message from its leader."""
         silent_s = process.current_time() - quiescence.last_heartbeat_at
         self._world.counts["followers that rest"] += silent_s > 0
         paused = process.stalled_until > self._world.now - silent_s - 1 or self._options.clock_jumps
         if silent_s > quiescence._settings.election_timeout_s and not paused:
-            broken("failures are noticed", f"{process.name} has slept for {silent_s:.1f} s without a leader")
+            violated("failures are noticed", f"{process.name} has slept for {silent_s:.1f} s without a leader")
 
-    def _granted(self, process: Process, lease: Lease, *_: object, **__: object) -> None:
-        process.oracle.tenures.believed(BlockTenure(process, lease))
+    def _record_lease(self, process: Process, lease: Lease, *_: object, **__: object) -> None:
+        process.oracle.lease_invariants.record_holder(ManagedLease(process, lease))
 
-    def _decided(self, process: Process, decisions: Decisions, decision: Decision) -> None:
+    def _check_decision(self, process: Process, decisions: Decisions, decision: Decision) -> None:
         if decision is None or decisions.decision is not None:
             return
         node, oracle = node_of(decisions._runtime.driver), process.oracle
         record = node.driver.admission.membership.members.get(node.node_id)
         needed = oracle.membership.is_voter(node.node_id) or (record and record.incarnation == node.incarnation)
         if oracle.is_member(node) and needed and node.incarnation not in oracle.lost:
-            broken("members stay", f"{node.node_id} is a member with all its data, and gives that up: {decision!r}")
+            violated("members stay", f"{node.node_id} is a member with all its data, and gives that up: {decision!r}")
         lately_s = min(node.driver.settings.election_timeout_s, self._world.now - node.began_at)
         heard = oracle.leaderless_s(node) < lately_s and not self._options.clock_jumps
         if oracle.removed.get(node.node_id):
             self._world.counts["members that return after their removal for silence"] += 1
             if isinstance(decision, RemovedError) and FORGOTTEN not in str(decision):
-                broken("members stay", f"{node.node_id} was removed for its silence, and stops: {decision}")
+                violated("members stay", f"{node.node_id} was removed for its silence, and stops: {decision}")
         elif node.node_id in oracle.removed and heard and record is None:
             self._world.counts["running members removed"] += 1
             if not isinstance(decision, RemovedError) and not decisions._removed_before:
-                broken("removed members stay out", f"{node.node_id} was removed on request, and rejoins: {decision!r}")
+                violated(
+                    "removed members stay out", f"{node.node_id} was removed on request, and rejoins: {decision!r}"
+                )
 
-    def _inspected(self, process: Process, check: RollbackCheck, message: Message, result: str | None) -> None:
+    def _check_heartbeat_commit(
+        self, process: Process, check: RollbackCheck, message: Message, result: str | None
+    ) -> None:
         """A heartbeat cannot commit entries of earlier terms: on an old disk, they may have been replaced since."""
         raft = check._raft
         commits = type(message) is Heartbeat and message.term >= raft.term and message.commit > raft.log.committed
         if commits and result is None and raft.log.last_entry_id()[1] != message.term:
-            broken("old disks do not vote", f"{process.name} commits entries that it has not compared")
+            violated("old disks do not vote", f"{process.name} commits entries that it has not compared")
 
-    def _rolled_back(self, process: Process, decisions: Decisions, message: Message, *_: object, **__: object) -> None:
+    def _check_rollback(
+        self, process: Process, decisions: Decisions, message: Message, *_: object, **__: object
+    ) -> None:
         node, sender = node_of(decisions._runtime.driver), process.oracle.nodes[message.sender]
         if node.driver.outdated:
             return
         self._world.counts["old disks healed in place"] += 1
         if node.raft.term <= message.term:
-            broken("old disks do not vote", f"{node.node_id} stays in a term whose leader relies on its lost entries")
+            violated("old disks do not vote", f"{node.node_id} stays in a term whose leader relies on its lost entries")
         if len(sender.raft.membership.voters) != 2 and len(process.oracle.membership.voters) != 2:
-            broken("old disks do not vote", f"{node.node_id} has noticed a disk rollback, and continues")
+            violated("old disks do not vote", f"{node.node_id} has noticed a disk rollback, and continues")
 
-    def _rejoining(self, process: Process, supervisor: Supervisor, rejoin: Rejoin) -> None:
+    def _check_rejoin(self, process: Process, supervisor: Supervisor, rejoin: Rejoin) -> None:
         node = node_of(supervisor.driver)
         if rejoin.outdated and node.volume is not None:
             if not any(path.name == "outdated" for path in node.volume.disk.files()):
-                broken("old disks do not vote", f"{process.name} has not marked its disk, so it would after a restart")
-            node.volume.condemned = node.incarnation
+                violated(
+                    "old disks do not vote", f"{process.name} has not marked its disk, so it would after a restart"
+                )
+            node.volume.outdated_incarnation = node.incarnation
 
     def _is_steady(self, process: Process) -> bool:
         """Whether nothing but this process keeps the cluster from working."""
         host = host_of(process)
-        others = [other for other in host.site.hosts if other is not host and (other.wanted or other.deleted)]
+        others = [other for other in host.site.hosts if other is not host and (other.enabled or other.deleted)]
         return self._options.undisturbed and len(others) >= 2 and all(other.ready for other in others)
 
-    def _answered(self, process: Process, leaving: LeavingTime) -> None:
+    def _record_response(self, process: Process, leaving: LeavingTime) -> None:
         if not leaving.ends_peer:
             self._answered_at[process] = self._world.now
 
-    def _leaves(self, process: Process, supervisor: Supervisor) -> None:
+    def _record_shutdown_start(self, process: Process, supervisor: Supervisor) -> None:
         if supervisor.caught_up and process.stopping:
-            self._leaving[node_of(supervisor.driver)] = self._is_steady(process)
+            self._shutting_down[node_of(supervisor.driver)] = self._is_steady(process)
 
-    def _left(self, process: Process, supervisor: Supervisor, **_: object) -> None:
+    def _check_shutdown(self, process: Process, supervisor: Supervisor, **_: object) -> None:
         node, membership = node_of(supervisor.driver), process.oracle.membership
         limit_s = node.driver.settings.shutdown_timeout_s / (1 - self._options.drift) + 0.3
         since = max(process.stopped_at, process.stalled_until, self._answered_at.get(process, 0.0))
         if len(process.nodes) == 1 and self._world.now > since + limit_s:
-            broken("graceful shutdown", f"{process.name} needs longer than shutdown_timeout_s")
-        if node not in self._leaving or not self._options.undisturbed:
+            violated("graceful shutdown", f"{process.name} needs longer than shutdown_timeout_s")
+        if node not in self._shutting_down or not self._options.undisturbed:
             return
         self._world.counts["graceful shutdowns"] += 1
         if self._options.disposable and membership.is_voter(node.node_id) and membership.voters != {node.node_id}:
-            broken("graceful shutdown", f"{node.node_id} stops with its vote: {describe(membership)}")
-        if self._leaving[node] and self._is_steady(process):
+            violated("graceful shutdown", f"{node.node_id} stops with its vote: {describe(membership)}")
+        if self._shutting_down[node] and self._is_steady(process):
             if node.raft.role is Role.LEADER:
-                broken("graceful shutdown", f"{node.node_id} stops without transferring leadership")
+                violated("graceful shutdown", f"{node.node_id} stops without transferring leadership")
             if held := supervisor.lease_holders.running:
-                broken("graceful shutdown", f"{node.node_id} stops without releasing the leases {sorted(held)}")
+                violated("graceful shutdown", f"{node.node_id} stops without releasing the leases {sorted(held)}")

@@ -15,10 +15,10 @@ from replikv.raft.entries import EntryKind
 from replikv.raft.membership import MemberRecord
 from replikv.storage.generations import Generation, generations_in, newest_backup
 from replikv.testing.simulator.disks import BACKUPS
-from replikv.testing.simulator.oracle import Node
+from replikv.testing.simulator.oracle import ObservedNode
 from replikv.testing.simulator.process import Process
 from replikv.testing.simulator.rules.hooks import Checks, host_of, node_of
-from replikv.testing.simulator.world import broken
+from replikv.testing.simulator.world import violated
 
 __all__ = ["RecoveryChecks"]
 
@@ -30,26 +30,26 @@ class RecoveryChecks(Checks):
 
     def install(self) -> None:
         """As :meth:`Checks.install`."""
-        self._survivors: dict[Runtime, list[Node]] = {}
+        self._survivors: dict[Runtime, list[ObservedNode]] = {}
         self._log_ends: dict[Runtime, int] = {}
-        self._after(QuorumRecovery, "_leaderless_s", self._counted)
-        self._before(seeding.Seeder, "_recover", self._recovers)
-        self._after(seeding, "_apply_committed", self._applied)
-        self._after(seeding.Seeder, "_newest_state", self._chosen)
-        self._before(seeding, "_write", self._seeds)
-        self._before(ContinuousBackup, "_read", self._reads)
-        self._after(ContinuousBackup, "_save", self._saved)
+        self._after(QuorumRecovery, "_leaderless_s", self._check_leaderless_time)
+        self._before(seeding.Seeder, "_recover", self._record_survivors)
+        self._after(seeding, "_apply_committed", self._record_log_end)
+        self._after(seeding.Seeder, "_newest_state", self._check_chosen_state)
+        self._before(seeding, "_write", self._check_new_log)
+        self._before(ContinuousBackup, "_read", self._check_backup_origin)
+        self._after(ContinuousBackup, "_save", self._check_backup_saved)
 
-    def _counted(self, process: Process, recovery: QuorumRecovery, result: float) -> None:
+    def _check_leaderless_time(self, process: Process, recovery: QuorumRecovery, result: float) -> None:
         """The time without a leader, with what earlier processes have noted, is never more than the true one."""
         driver = recovery._runtime().driver
         true_s = self._world.now - process.oracle.settled_at[node_of(driver).incarnation]
         lag_s = 1.5 * driver.settings.election_timeout_s
         exact = not (self._options.clock_jumps or process.stalled_until)
         if exact and result > true_s * (1 + self._options.drift) + lag_s:
-            broken("recovery is the last resort", f"{process.name} counts {result:.1f} s of {true_s:.1f} s")
+            violated("recovery is the last resort", f"{process.name} counts {result:.1f} s of {true_s:.1f} s")
 
-    def _recovers(
+    def _record_survivors(
         self, process: Process, _: object, runtime: Runtime, survivors: Sequence[StrandedMember], *__: object
     ) -> None:
         names = {survivor.node_id for survivor in survivors if not survivor.rejoins} | {runtime.identity.node_id}
@@ -57,18 +57,18 @@ class RecoveryChecks(Checks):
         nodes = [one.nodes.get(host.node_id) for host in hosts for one in host.processes.values()]
         self._survivors[runtime] = [node for node in nodes if node is not None]
 
-    def _applied(self, _: Process, runtime: Runtime, **__: object) -> None:
+    def _record_log_end(self, _: Process, runtime: Runtime, **__: object) -> None:
         log = runtime.driver.node.raft.log
         tail = [one for one in log.slice(runtime.driver.applier.index + 1, log.last_index() + 1) if one.data]
         commands = sum(len(unpack_commands(one.data)) for one in tail if one.kind != EntryKind.MEMBERSHIP)
         self._log_ends[runtime] = runtime.replica.position + commands
 
-    def _chosen(self, process: Process, _: object, runtime: Runtime, result: Replica) -> None:
+    def _check_chosen_state(self, process: Process, _: object, runtime: Runtime, result: Replica) -> None:
         """Entries that are not known to be committed may have been acknowledged. Only a backup can refute them."""
         if not self._options.backup and result.position != self._log_ends[runtime]:
-            broken("recovery keeps the newest data", f"{process.name} recovers without the end of its log")
+            violated("recovery keeps the newest data", f"{process.name} recovers without the end of its log")
 
-    def _seeds(
+    def _check_new_log(
         self,
         process: Process,
         runtime: Runtime,
@@ -97,16 +97,16 @@ class RecoveryChecks(Checks):
             "no mark": RECOVERED not in records[own].attributes,
         }
         if names := [name for name in wrong if wrong[name]]:
-            broken("recovery keeps the newest data", f"the log that {process.name} starts is wrong by {names[0]}")
+            violated("recovery keeps the newest data", f"the log that {process.name} starts is wrong by {names[0]}")
 
-    def _reads(self, process: Process, backup: ContinuousBackup, generation: Generation) -> None:
+    def _check_backup_origin(self, process: Process, backup: ContinuousBackup, generation: Generation) -> None:
         runtime = backup._runtime()
         if runtime.driver.node.raft.log.last_index() and generation.origin != runtime.admission.origin:
-            broken(
+            violated(
                 "recovery keeps the newest data", f"{process.name} has data, and reads the backup of another cluster"
             )
 
-    def _saved(self, process: Process, backup: ContinuousBackup, wanted: int, **_: object) -> None:
+    def _check_backup_saved(self, process: Process, backup: ContinuousBackup, wanted: int, **_: object) -> None:
         """When a peer is content, the cluster's newest backup is in the location."""
         origin, wanted = backup._runtime().admission.origin, min(wanted, backup._position())
         site = host_of(process).site
@@ -114,4 +114,4 @@ class RecoveryChecks(Checks):
             generations = generations_in([path.name for path in site.backups.disk.files() if path.parent == BACKUPS])
             newest = newest_backup(each for each in generations if each.origin == origin)
             if newest is None or newest.position < wanted:
-                broken("recovery keeps the newest data", f"{process.name} has not backed up position {wanted}")
+                violated("recovery keeps the newest data", f"{process.name} has not backed up position {wanted}")

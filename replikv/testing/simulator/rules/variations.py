@@ -22,7 +22,7 @@ from replikv.raft.messages import AppendEntries, AppendEntriesResponse, Heartbea
 from replikv.raft.roles import Role
 from replikv.testing.simulator.process import Process
 from replikv.testing.simulator.rules.hooks import Checks
-from replikv.testing.simulator.world import broken
+from replikv.testing.simulator.world import violated
 from replikv.transport.base import Hello
 from replikv.transport.refusals import FOR_SILENCE, FORGOTTEN, Refused
 
@@ -40,16 +40,18 @@ class VariationChecks(Checks):
     def _vary(self, _: Process, runtime: Runtime, *__: object, **___: object) -> None:
         random, situation = self._random, runtime.decisions._situation()
         flipped = random.sample([field.name for field in dataclasses.fields(situation)], 5)
-        self._check_fate(dataclasses.replace(situation, **{name: not getattr(situation, name) for name in flipped}))
+        self._check_rejoin_decisions(
+            dataclasses.replace(situation, **{name: not getattr(situation, name) for name in flipped})
+        )
         self._check_rollback(runtime)
         if runtime.driver.node.raft.role is Role.LEADER:
             states = [self._varied(state) for state in runtime.driver.voter_manager.member_states()]
-            self._check_appointments(states, runtime.settings.voters_max)
+            self._check_voter_changes(states, runtime.settings.voters_max)
             self._check_removals(states)
         elif len(runtime.admission.membership.voters) >= 3:
             self._check_first_votes(runtime)
 
-    def _check_fate(self, it: Situation) -> None:
+    def _check_rejoin_decisions(self, it: Situation) -> None:
         recognized, cause = self._random.random() < 0.7, self._random.choice(("", FOR_SILENCE, FORGOTTEN))
         may_join = it.addressed and (it.replaces or not it.volatile)
         asked_to = it.removed_before or it.unused
@@ -66,11 +68,15 @@ class VariationChecks(Checks):
             removed = replaced = "stays"
         elif it.unbound and may_join:
             removed = replaced = "rejoins"
-        for word, fate in {Refused.REMOVED: removed, Refused.INCARNATION: replaced, Refused.CLUSTER: "stays"}.items():
+        for word, expected in {
+            Refused.REMOVED: removed,
+            Refused.INCARNATION: replaced,
+            Refused.CLUSTER: "stays",
+        }.items():
             decision = rejoining.decide_on_refusal(it, word, cause, recognized=recognized)
             rejoins = isinstance(decision, Rejoin) and ("outdated" if decision.outdated else "rejoins")
-            if (rejoins or ("stays" if decision is None else "stops")) != fate:
-                broken("members stay", f"{it}, refused as {word} ({cause}; {recognized=}), decides {decision!r}")
+            if (rejoins or ("stays" if decision is None else "stops")) != expected:
+                violated("members stay", f"{it}, refused as {word} ({cause}; {recognized=}), decides {decision!r}")
         follows = (
             it.leaderless and not it.replaces if it.unused else recognized or (it.leaderless and not it.has_origin)
         )
@@ -79,7 +85,7 @@ class VariationChecks(Checks):
             or bool(rejoining.decide_on_existing_cluster(it, "")) != (it.bootstrapping and may_join)
             or bool(rejoining.decide_on_other_cluster(it, "")) != (it.alone or it.leaderless)
         ):
-            broken("one cluster", f"{it} is wrong about a peer of another cluster ({recognized=})")
+            violated("one cluster", f"{it} is wrong about a peer of another cluster ({recognized=})")
 
     def _check_rollback(self, runtime: Runtime) -> None:
         """The peer would notice each sign of an entry that it has acknowledged and lost, and raise no false alarm."""
@@ -102,7 +108,7 @@ class VariationChecks(Checks):
         )
         for message, is_evidence in messages:
             if (check.inspect(message) is not None) != is_evidence:
-                broken("old disks do not vote", f"{own}, whose log ends at {last}, would misjudge {message}")
+                violated("old disks do not vote", f"{own}, whose log ends at {last}, would misjudge {message}")
 
     def _check_first_votes(self, runtime: Runtime) -> None:
         """With ``join=``, an empty peer votes, and starts the cluster, only as ``bootstrap.py`` argues."""
@@ -127,9 +133,11 @@ class VariationChecks(Checks):
         invited = request.pre_vote and (request.sender, request.term) == (first, 1)
         vouched = any(states[name] == "bound" for name in admitting) or (admitting and empty | admitting == {*others})
         if bootstrap.accepts(request, admitting.__contains__) != bool(invited or vouched):
-            broken("lost disks do not vote", f"{own} would be wrong about {request}: {states}, admitted by {admitting}")
+            violated(
+                "lost disks do not vote", f"{own} would be wrong about {request}: {states}, admitted by {admitting}"
+            )
         if bootstrap.can_start != (asked and own == first and empty == {*others}):
-            broken("agreed bootstrap", f"{own} would be wrong to start or to wait: {states}, {asked=}")
+            violated("agreed bootstrap", f"{own} would be wrong to start or to wait: {states}, {asked=}")
 
     # -- the leader. Times are in election timeouts --------------------------------------------------------------------
 
@@ -146,7 +154,7 @@ class VariationChecks(Checks):
             gone=silent_s > 3,
         )
 
-    def _check_appointments(self, states: Sequence[MemberState], most: int) -> None:
+    def _check_voter_changes(self, states: Sequence[MemberState], most: int) -> None:
         changes = voters.plan_role_changes(
             states, voters_max=most, replace_after_s=30, alive_within_s=1, ephemeral_after_s=3
         )
@@ -173,12 +181,12 @@ class VariationChecks(Checks):
                 and not (stayed & pods and len(after) > 3)
             )
         if not right:
-            broken("voters are chosen well", f"a leader would promote {promoted} and demote {demoted} of {states}")
+            violated("voters are chosen well", f"a leader would promote {promoted} and demote {demoted} of {states}")
         wanted = {one.node_id for one in states if (self._random.random() < 0.75) == one.voter}
         working = {one.node_id for one in states if one.caught_up} & alive
         safe = _is_majority(working, before) and _is_majority(working, wanted) and wanted - before <= working
         if (voters.quorum_risk(states, wanted, alive_within_s=1) is None) != safe:
-            broken("changes keep the quorum", f"a leader would be wrong about the voters {wanted} of {states}")
+            violated("changes keep the quorum", f"a leader would be wrong about the voters {wanted} of {states}")
 
     def _check_removals(self, states: Sequence[MemberState]) -> None:
         removed = {one.node_id for one in voters.plan_removals(states, alive_within_s=1)}
@@ -187,7 +195,7 @@ class VariationChecks(Checks):
         gone = [one for one in states if one.gone and has_quorum]
         due = {one.node_id for one in gone if not one.voter or one.volatile or len(before) > 3}
         if not due - before <= removed <= due or len(removed & before) != min(1, len(due & before)):
-            broken("removed for a reason", f"a leader would remove {removed} of {states}")
+            violated("removed for a reason", f"a leader would remove {removed} of {states}")
 
 
 def _is_majority(some: Collection[str], among: set[str]) -> bool:

@@ -17,17 +17,17 @@ from replikv.peer.placement import LeaderPlacement
 from replikv.raft.changer import apply_change
 from replikv.raft.membership import ChangeKind, MemberChange, Membership, MembershipChange
 from replikv.raft.progress import ProgressState
-from replikv.testing.simulator.oracle import Node, describe
+from replikv.testing.simulator.oracle import ObservedNode, describe
 from replikv.testing.simulator.process import Process
 from replikv.testing.simulator.rules.hooks import Checks, node_of
-from replikv.testing.simulator.world import broken
+from replikv.testing.simulator.world import violated
 
 __all__ = ["VoterChecks"]
 
 _VOTERS_MIN: Final = 3
 
 
-def _silent_s(leader: Node, node_id: str) -> float:
+def _silent_s(leader: ObservedNode, node_id: str) -> float:
     driver = leader.driver
     ticks = 0 if node_id == leader.node_id else driver.ticks - driver.voter_manager.last_contact.get(node_id, 0)
     return ticks * driver.settings.heartbeat_interval_s
@@ -39,29 +39,29 @@ class VoterChecks(Checks):
     def install(self) -> None:
         """As :meth:`Checks.install`."""
         # Leader -> its term, and its commit index at each of its last ticks.
-        self._commits: dict[Node, tuple[int, collections.deque[int]]] = {}
+        self._commits: dict[ObservedNode, tuple[int, collections.deque[int]]] = {}
         # Leader -> the index of its last membership change that was checked.
-        self._checked: dict[Node, int] = {}
+        self._checked: dict[ObservedNode, int] = {}
         # The peers that have asked to give up their votes because they are shutting down.
-        self._demoted: set[Node] = set()
+        self._demoted: set[ObservedNode] = set()
         # Busy leader -> the term and the time of its last attempt to move leadership.
-        self._moved: dict[Node, tuple[int, float]] = {}
+        self._moved: dict[ObservedNode, tuple[int, float]] = {}
         # Leader -> its first tick in its present term.
-        self._first_ticks: dict[Node, int] = {}
+        self._first_ticks: dict[ObservedNode, int] = {}
         self._transferee = ""
-        self._before(VoterManager, "tick", self._leader_ticks)
-        self._after(VoterManager, "tick", self._leader_ticked)
-        self._after(MembershipChanges, "_propose", self._requested)
-        self._before(LeaderPlacement, "check", self._looks)
-        self._after(LeaderPlacement, "check", self._looked)
+        self._before(VoterManager, "tick", self._before_tick)
+        self._after(VoterManager, "tick", self._after_tick)
+        self._after(MembershipChanges, "_propose", self._check_requested_change)
+        self._before(LeaderPlacement, "check", self._record_transferee)
+        self._after(LeaderPlacement, "check", self._check_transfer)
 
-    def _proposal(self, leader: Node) -> tuple[MembershipChange, Membership]:
+    def _proposal(self, leader: ObservedNode) -> tuple[MembershipChange, Membership]:
         """The change that a leader has just proposed, and the membership that it leads to."""
         index = leader.raft.pending_membership_index
         change = MembershipChange.decode(leader.raft.log.slice(index, index + 1)[0].data)
         return change, apply_change(leader.raft.membership, change, index)
 
-    def _leader_ticks(self, process: Process, manager: VoterManager, _: int) -> None:
+    def _before_tick(self, process: Process, manager: VoterManager, _: int) -> None:
         leader = process.nodes[manager._node.raft.id]
         if self._commits.get(leader, (0,))[0] != leader.raft.term:
             self._commits[leader] = leader.raft.term, collections.deque(maxlen=leader.driver.settings.election_ticks)
@@ -71,15 +71,15 @@ class VoterChecks(Checks):
         since, others = self._first_ticks[leader], leader.raft.membership.ids - {leader.node_id}
         unheard = [node_id for node_id in others if manager.last_contact.get(node_id, 0) < since]
         if unheard and leader.driver.ticks - since < leader.driver.settings.election_ticks - 1 and manager.settled:
-            broken("changes keep the quorum", f"the new leader of term {leader.raft.term} takes {unheard} for alive")
+            violated("changes keep the quorum", f"the new leader of term {leader.raft.term} takes {unheard} for alive")
 
-    def _leader_ticked(self, process: Process, manager: VoterManager, *_: object, **__: object) -> None:
+    def _after_tick(self, process: Process, manager: VoterManager, *_: object, **__: object) -> None:
         leader = process.nodes[manager._node.raft.id]
         if self._checked[leader] == leader.raft.pending_membership_index:
             if manager.settled and not leader.raft.membership.joint:
-                self._ask_about_removals(leader, manager)
+                self._probe_removals(leader, manager)
                 if leader.driver.ticks % 3 == 0:
-                    self._ask_about_shutdowns(leader, manager)
+                    self._probe_shutdowns(leader, manager)
             return
         (change, after), before = self._proposal(leader), leader.raft.membership
         if change.only_updates:
@@ -88,11 +88,11 @@ class VoterChecks(Checks):
         self._check_quorum(process, leader, after, hung_s=math.inf)
         self._check_promotions(process, leader, after.voters - before.voters)
         if len(after.voters) > max(len(before.voters), settings.voters_max):
-            broken("voters are chosen well", f"{leader.node_id} exceeds voters_max: {describe(after)}")
+            violated("voters are chosen well", f"{leader.node_id} exceeds voters_max: {describe(after)}")
         self._check_demotions(leader, after)
         self._check_removals(leader, change, after)
 
-    def _ask_about_removals(self, leader: Node, manager: VoterManager) -> None:
+    def _probe_removals(self, leader: ObservedNode, manager: VoterManager) -> None:
         """Operators rarely ask at the wrong moment, so check what the leader would say to each removal."""
         voters, stored = leader.raft.membership.voters, self._commits[leader][1][0]
         timeout_s, progress = leader.driver.settings.election_timeout_s, leader.raft.tracker.progress
@@ -101,11 +101,11 @@ class VoterChecks(Checks):
         }
         for node_id in sorted(voters) if working != voters else ():
             if 2 * len(working - {node_id}) <= len(voters) - 1 and manager.quorum_risk(voters - {node_id}) is None:
-                broken(
+                violated(
                     "changes keep the quorum", f"{leader.node_id} would remove {node_id}; only {sorted(working)} work"
                 )
 
-    def _ask_about_shutdowns(self, leader: Node, manager: VoterManager) -> None:
+    def _probe_shutdowns(self, leader: ObservedNode, manager: VoterManager) -> None:
         """If a voter stopped now, a learner would succeed it, and a dead pod would not cost the quorum."""
         before, settings, progress = leader.raft.membership, leader.driver.settings, leader.raft.tracker.progress
         alive = {one for one in before.ids if _silent_s(leader, one) < settings.election_timeout_s / 2}
@@ -121,16 +121,16 @@ class VoterChecks(Checks):
             promoted = {one.node_id for one in manager.replacements(after) if one.kind is ChangeKind.ADD_VOTER}
             room = min(len(before.voters), settings.voters_max) - len(after.voters)
             if not promoted <= willing or not min(room, len(able)) <= len(promoted) <= max(0, room):
-                broken("voters are chosen well", f"{sorted(promoted)} of {sorted(able)} would succeed {node_id}")
+                violated("voters are chosen well", f"{sorted(promoted)} of {sorted(able)} would succeed {node_id}")
             dead = {one for one in after.voters if _silent_s(leader, one) > settings.election_timeout_s + 1e-6}
             demoted = {one.node_id for one in manager.silent_voter_demotions(after)}
             needed = self._options.pods and after.voters & alive and 2 * len(dead) >= len(after.voters)
             if demoted & alive or (demoted and not self._options.pods) or (needed and demoted < dead and led_long):
-                broken(
+                violated(
                     "graceful shutdown", f"if {node_id} stopped, {sorted(demoted)} of {sorted(dead)} would be demoted"
                 )
 
-    def _check_demotions(self, leader: Node, after: Membership) -> None:
+    def _check_demotions(self, leader: ObservedNode, after: Membership) -> None:
         before, settings = leader.raft.membership, leader.driver.settings
         for node_id in sorted(before.voters & after.ids - after.voters):
             self._world.counts["silent voters demoted"] += 1
@@ -143,9 +143,9 @@ class VoterChecks(Checks):
                 and len(after.voters) >= min(len(before.voters), _VOTERS_MIN)
             )
             if not (replaced or evened or vanished):
-                broken("voters are chosen well", f"{node_id} is demoted after {silent_s:.1f} s: {describe(after)}")
+                violated("voters are chosen well", f"{node_id} is demoted after {silent_s:.1f} s: {describe(after)}")
 
-    def _check_removals(self, leader: Node, change: MembershipChange, after: Membership) -> None:
+    def _check_removals(self, leader: ObservedNode, change: MembershipChange, after: Membership) -> None:
         before, settings = leader.raft.membership, leader.driver.settings
         for one in change.changes:
             if one.kind is ChangeKind.REMOVE:
@@ -155,11 +155,11 @@ class VoterChecks(Checks):
                 silent_s = _silent_s(leader, one.node_id) + 1e-6
                 early = silent_s < max(limit_s or math.inf, 5 * settings.election_timeout_s)
                 if needed or early or SILENT not in (one.attributes or {}):
-                    broken(
+                    violated(
                         "removed for a reason", f"{one.node_id} is removed after {silent_s:.1f} s: {describe(after)}"
                     )
 
-    def _requested(
+    def _check_requested_change(
         self, process: Process, changes: MembershipChanges, request: ChangeRequest, *_: object, result: object
     ) -> None:
         leader = node_of(changes._driver)
@@ -172,23 +172,25 @@ class VoterChecks(Checks):
         for node_id in sorted(before.ids - after.ids - named):
             answers = node_id in running and _silent_s(leader, node_id) == 0
             if answers or (not self._options.disposable and "." not in node_id):
-                broken("removed for a reason", f"{node_id} is removed for the address that {min(named)} has")
+                violated("removed for a reason", f"{node_id} is removed for the address that {min(named)} has")
         self._check_promotions(process, leader, after.voters - before.voters - named)
         if len(after.voters) < min(len(before.voters), leader.driver.settings.voters_max):
             for node_id in sorted(before.learners & after.learners - named):
                 able = leader.driver.admission.is_promotable(node_id) and _silent_s(leader, node_id) < 0.2
                 progress = leader.raft.tracker.progress[node_id]
                 if able and progress.match >= result[0] - 1 and progress.state is ProgressState.REPLICATE:
-                    broken("voters are chosen well", f"{node_id} could succeed a voter that leaves: {describe(after)}")
+                    violated(
+                        "voters are chosen well", f"{node_id} could succeed a voter that leaves: {describe(after)}"
+                    )
         if request.forced:
             self._demoted.update(process.oracle.nodes[node_id] for node_id in named)
             self._world.counts["votes given up"] += 1
             if not all(LEARNER in after.members[node_id].attributes for node_id in named):
-                broken("graceful shutdown", f"{min(named)} gives up its vote, and any leader may give it back")
+                violated("graceful shutdown", f"{min(named)} gives up its vote, and any leader may give it back")
         elif after.voters != before.voters:
             self._check_quorum(process, leader, after, hung_s=3 * leader.driver.settings.election_timeout_s)
 
-    def _check_quorum(self, process: Process, leader: Node, after: Membership, *, hung_s: float) -> None:
+    def _check_quorum(self, process: Process, leader: ObservedNode, after: Membership, *, hung_s: float) -> None:
         """Majorities of the old and of the new voters must work: they answer, and their disks do not hang."""
 
         def works(node_id: str) -> bool:
@@ -198,29 +200,31 @@ class VoterChecks(Checks):
 
         for voters in (leader.raft.membership.voters, after.voters):
             if 2 * len(working := sorted(filter(works, voters))) <= len(voters):
-                broken("changes keep the quorum", f"{leader.node_id} proposes {describe(after)}; only {working} work")
+                violated("changes keep the quorum", f"{leader.node_id} proposes {describe(after)}; only {working} work")
 
-    def _check_promotions(self, process: Process, leader: Node, promoted: frozenset[str]) -> None:
+    def _check_promotions(self, process: Process, leader: ObservedNode, promoted: frozenset[str]) -> None:
         for node_id in sorted(promoted):
             self._world.counts["learners promoted"] += 1
             marked = LEARNER in leader.raft.membership.members[node_id].attributes
             if marked or "." in node_id or process.oracle.nodes.get(node_id) in self._demoted:
-                broken("voters are chosen well", f"{node_id} is promoted, but is a permanent learner or shutting down")
+                violated(
+                    "voters are chosen well", f"{node_id} is promoted, but is a permanent learner or shutting down"
+                )
             if (
                 self._is_behind(leader, node_id)
                 or _silent_s(leader, node_id) > leader.driver.settings.election_timeout_s + 1e-6
             ):
-                broken("voters are chosen well", f"{node_id} is promoted, but is silent or lags behind")
+                violated("voters are chosen well", f"{node_id} is promoted, but is silent or lags behind")
 
-    def _is_behind(self, leader: Node, node_id: str) -> bool:
+    def _is_behind(self, leader: ObservedNode, node_id: str) -> bool:
         """Whether a member lacks entries that were committed an election timeout ago."""
         term, commits = self._commits.get(leader, (0, collections.deque()))
         return term == leader.raft.term and leader.raft.tracker.progress[node_id].match < commits[0]
 
-    def _looks(self, _: Process, placement: LeaderPlacement, __: object) -> None:
+    def _record_transferee(self, _: Process, placement: LeaderPlacement, __: object) -> None:
         self._transferee = placement._node.raft.transferee
 
-    def _looked(self, process: Process, placement: LeaderPlacement, *_: object, **__: object) -> None:
+    def _check_transfer(self, process: Process, placement: LeaderPlacement, *_: object, **__: object) -> None:
         """A busy leader moves leadership to an idle voter, and does not insist if that fails."""
         leader = process.nodes[placement._node.raft.id]
         raft, now, timeout_s = leader.raft, self._world.now, leader.driver.settings.election_timeout_s
@@ -230,14 +234,18 @@ class VoterChecks(Checks):
         term, at = self._moved.get(leader, (0, 0.0))
         self._moved[leader] = raft.term, now
         has_hung = successor.volume is not None and successor.volume.hangs_until > now - 3 * timeout_s
-        computes = isinstance(successor.run, Process) and successor.run.busy and not (successor.run.over or has_hung)
+        computes = (
+            isinstance(successor.process, Process)
+            and successor.process.busy
+            and not (successor.process.exited or has_hung)
+        )
         if (
             successor.volume is not None
             and successor.volume.hung_s(now) > timeout_s
             and self._is_behind(leader, raft.transferee)
         ):
-            broken("leadership moves for a reason", f"{raft.id} transfers it to {raft.transferee}, whose disk hangs")
+            violated("leadership moves for a reason", f"{raft.id} transfers it to {raft.transferee}, whose disk hangs")
         if computes or not process.busy:
-            broken("leadership moves for a reason", f"{raft.id} transfers it to {raft.transferee}, which is as busy")
+            violated("leadership moves for a reason", f"{raft.id} transfers it to {raft.transferee}, which is as busy")
         if term == raft.term and now < at + 10 * timeout_s and not self._options.clock_jumps:
-            broken("leadership moves for a reason", f"{raft.id} blocks writes again for a transfer that has failed")
+            violated("leadership moves for a reason", f"{raft.id} blocks writes again for a transfer that has failed")

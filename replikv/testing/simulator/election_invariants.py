@@ -15,22 +15,22 @@ from replikv.raft.messages import Message, RequestVote, RequestVoteResponse
 from replikv.raft.quorum import VoteResult, joint_vote_result
 from replikv.raft.roles import Role
 from replikv.raft.stable import StableStorage
-from replikv.testing.simulator.world import broken
+from replikv.testing.simulator.world import violated
 
-__all__ = ["Mandates", "is_majority"]
+__all__ = ["ElectionInvariants", "is_majority"]
 
 _CONFIGURATIONS = 3
 """The number of earlier configurations to accept. A candidate may have applied changes since it counted the votes: a
 joint configuration can begin and end within one turn."""
 
 
-class Mandates(Invariants):
+class ElectionInvariants(Invariants):
     """The invariants of the cores and of elections."""
 
     def __init__(self) -> None:
         super().__init__()
         # (term, candidate, pre-vote?) -> the nodes that granted their vote.
-        self._told_yes: dict[tuple[int, str, bool], set[str]] = {}
+        self._votes_granted: dict[tuple[int, str, bool], set[str]] = {}
         self._leaders_seen: dict[int, str] = {}
         # Node id -> the last term whose election was checked.
         self._elected: dict[str, int] = {}
@@ -41,15 +41,15 @@ class Mandates(Invariants):
         """Check a core. A new leader must have the votes of a majority (paper 5.2)."""
         super().observe(raft)
         if raft.leader and self._leaders_seen.setdefault(raft.term, raft.leader) != raft.leader:
-            broken("election safety", f"{raft.id} takes {raft.leader} for the leader of term {raft.term}")
+            violated("election safety", f"{raft.id} takes {raft.leader} for the leader of term {raft.term}")
         if raft.role is Role.LEADER and self._elected.get(raft.id) != raft.term:
             self._elected[raft.id] = raft.term
             self._expect_majority("elected by a majority", raft, raft.term, pre_vote=False)
 
-    def note_vote(self, message: Message) -> None:
+    def record_vote(self, message: Message) -> None:
         """Record a message, if it grants a vote."""
         if isinstance(message, RequestVoteResponse) and not message.reject:
-            self._told_yes.setdefault((message.term, message.to, message.pre_vote), set()).add(message.sender)
+            self._votes_granted.setdefault((message.term, message.to, message.pre_vote), set()).add(message.sender)
 
     def observe_sent(self, message: Message, storage: StableStorage) -> None:
         """Check a message. A candidate must have won a pre-vote before it requests votes (thesis 9.6)."""
@@ -59,7 +59,7 @@ class Mandates(Invariants):
             if candidate.config.pre_vote:
                 self._expect_majority("pre-vote before campaigns", candidate, message.term, pre_vote=True)
 
-    def observe_heard(self, raft: Raft, ticks: int, heard: Mapping[str, int]) -> None:
+    def observe_quorum_contact(self, raft: Raft, ticks: int, heard: Mapping[str, int]) -> None:
         """Check that a leader steps down without a majority. ``heard`` has the last tick at which it heard from each
         node.
 
@@ -70,16 +70,16 @@ class Mandates(Invariants):
         if raft.role is not Role.LEADER or began != leading or raft.transferee or ticks < since:
             self._leading[raft.id] = leading, ticks
             return
-        lately = ticks - 2 * raft.config.election_ticks
-        if lately <= since:
+        cutoff = ticks - 2 * raft.config.election_ticks
+        if cutoff <= since:
             return
         membership = raft.membership
-        hearing = {node_id for node_id, tick in heard.items() if tick >= lately} | {raft.id}
-        if not membership.is_voter(raft.id) or not is_majority(membership, hearing):
-            broken(
+        responsive = {node_id for node_id, tick in heard.items() if tick >= cutoff} | {raft.id}
+        if not membership.is_voter(raft.id) or not is_majority(membership, responsive):
+            violated(
                 "check quorum",
                 f"{raft.id} leads term {raft.term} of {raft.tracker.voters()} from tick {since} to {ticks}, but"
-                f" has heard only from {sorted(hearing)} since {lately}",
+                f" has heard only from {sorted(responsive)} since {cutoff}",
             )
 
     def restarted(self, node_id: str) -> None:
@@ -89,12 +89,12 @@ class Mandates(Invariants):
         self._elected.pop(node_id, None)
 
     def _expect_majority(self, invariant: str, raft: Raft, term: int, *, pre_vote: bool) -> None:
-        yes = self._told_yes.get((term, raft.id, pre_vote), set()) | {raft.id}
+        votes = self._votes_granted.get((term, raft.id, pre_vote), set()) | {raft.id}
         indexes = sorted(index for index in self._memberships if index <= raft.membership_index)
         known = [self._memberships[index] for index in indexes[-_CONFIGURATIONS:]]
-        if not any(is_majority(membership, yes) for membership in (raft.membership, *known)):
-            broken(
-                invariant, f"{raft.id} has only the votes of {sorted(yes)} for term {term} of {raft.tracker.voters()}"
+        if not any(is_majority(membership, votes) for membership in (raft.membership, *known)):
+            violated(
+                invariant, f"{raft.id} has only the votes of {sorted(votes)} for term {term} of {raft.tracker.voters()}"
             )
 
 

@@ -7,12 +7,12 @@ from collections.abc import Iterator
 from replikv.machine.keyspace import Keyspace
 from replikv.machine.opaque import OpaqueMachine
 from replikv.machine.replica import Replica
-from replikv.testing.simulator.world import broken
+from replikv.testing.simulator.world import violated
 
-__all__ = ["Copies"]
+__all__ = ["SnapshotInvariants"]
 
 
-class Copies:
+class SnapshotInvariants:
     """Keeps one snapshot unread while its replica moves on, as a slow disk would."""
 
     def __init__(self) -> None:
@@ -24,7 +24,7 @@ class Copies:
         if self._held is not None:
             source, keyspace, expected, late = self._held
             if source.keyspace is keyspace and list(late) != expected:
-                broken("equal snapshots", "a snapshot has changes that were applied after it began")
+                violated("equal snapshots", "a snapshot has changes that were applied after it began")
         self._held = replica, replica.keyspace, list(replica.snapshot()), replica.snapshot()
 
     def applied(self, replica: Replica) -> None:
@@ -36,4 +36,6 @@ class Copies:
             restored.restore(replica.snapshot())
             copy = restored.map.leases
             if (copy.table, copy.ending, copy.numbers) != (leases.table, leases.ending, leases.numbers):
-                broken("equal snapshots", f"a snapshot changes the leases {leases.table}, of which {leases.ending} end")
+                violated(
+                    "equal snapshots", f"a snapshot changes the leases {leases.table}, of which {leases.ending} end"
+                )

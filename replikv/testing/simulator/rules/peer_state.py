@@ -27,28 +27,28 @@ from replikv.raft.roles import Role
 from replikv.testing.simulator.oracle import describe
 from replikv.testing.simulator.process import Process
 from replikv.testing.simulator.rules.hooks import Checks, host_of, node_of
-from replikv.testing.simulator.world import broken
+from replikv.testing.simulator.world import violated
 
-__all__ = ["BeliefChecks"]
+__all__ = ["PeerStateChecks"]
 
 
-class BeliefChecks(Checks):
+class PeerStateChecks(Checks):
     """The checks of one run."""
 
     def install(self) -> None:
         """As :meth:`Checks.install`."""
         self._known: dict[Runtime, Membership] = {}
-        self._after(Runtime, "_follow_membership", self._changed)
-        self._after(Runtime, "_look_around", self._ticked)
+        self._after(Runtime, "_follow_membership", self._on_membership_change)
+        self._after(Runtime, "_look_around", self._on_tick)
 
-    def _changed(self, process: Process, runtime: Runtime, membership: Membership, **_: object) -> None:
+    def _on_membership_change(self, process: Process, runtime: Runtime, membership: Membership, **_: object) -> None:
         admission, own = runtime.admission, runtime.identity.node_id
         if runtime not in self._known and own == host_of(process).node_id:
             self._check_start(process, runtime)
         before, self._known[runtime] = self._known.get(runtime, membership), membership
         for node_id in sorted(before.ids - membership.ids - {own}):
             if node_id in admission._claimed or admission.hello_of(node_id):
-                broken("members are admitted", f"{own} would not let the removed {node_id} start afresh")
+                violated("members are admitted", f"{own} would not let the removed {node_id} start afresh")
         self._check_dialing(runtime)
         self._check_records(runtime)
         if own in membership.ids:
@@ -56,20 +56,22 @@ class BeliefChecks(Checks):
             self._check_readiness(runtime, membership)
         recovers = self._options.pods and not host_of(process).site.durable and "expect" in process.arguments
         if recovers and "." not in own and admission.recovers_after_s() > dns_staleness_max_s(runtime.settings):
-            broken("holders stop in time", f"holders in {process.name} would rely on a lease beyond a quorum recovery")
+            violated(
+                "holders stop in time", f"holders in {process.name} would rely on a lease beyond a quorum recovery"
+            )
 
     def _check_start(self, process: Process, runtime: Runtime) -> None:
         """The peer begins as its arguments ask."""
         given, options, raft = process.arguments, self._options, runtime.driver.node.raft
-        said, told, own = runtime.decisions._situation(), runtime.admission.hello().attributes, runtime.identity
+        situation, told, own = runtime.decisions._situation(), runtime.admission.hello().attributes, runtime.identity
         both = "members" in given and "join" in given
         others = {*given.get("members", {}).values(), *given.get("join", ())} - {own.address}
         waits = runtime.unused and (both or "expect" in given or options.backup or raft.membership.ids != {own.node_id})
         wrong = {
-            "replaces": said.replaces != (both or "expect" in given),
-            "addressed": said.addressed != bool(others),
-            "expires": said.expires != (runtime.settings.member_remove_after_s is not None),
-            "alone": said.alone != (raft.membership.ids == {own.node_id}),
+            "replaces": situation.replaces != (both or "expect" in given),
+            "addressed": situation.addressed != bool(others),
+            "expires": situation.expires != (runtime.settings.member_remove_after_s is not None),
+            "alone": situation.alone != (raft.membership.ids == {own.node_id}),
             "waiting for the others": waits and not (runtime.bootstrap and runtime.driver.bootstrapping),
             "asking join=": runtime.bootstrap and runtime.bootstrap.waits_for_all != both,
             "waiting for the backup": runtime.unused and runtime.awaits_restore != options.backup,
@@ -78,13 +80,13 @@ class BeliefChecks(Checks):
             BACKUP: (BACKUP in told) != options.backup,
         }
         if names := [name for name in wrong if wrong[name]]:
-            broken("true hellos", f"{process.name} starts with {dict(given)}, and is wrong about {names[0]}")
+            violated("true hellos", f"{process.name} starts with {dict(given)}, and is wrong about {names[0]}")
 
-    def _ticked(self, process: Process, runtime: Runtime, **_: object) -> None:
+    def _on_tick(self, process: Process, runtime: Runtime, **_: object) -> None:
         node = node_of(runtime.driver)
         bound = node.raft.role is not Role.LEADER and process.oracle.read_leases.binds(node.node_id)
         if bound and not elections.in_leader_lease(node.raft):
-            broken("promises are kept", f"{node.node_id} would vote, just after it has answered a leader")
+            violated("promises are kept", f"{node.node_id} would vote, just after it has answered a leader")
         if runtime.driver.ticks % runtime.settings.election_ticks == 0 and not runtime.driver.outdated:
             self._check_dialing(runtime)
             self._check_situation(process, runtime)
@@ -95,7 +97,7 @@ class BeliefChecks(Checks):
         lost = raft.role is not Role.LEADER and raft.leader_contact_elapsed > 6 * runtime.settings.election_ticks
         needed = membership.ids if membership.is_voter(own) or lost else membership.voters | membership.outgoing
         if missing := needed - runtime.address_book.dialed - {own}:
-            broken("members find each other", f"{own} does not dial {sorted(missing)} of {describe(membership)}")
+            violated("members find each other", f"{own} does not dial {sorted(missing)} of {describe(membership)}")
 
     def _check_records(self, runtime: Runtime) -> None:
         """As the next leader, a peer would record hellos without losing what the cluster has granted."""
@@ -108,7 +110,7 @@ class BeliefChecks(Checks):
             lost = [name for name in kept if before.get(name) and after.get(name) != before[name]]
             foreign = hello is not None and record.incarnation not in ("", hello.incarnation)
             if lost or foreign or (record.incarnation and one.incarnation):
-                broken("true records", f"{runtime.identity.node_id} would change {record} by {one}")
+                violated("true records", f"{runtime.identity.node_id} would change {record} by {one}")
 
     def _check_shutdown(self, runtime: Runtime, membership: Membership) -> None:
         """A member that is connected to all voters would stay until it has no vote, and cannot get one."""
@@ -117,11 +119,11 @@ class BeliefChecks(Checks):
         if others and all(map(runtime.address_book.connected, others)) and not runtime.driver.bootstrapping:
             free = not membership.is_voter(own) and LEARNER in membership.members[own].attributes
             if demotion._needed(runtime) == free:
-                broken("graceful shutdown", f"{own} would {'wait' if free else 'stop'} in {describe(membership)}")
+                violated("graceful shutdown", f"{own} would {'wait' if free else 'stop'} in {describe(membership)}")
         connected = filter(runtime.address_book.connected, sorted(membership.learners))
-        heirs = list(filter(runtime.admission.is_promotable, connected))
-        if membership.voters == {own} and heirs and not demotion._needed(runtime):
-            broken("graceful shutdown", f"the only voter {own} would stop before one of {heirs} votes")
+        candidates = list(filter(runtime.admission.is_promotable, connected))
+        if membership.voters == {own} and candidates and not demotion._needed(runtime):
+            violated("graceful shutdown", f"the only voter {own} would stop before one of {candidates} votes")
 
     def _check_readiness(self, runtime: Runtime, membership: Membership) -> None:
         """``wait_ready()`` would return only if any voter may stop."""
@@ -129,12 +131,12 @@ class BeliefChecks(Checks):
         for down in range(len(voters)) if own in voters and not membership.joint else ():
             spare = not down or 2 * (len(voters) - down - 1) > len(voters)
             if bool(readiness.unready_reason(own, membership, voters[:down], runtime.settings)) == spare:
-                broken("ready means ready", f"wait_ready() is wrong while {down} of {len(voters)} voters are down")
+                violated("ready means ready", f"wait_ready() is wrong while {down} of {len(voters)} voters are down")
 
     def _check_situation(self, process: Process, runtime: Runtime) -> None:
         """The facts by which a peer decides to stay, rejoin or stop are true."""
         node, oracle, settings = node_of(runtime.driver), process.oracle, runtime.settings
-        said, timeout_s = runtime.decisions._situation(), settings.election_timeout_s
+        situation, timeout_s = runtime.decisions._situation(), settings.election_timeout_s
         running_s = self._world.now - node.began_at
         leaderless_s = min(running_s, oracle.leaderless_s(node))
         unsettled_s = min(running_s, self._world.now - oracle.settled_at[node.incarnation])
@@ -142,17 +144,21 @@ class BeliefChecks(Checks):
         volatile = node.volume is None or host_of(process).ephemeral
         removal_s = (settings.memory_member_remove_after_s if volatile else settings.member_remove_after_s) or math.inf
         wrong = {
-            "unused": said.unused != (node.raft.term == node.raft.log.last_index() == 0),
-            "has_origin": said.has_origin != bool(runtime.admission.origin),
-            "unbound": said.unbound
+            "unused": situation.unused != (node.raft.term == node.raft.log.last_index() == 0),
+            "has_origin": situation.has_origin != bool(runtime.admission.origin),
+            "unbound": situation.unbound
             and any(record.incarnation == node.incarnation for record in runtime.admission.membership.members.values()),
-            "volatile": said.volatile != (node.volume is None),
-            "has_followed": said.has_followed < (oracle.leaderless_s(node) < running_s),
+            "volatile": situation.volatile != (node.volume is None),
+            "has_followed": situation.has_followed < (oracle.leaderless_s(node) < running_s),
             "leaderless": exact
-            and (unsettled_s < 2 * timeout_s if said.leaderless else leaderless_s > 4.5 * timeout_s),
+            and (unsettled_s < 2 * timeout_s if situation.leaderless else leaderless_s > 4.5 * timeout_s),
             "silent": exact
-            and (leaderless_s > max(removal_s, 5 * timeout_s) if not said.silent else unsettled_s < removal_s - 3.0)
+            and (
+                leaderless_s > max(removal_s, 5 * timeout_s) if not situation.silent else unsettled_s < removal_s - 3.0
+            )
             and not runtime.admission.removed_for_silence(node.node_id),
         }
         if names := [name for name in wrong if wrong[name]]:
-            broken("members stay", f"{node.node_id} is wrong about {names[0]} after {leaderless_s:.1f} s: {said}")
+            violated(
+                "members stay", f"{node.node_id} is wrong about {names[0]} after {leaderless_s:.1f} s: {situation}"
+            )

@@ -22,23 +22,29 @@ import trio
 
 from replikv.errors import ConfigurationError
 from replikv.testing.simulator.patching import Patch
-from replikv.testing.simulator.world import Computer, World, broken
+from replikv.testing.simulator.world import BaseHost, World, violated
 
-__all__ = ["Run", "hosting"]
+__all__ = ["BaseProcess", "deterministic_trio"]
 
 _TRIO: Any = sys.modules.get("trio._core._run")
-_NEEDED: Final = ("GLOBAL_RUN_CONTEXT", "_ALLOW_DETERMINISTIC_SCHEDULING", "_r", "Runner.runq", "Runner.deadlines")
-_ROUNDS: Final = 8
+_TRIO_INTERNALS: Final = (
+    "GLOBAL_RUN_CONTEXT",
+    "_ALLOW_DETERMINISTIC_SCHEDULING",
+    "_r",
+    "Runner.runq",
+    "Runner.deadlines",
+)
+_ROUNDS_PER_SLICE_MAX: Final = 8
 """A turn has up to so many rounds of the event loop. Frames arrive between turns."""
-_LAST_ROUNDS: Final = 10_000
-_MOMENT_S: Final = 1e-7
+_EXIT_ROUNDS_MAX: Final = 10_000
+_EPSILON_S: Final = 1e-7
 """Time passes between turns, and rounding never wakes a process before its deadline."""
 
 
 @contextlib.contextmanager
-def hosting(world: World) -> Iterator[None]:
+def deterministic_trio(world: World) -> Iterator[None]:
     """Let the seed decide the order of tasks during a block. Raises ConfigurationError for an unknown trio."""
-    for name in _NEEDED:
+    for name in _TRIO_INTERNALS:
         owner, _, last = name.rpartition(".")
         if not hasattr(getattr(_TRIO, owner, None) if owner else _TRIO, last):
             raise ConfigurationError(
@@ -48,25 +54,25 @@ def hosting(world: World) -> Iterator[None]:
         patch.set(_TRIO, "_ALLOW_DETERMINISTIC_SCHEDULING", True)
         patch.set(_TRIO, "_r", world.random("tasks"))
         stack.callback(sys.set_asyncgen_hooks, *sys.get_asyncgen_hooks())
-        takes_signals = threading.current_thread() is threading.main_thread()
-        if takes_signals and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+        is_main_thread = threading.current_thread() is threading.main_thread()
+        if is_main_thread and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
             # Otherwise the first process would receive Ctrl-C.
             signal.signal(signal.SIGINT, lambda *_: world.fail(KeyboardInterrupt()))
             stack.callback(signal.signal, signal.SIGINT, signal.default_int_handler)
         yield
 
 
-class Run(trio.abc.Clock):
+class BaseProcess(trio.abc.Clock):
     """One process, and the clock of its event loop."""
 
-    current: ClassVar[Run | None] = None
+    current: ClassVar[BaseProcess | None] = None
     """The process that has its turn."""
 
-    def __init__(self, computer: Computer, name: str) -> None:
-        self.computer = computer
-        self.world = computer.world
+    def __init__(self, host: BaseHost, name: str) -> None:
+        self.host = host
+        self.world = host.world
         self.name = name
-        self.over = False
+        self.exited = False
         self.stalled_until = 0.0
         self.interruption: Callable[[], None] | None = None
         """Called once, in the middle of the next turn, which it ends."""
@@ -82,7 +88,7 @@ class Run(trio.abc.Clock):
 
     def current_time(self) -> float:
         """As :meth:`trio.abc.Clock.current_time`."""
-        return self.computer.time() + self._skipped_s
+        return self.host.time() + self._skipped_s
 
     def deadline_to_sleep_time(self, deadline: float) -> float:  # noqa: ARG002
         """Trio never waits in real time."""
@@ -103,8 +109,8 @@ class Run(trio.abc.Clock):
                     await main()
             except BaseException as exc:
                 error = exc
-            if not self.over:
-                self.over = True
+            if not self.exited:
+                self.exited = True
                 self.world.after(0.0, ended, error)
 
         def later(round_: Callable[[], object]) -> None:
@@ -126,72 +132,70 @@ class Run(trio.abc.Clock):
 
     def do(self, step: Callable[..., object], *arguments: Any) -> None:
         """Call a function in the process, outside its tasks: now, after its pause, or never if it is over."""
-        if self.over:
+        if self.exited:
             return
         if self.stalled_until > self.world.now:
             self.world.at(self.stalled_until, self.do, step, *arguments)
             return
-        self._inside(step, arguments)
+        self._call_in_context(step, arguments)
         self.schedule()
 
     def schedule(self) -> None:
         """Schedule the next turn. Also needed after a change of the clock."""
         if self._round is None:
             return
-        world, computer = self.world, self.computer
+        world, host = self.world, self.host
         if self._runner.runq:
-            due = world.now + computer.random.random() * world.options.turn_s + _MOMENT_S
+            due = world.now + host.random.random() * world.options.turn_s + _EPSILON_S
         else:
-            due = (
-                max((self._runner.deadlines.next_deadline() - computer.offset_s) / computer.rate, world.now) + _MOMENT_S
-            )
+            due = max((self._runner.deadlines.next_deadline() - host.offset_s) / host.rate, world.now) + _EPSILON_S
         if due < self._due:
             self._due = due
             world.at(due, self._wake, due)
 
     def finish(self) -> None:
         """Kill the process, if it still runs, and free it. Not within a turn."""
-        self.over = True
-        self._inside(self._last_turn, ())
+        self.exited = True
+        self._call_in_context(self._run_to_exit, ())
 
-    def _inside(self, step: Callable[..., object], arguments: tuple[Any, ...]) -> None:
+    def _call_in_context(self, step: Callable[..., object], arguments: tuple[Any, ...]) -> None:
         context = _TRIO.GLOBAL_RUN_CONTEXT.__dict__
-        outer, before = context.copy(), Run.current
+        outer, before = context.copy(), BaseProcess.current
         context.clear()
         if self._runner is not None:
             context["runner"] = self._runner
-        Run.current = self
+        BaseProcess.current = self
         try:
             step(*arguments)
         finally:
-            Run.current = before
+            BaseProcess.current = before
             context.clear()
             context.update(outer)
 
     def _wake(self, due: float) -> None:
         if due == self._due:
             self._due = math.inf
-            self.do(self._turn)
+            self.do(self._run_time_slice)
 
-    def _turn(self) -> None:
-        for _ in range(1 + int(self.computer.random.random() * _ROUNDS)):
+    def _run_time_slice(self) -> None:
+        for _ in range(1 + int(self.host.random.random() * _ROUNDS_PER_SLICE_MAX)):
             round_, self._round = self._round, None
             assert round_ is not None
             round_()
-            if self.over or not self._runner.runq:
+            if self.exited or not self._runner.runq:
                 return
             if (interruption := self.interruption) is not None:
                 self.interruption = None
                 interruption()
                 return
 
-    def _last_turn(self) -> None:
+    def _run_to_exit(self) -> None:
         self._scope.cancel()
-        for _ in range(_LAST_ROUNDS):
+        for _ in range(_EXIT_ROUNDS_MAX):
             round_, self._round = self._round, None
             if round_ is None:
                 return
             if not self._runner.runq:
                 self._skipped_s += 1.0
             round_()
-        broken("liveness", f"{self.name} does not end when it is cancelled")
+        violated("liveness", f"{self.name} does not end when it is cancelled")

@@ -14,14 +14,14 @@ from replikv.peer.membership.admission import EMPTY, ORIGIN, Admission
 from replikv.raft.entries import EntryKind
 from replikv.raft.membership import MembershipChange
 from replikv.raft.stable import MemoryStorage
-from replikv.testing.simulator.world import broken
+from replikv.testing.simulator.world import violated
 from replikv.transport.base import Hello
 from replikv.transport.refusals import FOR_SILENCE, Refused
 
-__all__ = ["changes_after", "check_refusals", "foreigner"]
+__all__ = ["changes_after", "check_refusals", "foreign_hello"]
 
 
-def foreigner(admission: Admission, node_id: str, incarnation: str) -> Hello:
+def foreign_hello(admission: Admission, node_id: str, incarnation: str) -> Hello:
     """Return the hello of a member of another cluster that was started with the same arguments."""
     return dataclasses.replace(
         admission.hello(), node_id=node_id, incarnation=incarnation, attributes={ORIGIN: "other"}
@@ -40,7 +40,7 @@ def check_refusals(admission: Admission, log: MemoryStorage) -> None:
 
     def expect(invariant: str, word: Refused, hello: Hello) -> str:
         if not (reason := admission._refusal(hello) or "").startswith(word):
-            broken(invariant, f"{own.node_id} would answer {hello} with {reason or 'an admission'}, not with {word}")
+            violated(invariant, f"{own.node_id} would answer {hello} with {reason or 'an admission'}, not with {word}")
         return reason
 
     bound = {node_id for node_id, record in members.items() if record.incarnation}
@@ -51,16 +51,18 @@ def check_refusals(admission: Admission, log: MemoryStorage) -> None:
             cluster_id=own.cluster_id, node_id=node_id, incarnation="new", attributes={EMPTY: "yes", ORIGIN: ""}
         )
         expect("lost disks do not vote", Refused.INCARNATION, empty)
-        other = foreigner(admission, node_id, members[node_id].incarnation)
+        other = foreign_hello(admission, node_id, members[node_id].incarnation)
         expect("one origin", Refused.CLUSTER, dataclasses.replace(other, cluster_id="other"))
         if admission.origin:
             expect("one origin", Refused.CLUSTER, other)
     _check_admissions(admission, bound - members.keys())
     _check_first_hellos(admission)
     expect("copies end", Refused.NODE_ID, own)
-    former = dataclasses.replace(own, node_id="forgotten", incarnation="old", bound_index=admission.applied_index)
-    if admission.applied_index and FOR_SILENCE in expect("removed members stay out", Refused.REMOVED, former):
-        broken("removed members stay out", f"{own.node_id} invites a peer back without knowing why it was removed")
+    removed_member = dataclasses.replace(
+        own, node_id="forgotten", incarnation="old", bound_index=admission.applied_index
+    )
+    if admission.applied_index and FOR_SILENCE in expect("removed members stay out", Refused.REMOVED, removed_member):
+        violated("removed members stay out", f"{own.node_id} invites a peer back without knowing why it was removed")
 
 
 def _check_admissions(admission: Admission, pending: set[str]) -> None:
@@ -79,14 +81,14 @@ def _check_admissions(admission: Admission, pending: set[str]) -> None:
             continue
         scratch = _copy(admission)
         if (reason := scratch.admit(hello)) is not None or not scratch.accepts_data_from(node_id):
-            broken("members are admitted", f"{own.node_id} would refuse {node_id}, bound at {index}: {reason}")
+            violated("members are admitted", f"{own.node_id} would refuse {node_id}, bound at {index}: {reason}")
         earlier = dataclasses.replace(hello, incarnation="earlier", bound_index=min(index, admission.applied_index))
         if index < later and not (scratch.replaces(earlier) and scratch._refusal(earlier)):
-            broken("lost disks do not vote", f"{own.node_id} would admit an earlier incarnation of {node_id}")
+            violated("lost disks do not vote", f"{own.node_id} would admit an earlier incarnation of {node_id}")
         unaware = dataclasses.replace(hello, attributes={ORIGIN: ""})
         first_time = node_id in admission.membership.ids and admission._bound(node_id) is None
         if admission.origin and not first_time and (admission.other_cluster(unaware) is None) != (index < later):
-            broken("one origin", f"{own.node_id} would misjudge {node_id}, bound at {index}, which has no origin")
+            violated("one origin", f"{own.node_id} would misjudge {node_id}, bound at {index}, which has no origin")
 
 
 def _check_first_hellos(admission: Admission) -> None:
@@ -100,7 +102,7 @@ def _check_first_hellos(admission: Admission) -> None:
             )
             first, second = (scratch.admit(dataclasses.replace(hello, incarnation=one)) for one in "ab")
             if first is not None or second is None:
-                broken(
+                violated(
                     "lost disks do not vote", f"{own.node_id} would answer two disks of {node_id}: {first}, {second}"
                 )
 

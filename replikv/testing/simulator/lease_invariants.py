@@ -21,49 +21,49 @@ from __future__ import annotations
 
 from replikv.peer.driver import Driver
 from replikv.store.leases import Lease
-from replikv.testing.simulator.options import DRIFT_ASSUMED
-from replikv.testing.simulator.runs import Run
-from replikv.testing.simulator.world import World, broken
+from replikv.testing.simulator.base_process import BaseProcess
+from replikv.testing.simulator.options import SAFE_DRIFT_MAX
+from replikv.testing.simulator.world import World, violated
 
-__all__ = ["BlockTenure", "Tenure", "Tenures"]
+__all__ = ["HeldLease", "LeaseInvariants", "ManagedLease"]
 
 
-class Tenure:
+class HeldLease:
     """A lease with its holder. The holder relies on it until its own clock reaches ``expires``."""
 
-    def __init__(self, process: Run, lease: int, ttl_s: float, expires: float) -> None:
+    def __init__(self, process: BaseProcess, lease: int, ttl_s: float, expires: float) -> None:
         self.process = process
         self.lease = lease
         self.ttl_s = ttl_s
         self.expires = expires
-        self.over = False
+        self.released = False
 
-    def believed(self) -> bool:
+    def is_relied_on(self) -> bool:
         """Return whether the holder relies on the lease now."""
-        return not self.over and not self.process.over and self.process.current_time() < self.expires
+        return not self.released and not self.process.exited and self.process.current_time() < self.expires
 
 
-class BlockTenure(Tenure):
+class ManagedLease(HeldLease):
     """The lease of a block, which replikv keeps alive."""
 
-    def __init__(self, process: Run, lease: Lease) -> None:
+    def __init__(self, process: BaseProcess, lease: Lease) -> None:
         super().__init__(process, lease.id, lease.ttl_s, 0.0)
         self._held = lease
 
-    def believed(self) -> bool:
-        """As :meth:`Tenure.believed`."""
+    def is_relied_on(self) -> bool:
+        """As :meth:`HeldLease.is_relied_on`."""
         self.expires = self.process.current_time() + self._held.remaining_s
-        return super().believed()
+        return super().is_relied_on()
 
 
-class Tenures:
+class LeaseInvariants:
     """Checks all leases and locks of one run."""
 
     def __init__(self, world: World) -> None:
         self.world = world
         options = world.options
         self._rate_max = 1 + options.drift
-        self._clocks_agree = options.drift <= DRIFT_ASSUMED
+        self._clocks_agree = options.drift <= SAFE_DRIFT_MAX
         self.chosen: dict[int, int] = {}
         """The number of a lease with a chosen id -> that id. No id is chosen twice."""
         # Lease -> (time of the question, granted duration), in simulated time.
@@ -71,18 +71,18 @@ class Tenures:
         # Lease -> (time when the first replica ended it, whether a leader did so).
         self._ended: dict[int, tuple[float, bool]] = {}
         # Lease -> its holder.
-        self._tenures: dict[int, Tenure] = {}
+        self._held_leases: dict[int, HeldLease] = {}
         # Lock -> holders that may rely on it; and the greatest token.
-        self._holders: dict[str, list[Tenure]] = {}
+        self._holders: dict[str, list[HeldLease]] = {}
         self._tokens: dict[str, int] = {}
         # Lock -> (revision, token) of the fenced writes.
         self._fenced: dict[str, list[tuple[int, int]]] = {}
 
-    def promised(self, lease: int, ttl_s: float, sent: float) -> None:
+    def record_grant(self, lease: int, ttl_s: float, sent: float) -> None:
         """Record an answer that grants a lease for ``ttl_s`` from the time of the question."""
         ended = self._ended.get(lease)
         if ended is not None and ended[0] < sent:
-            broken("ended leases are over", f"lease {lease} is renewed at {sent:.3f}, but ended at {ended[0]:.3f}")
+            violated("ended leases are over", f"lease {lease} is renewed at {sent:.3f}, but ended at {ended[0]:.3f}")
         before = self._promised.get(lease, (0.0, 0.0))
         self._promised[lease] = max(before, (sent, ttl_s))
         if ended is not None and ended[1]:
@@ -97,30 +97,30 @@ class Tenures:
         self.world.counts["leases expired" if by_leader else "leases revoked"] += 1
         if by_leader:
             self._check_lasted(lease, now)
-        if (tenure := self._tenures.pop(lease, None)) is not None:
-            self.believed(tenure)
+        if (held := self._held_leases.pop(lease, None)) is not None:
+            self.record_holder(held)
 
-    def excuse(self, lease: int) -> None:
+    def forget_holder(self, lease: int) -> None:
         """Stop checking the holder of a lease that somebody else is about to revoke."""
-        self._tenures.pop(lease, None)
+        self._held_leases.pop(lease, None)
 
     def was_revoked(self, lease: int) -> bool:
         """Return whether a client has ended the lease, and not the leader."""
         return not self._ended.get(lease, (0.0, True))[1]
 
-    def believed(self, tenure: Tenure) -> None:
+    def record_holder(self, held: HeldLease) -> None:
         """Record that a holder relies on a lease."""
-        if (ended := self._ended.get(tenure.lease)) is None:
-            self._tenures[tenure.lease] = tenure
-        elif self._clocks_agree and tenure.believed():
-            broken(
+        if (ended := self._ended.get(held.lease)) is None:
+            self._held_leases[held.lease] = held
+        elif self._clocks_agree and held.is_relied_on():
+            violated(
                 "holders stop in time",
-                f"{tenure.process.name} relies on lease {tenure.lease} for another"
-                f" {tenure.expires - tenure.process.current_time():.3f} s on its clock, but it ended at"
+                f"{held.process.name} relies on lease {held.lease} for another"
+                f" {held.expires - held.process.current_time():.3f} s on its clock, but it ended at"
                 f" {ended[0]:.3f}",
             )
 
-    def compare_deadlines(self, leader: Run, driver: Driver) -> None:
+    def compare_deadlines(self, leader: BaseProcess, driver: Driver) -> None:
         """Check the deadlines of the newest leader, which has just ticked, and those of the holders against them."""
         server, leases = driver.lease_messages.lease_server, driver.replica.map.leases
         deadlines, number_of = server._deadlines, leases.number_of
@@ -129,16 +129,16 @@ class Tenures:
         tracked = {number for _, number in server._heap} | ending
         for lease, ttl_ms in leases.table.items():
             if ttl_ms and number_of(lease) <= server._newest and number_of(lease) not in tracked:
-                broken("leases end", f"{leader.name} neither has a timer for lease {lease} nor is revoking it")
-        for lease, tenure in self._tenures.items() if self._clocks_agree else ():
-            if (deadline := deadlines.get(number_of(lease))) is not None and tenure.believed():
-                granted_s = (deadline - leader.current_time()) / leader.computer.rate
-                counted_s = (tenure.expires - tenure.process.current_time()) / tenure.process.computer.rate
-                margin_s = 0.0 if self.world.options.drift else tenure.ttl_s / 10
+                violated("leases end", f"{leader.name} neither has a timer for lease {lease} nor is revoking it")
+        for lease, held in self._held_leases.items() if self._clocks_agree else ():
+            if (deadline := deadlines.get(number_of(lease))) is not None and held.is_relied_on():
+                granted_s = (deadline - leader.current_time()) / leader.host.rate
+                counted_s = (held.expires - held.process.current_time()) / held.process.host.rate
+                margin_s = 0.0 if self.world.options.drift else held.ttl_s / 10
                 if counted_s + margin_s > granted_s + 1e-6:
-                    broken(
+                    violated(
                         "holders count less",
-                        f"{tenure.process.name} relies on lease {lease} for another {counted_s:.3f} s, and the leader"
+                        f"{held.process.name} relies on lease {lease} for another {counted_s:.3f} s, and the leader"
                         f" {leader.name} grants {granted_s:.3f} s",
                     )
 
@@ -147,7 +147,7 @@ class Tenures:
             return  # no holder got an answer about it
         sent, ttl_s = self._promised[lease]
         if ended < sent + ttl_s / self._rate_max - 1e-6:
-            broken(
+            violated(
                 "leases last",
                 f"lease {lease} of {ttl_s} s was ended {ended - sent:.3f} s after the question for its last renewal"
                 " was sent",
@@ -155,32 +155,32 @@ class Tenures:
 
     # -- locks ---------------------------------------------------------------------------------------------------------
 
-    def acquired(self, lock: str, tenure: Tenure, token: int) -> None:
+    def acquired(self, lock: str, held: HeldLease, token: int) -> None:
         """Record that a holder has taken a lock."""
         world = self.world
         world.counts["locks taken"] += 1
-        world.log(f"{tenure.process.name} has the lock {lock} by lease {tenure.lease}, with token {token}")
+        world.log(f"{held.process.name} has the lock {lock} by lease {held.lease}, with token {token}")
         if not self._clocks_agree:
             return
-        others = [other for other in self._holders.get(lock, ()) if other.believed()]
+        others = [other for other in self._holders.get(lock, ()) if other.is_relied_on()]
         if others:
-            broken(
+            violated(
                 "lock exclusivity",
-                f"{tenure.process.name} takes {lock} by lease {tenure.lease}, and {others[0].process.name}"
+                f"{held.process.name} takes {lock} by lease {held.lease}, and {others[0].process.name}"
                 f" relies on it by lease {others[0].lease} until {others[0].expires:.3f} on its clock",
             )
-        self._holders[lock] = [tenure]
+        self._holders[lock] = [held]
         if token <= self._tokens.get(lock, 0):
-            broken("tokens grow", f"{lock} is taken with token {token} after {self._tokens[lock]}")
+            violated("tokens grow", f"{lock} is taken with token {token} after {self._tokens[lock]}")
         self._tokens[lock] = token
 
     def wrote(self, lock: str, token: int, revision: int) -> None:
         """Record a fenced write."""
         self._fenced.setdefault(lock, []).append((revision, token))
 
-    def judge(self) -> None:
+    def check_fenced_writes(self) -> None:
         """Check the order of the fenced writes at the end."""
         for lock, writes in self._fenced.items():
             tokens = [token for _, token in sorted(writes)]
             if tokens != sorted(tokens):
-                broken("fenced writes", f"under {lock} was written with the tokens {tokens}, in this order")
+                violated("fenced writes", f"under {lock} was written with the tokens {tokens}, in this order")
