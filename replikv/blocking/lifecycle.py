@@ -108,7 +108,7 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         if not self._wrapped._running and not (self._caller.is_child and self._caller.lazy_start):
             return
         _inherited.append((vars(self._wrapped).copy(), self._run, self._starts, self._blocks))
-        self._wrapped._forget_run()
+        self._wrapped._reset()
         self._caller.forget_parent()
         ClusterBase.__init__(self, self._wrapped, self._caller)
         self._caller.lazy_start = self.start

@@ -11,10 +11,10 @@ from replikv.errors import ClusterClosedError, ConfigurationError
 from replikv.process.logs import get_logger
 from replikv.process.loop_thread import LoopThread
 
-__all__ = ["Companions"]
+__all__ = ["BackgroundTasks"]
 
 
-class Companions:
+class BackgroundTasks:
     """The functions, which outlast the runs of their cluster."""
 
     def __init__(self) -> None:

@@ -262,7 +262,7 @@ class Cluster(Runner):
         The task begins at each start, and now if the cluster runs. It is cancelled at the stop. An exception is logged,
         and ends only this task. Works in any thread. Raises ConfigurationError if the name is in use.
         """
-        self._companions.add(name, function)
+        self._background_tasks.add(name, function)
 
     @property
     def is_leader(self) -> bool:
@@ -332,10 +332,10 @@ class Cluster(Runner):
         Works in any thread, as soon as ``run`` has begun. Outside the cluster's thread, it also reports a blocked event
         loop.
         """
-        if self._begun is not None and not self._forked:
-            problems = self._begun.monitor.doctor()
-            if self._machine_peer is not None and self._machine_peer._begun is not None:
-                problems += self._machine_peer._begun.monitor.doctor()
+        if self._created_peer is not None and not self._forked:
+            problems = self._created_peer.monitor.doctor()
+            if self._host_runner is not None and self._host_runner._created_peer is not None:
+                problems += self._host_runner._created_peer.monitor.doctor()
             return list(dict.fromkeys(problems + self._bindings.problems()))
         if self._running and not self._forked:
             return []  # the data directory is being opened

@@ -15,17 +15,17 @@ from typing import TYPE_CHECKING, Never, Self
 
 import trio
 
-from replikv.cluster.background import Companions
+from replikv.cluster.background import BackgroundTasks
 from replikv.cluster.config import ClusterConfig
 from replikv.cluster.startup import Startup
-from replikv.cluster.workers.local import LocalCluster, take_local_place
+from replikv.cluster.workers.local import LocalCluster, acquire_local_slot
 from replikv.cluster.workers.slots import (
     HostedPeer,
-    Workplace,
-    another_machine,
-    another_transport,
+    WorkerSlots,
+    acquire_slot,
+    copy_machine,
+    copy_transport,
     is_taken_over,
-    take_place,
 )
 from replikv.cluster.workers.waiting import start_worker
 from replikv.control.protocol import LOCAL_NODE_DIR, STATE_DIR, control_path
@@ -58,28 +58,28 @@ class Runner(ProcessLocal):
         self._settings = config.settings
         self._startup = Startup(config, local_dir=Path(STATE_DIR, LOCAL_NODE_DIR))
         self._bindings = Bindings()
-        self._companions = Companions()
+        self._background_tasks = BackgroundTasks()
         # Whether it has workers, and its directory has its address.
         self._is_local = False
         # Whether this is the peer of a machine, which a worker runs beside its own.
         self._is_hosted = False
         # Task -> its open blocks, the innermost last. None is a block that found the peer running.
         self._blocks: dict[trio.lowlevel.Task, list[RunningBlock | None]] = {}
-        self._forget_run()
+        self._reset()
         if config.workers:
             self._for_workers()  # checks the arguments
 
-    def _forget_run(self) -> None:
+    def _reset(self) -> None:
         """Be as before the first start."""
         # With ``workers``: the peer that the arguments describe, which this process may run beside its own.
-        self._machine_peer: Runner | None = None
+        self._host_runner: Runner | None = None
         # Whether a failure of the peer ends the server of this process.
         self._stops_server = False
         # The peer: set when it is made, and set again under the second name when it can be used.
-        self._begun: Peer | None = None
+        self._created_peer: Peer | None = None
         self._peer: Peer | None = None
         # The peer when it has ended: it knows why.
-        self._ended_peer: Peer | None = None
+        self._stopped_peer: Peer | None = None
         self._hub: WatchHub | None = None
         self._store: Store | None = None
         # Cancelled to end the peer; the event is set when the peer has ended.
@@ -99,17 +99,17 @@ class Runner(ProcessLocal):
         """Serve the control socket until cancelled."""
         raise NotImplementedError
 
-    def _for_workers(self, local: LocalCluster | None = None) -> tuple[Workplace, Runner]:
+    def _for_workers(self, local: LocalCluster | None = None) -> tuple[WorkerSlots, Runner]:
         """Create the worker slots and the host's peer for one run. ``local`` supplies the missing arguments."""
         config = dataclasses.replace(self._config, data_dir=self._startup.data_dir, workers=False)
         if local is not None:
             config = local.complete(config)
-        workplace = Workplace(config)
-        transport, machine = another_transport(config.transport), another_machine(config.machine)
-        machine_peer = self._from_config(dataclasses.replace(config, transport=transport, machine=machine))
-        machine_peer._bindings = Bindings(of=self._bindings)
-        machine_peer._is_hosted = True
-        return workplace, machine_peer
+        slots = WorkerSlots(config)
+        transport, machine = copy_transport(config.transport), copy_machine(config.machine)
+        host_runner = self._from_config(dataclasses.replace(config, transport=transport, machine=machine))
+        host_runner._bindings = Bindings(of=self._bindings)
+        host_runner._is_hosted = True
+        return slots, host_runner
 
     def _leads(self) -> bool:
         """Implement :attr:`Cluster.is_leader`."""
@@ -117,12 +117,12 @@ class Runner(ProcessLocal):
             raise forked_error()
         if self._thread is None or not self._thread.is_responsive(self._settings.election_timeout_s):
             return False  # the other peers have elected a new leader by now
-        if self._machine_peer is not None and self._machine_peer._leads():
+        if self._host_runner is not None and self._host_runner._leads():
             return True
         return self._peer is not None and self._peer.monitor.is_leader
 
     def __repr__(self) -> str:
-        peer = self._begun or self._ended_peer
+        peer = self._created_peer or self._stopped_peer
         return "<Cluster, not started>" if peer is None else f"<Cluster {peer.node_id}>"
 
     # -- start and stop ------------------------------------------------------------------------------------------------
@@ -150,7 +150,7 @@ class Runner(ProcessLocal):
             self._scope = trio.CancelScope()
             raise ClusterClosedError("this cluster was shut down before its start")
         self._startup.prepare()
-        self._forget_run()
+        self._reset()
         self._thread = LoopThread()
 
     async def _run(self, task_status: trio.TaskStatus[None]) -> None:
@@ -161,27 +161,27 @@ class Runner(ProcessLocal):
                 else:
                     await self._open_and_run(self._startup, task_status)
         except Exception as exc:
-            if self._ended_peer is not None:  # with ``workers``, the peer of the machine may have failed
-                self._ended_peer.access.record_failure(exc)
+            if self._stopped_peer is not None:  # with ``workers``, the peer of the machine may have failed
+                self._stopped_peer.access.record_failure(exc)
             if self._stops_server:
                 _stop_server(exc)
             raise
         finally:
             try:
                 if not self._is_hosted:
-                    await self._depart()
+                    await self._finish_shutdown()
             finally:
                 self._opened.set()
                 self._ended.set()
 
-    async def _depart(self) -> None:
+    async def _finish_shutdown(self) -> None:
         """Write the last backup after a graceful shutdown, or warn if the data is about to be lost."""
-        peer, data_dir = (self._machine_peer or self)._ended_peer, self._startup.data_dir
+        peer, data_dir = (self._host_runner or self)._stopped_peer, self._startup.data_dir
         if peer is None or (departure := peer.supervisor.departure) is None:
             return
         with trio.CancelScope(shield=True):
             await departure.back_up()
-            if departure.endangers_data and not (self._machine_peer and data_dir and await is_taken_over(data_dir)):
+            if departure.holds_last_copy and not (self._host_runner and data_dir and await is_taken_over(data_dir)):
                 departure.warn()
 
     async def _run_worker(self, task_status: trio.TaskStatus[None]) -> None:
@@ -189,20 +189,20 @@ class Runner(ProcessLocal):
         assert data_dir is not None
         with contextlib.ExitStack() as held:
             if self._is_local:
-                place, local = await run_in_thread(take_local_place, data_dir, self._config.node_id, held)
+                slot, local = await run_in_thread(acquire_local_slot, data_dir, self._config.node_id, held)
             else:
-                place, local = await run_in_thread(take_place, data_dir, held), None
+                slot, local = await run_in_thread(acquire_slot, data_dir, held), None
             if data_dir.parent.name == STATE_DIR:
                 with contextlib.suppress(OSError):
                     await run_in_thread((data_dir.parent / ".gitignore").write_bytes, b"*\n")
-            workplace, self._machine_peer = self._for_workers(local)
-            hosted = HostedPeer(self._machine_peer.run, self._machine_peer._open_peer, self._wait_disconnected)
-            async with workplace.work(place, hosted) as startup:
+            slots, self._host_runner = self._for_workers(local)
+            hosted = HostedPeer(self._host_runner.run, self._host_runner._open_peer, self._wait_disconnected)
+            async with slots.work(slot, hosted) as startup:
                 await self._open_and_run(startup, task_status)
 
     async def _wait_disconnected(self, node_id: str) -> None:
-        if self._begun is not None:
-            await self._begun.wait_disconnected(node_id)
+        if self._created_peer is not None:
+            await self._created_peer.wait_disconnected(node_id)
 
     async def _open_and_run(self, startup: Startup, task_status: trio.TaskStatus[None]) -> None:
         storage = await startup.open_storage()
@@ -211,12 +211,12 @@ class Runner(ProcessLocal):
         except BaseException:
             storage.close()
             raise
-        self._begun, peer.needs_check = peer, self._bindings.may_concern
+        self._created_peer, peer.needs_check = peer, self._bindings.may_concern
         try:
             with current_stall_detector().watched(peer.node_id):
                 await self._run_peer(peer, task_status)
         finally:
-            self._begun = None
+            self._created_peer = None
 
     @property
     def _running(self) -> bool:
@@ -233,7 +233,7 @@ class Runner(ProcessLocal):
         try:
             async with trio.open_nursery() as nursery:
                 socket = control_path(self._startup.data_dir, self._settings.control_socket)
-                if self._machine_peer is None or socket is None:
+                if self._host_runner is None or socket is None:
                     await nursery.start(peer.supervisor.run)
                 else:
                     peer = await start_worker(nursery, peer, socket)
@@ -243,9 +243,9 @@ class Runner(ProcessLocal):
                 if peer.orphaned_leases:
                     revoke = partial(revoke_orphaned_leases, self._store, peer, peer.confirm_orphaned_leases)
                     peer.start_soon(revoke, "former leases")
-                if self._machine_peer is None and socket is not None:
+                if self._host_runner is None and socket is not None:
                     await nursery.start(self._serve_control, socket)
-                nursery.start_soon(self._companions.run)
+                nursery.start_soon(self._background_tasks.run)
                 self._opened.set()
                 task_status.started()
         except BaseExceptionGroup as group:
@@ -253,7 +253,7 @@ class Runner(ProcessLocal):
         finally:
             if self._hub is not None:
                 self._hub.close()
-            self._peer, self._ended_peer = None, peer
+            self._peer, self._stopped_peer = None, peer
 
     @trio.lowlevel.enable_ki_protection
     async def shutdown(self) -> None:
@@ -322,8 +322,8 @@ class Runner(ProcessLocal):
     def _closed_error(self) -> ClusterClosedError:
         if self._forked:
             return forked_error()
-        if self._ended_peer is not None:
-            return self._ended_peer.access.closed_error()
+        if self._stopped_peer is not None:
+            return self._stopped_peer.access.closed_error()
         if self._ended.is_set():
             return ClusterClosedError("the cluster is not open: its start has failed, or was cancelled")
         return unstarted_error()
@@ -424,10 +424,10 @@ def block_error(failure: BaseException, error: BaseException | None) -> BaseExce
 
 def own_error(error: BaseException) -> BaseException | None:
     """The body's error without cancellations and errors of its calls, which follow from the peer's failure."""
-    felt = (trio.Cancelled, ClusterClosedError, OutcomeUnknownError)
+    consequences = (trio.Cancelled, ClusterClosedError, OutcomeUnknownError)
     if isinstance(error, BaseExceptionGroup):
-        return error.split(felt)[1]
-    return None if isinstance(error, felt) else error
+        return error.split(consequences)[1]
+    return None if isinstance(error, consequences) else error
 
 
 class _Started:

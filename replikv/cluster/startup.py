@@ -30,7 +30,7 @@ from replikv.transport.tcp import TcpTransport
 
 __all__ = ["Startup"]
 
-OPENING_PATIENCE_S: Final = 5.0
+SLOW_OPEN_S: Final = 5.0
 """For how long a data directory may be opened without a log line. A disk that works needs milliseconds for most logs.
 """
 
@@ -126,7 +126,7 @@ class Startup:
         make = SYSTEM.get().disk
         disk = make(directory, segment_bytes=settings.wal_segment_bytes, snapshots_kept=settings.snapshots_kept)
         try:
-            self._forget_former_list(disk)
+            self._discard_unused_bootstrap(disk)
             if disk.identity is not None:
                 self._check_against_disk(disk, disk.identity, directory)
                 self._move(disk, disk.identity)
@@ -160,7 +160,7 @@ class Startup:
         )
         storage.initialize(identity, SnapshotMetadata(0, 0, membership))
 
-    def _forget_former_list(self, storage: Storage) -> None:
+    def _discard_unused_bootstrap(self, storage: Storage) -> None:
         """Clear the storage if the first start had other ``members`` and that cluster was never founded."""
         identity, members = storage.identity, self._config.members
         if identity is None or members is None or self._config.node_id != identity.node_id or not storage.unused:
@@ -274,7 +274,7 @@ def _warning_if_slow(directory: Path) -> Iterator[None]:
     """Log a warning while the block takes long. Without it, a process on a disk that hangs would say nothing."""
     reason = "opening it takes long: check whether its disk hangs, or is very slow"
     fields = {"data_dir": str(directory), "reason": reason}
-    timer = threading.Timer(OPENING_PATIENCE_S, get_logger("startup").warning, ("waiting for the disk",), fields)
+    timer = threading.Timer(SLOW_OPEN_S, get_logger("startup").warning, ("waiting for the disk",), fields)
     timer.daemon = True
     with contextlib.suppress(RuntimeError):  # no thread can be started
         timer.start()

@@ -191,7 +191,7 @@ class Driver:
         # -- the inbox --
         self._frames: list[tuple[str, bytes]] = []
         self._ticks_due = 0
-        self._gone = NO_NODE
+        self._down_leader = NO_NODE
         # The deadline of the operations that have begun since the last turn; 0 if there are none.
         self._shared_deadline = 0.0
         # -- in progress --
@@ -199,11 +199,11 @@ class Driver:
         self._route = (node.raft.term, node.raft.leader)
         self._role = node.raft.role
         # The commit index that was sent last without entries.
-        self._told_index = 0
+        self._sent_commit_index = 0
         # The last term that is counted in leader_changes.
         self._led_term = 0
         # Whether another task runs a turn, and the error of such a turn, for ``run``.
-        self._in_turn = False
+        self._iterating = False
         self._failure: BaseException | None = None
         self._log = get_logger("driver", node=node_id)
         self._observer = None if factories.observer is None else factories.observer(self, storage)
@@ -222,19 +222,19 @@ class Driver:
     @trio.lowlevel.enable_ki_protection
     def input_arrived(self) -> None:
         """Frames or completed writes have arrived: handle them now, or in the turn that is scheduled."""
-        if not self._woken.awaited or self._in_turn:
+        if not self._woken.awaited or self._iterating:
             self._woken.set()
             return
-        self._in_turn = True
+        self._iterating = True
         try:
-            self._turn(on_arrival=not self._ticks_due)
+            self._iterate(on_arrival=not self._ticks_due)
             if self._observer is not None:
-                self._observer.turned()
+                self._observer.iteration_finished()
         except BaseException as exc:  # it belongs to the driver's task
             self._failure = exc
             self._woken.set()
         finally:
-            self._in_turn = False
+            self._iterating = False
 
     def tick(self) -> None:
         """A heartbeat interval has passed."""
@@ -251,7 +251,7 @@ class Driver:
         self._woken.set()
 
     @property
-    def has_followed(self) -> bool:
+    def has_known_leader(self) -> bool:
         """Whether this peer has known a leader since it was started."""
         return self.leader_found_at > -math.inf
 
@@ -292,7 +292,7 @@ class Driver:
     def unreachable(self, node_id: str) -> None:
         """A dial has found no process of the node."""
         if node_id == self.node.raft.leader and not self.outdated:
-            self._gone = node_id
+            self._down_leader = node_id
             self._woken.set()
 
     def snapshot_sent(self, node_id: str, failed: bool) -> None:
@@ -304,7 +304,7 @@ class Driver:
         """The deadline of an operation that begins now."""
         return trio.current_time() + self.settings.request_budget_s
 
-    def expect(self) -> float:
+    def shared_deadline(self) -> float:
         """Request a turn for an operation that begins now. Returns its deadline.
 
         All operations until the next turn share the deadline of the first, so the others have a little less time.
@@ -349,9 +349,9 @@ class Driver:
                 await trio.lowlevel.checkpoint()
             await trio.lowlevel.checkpoint_if_cancelled()  # no turn without the transport
             self._woken.clear()
-            self._turn()
+            self._iterate()
             if self._observer is not None:
-                self._observer.turned()
+                self._observer.iteration_finished()
 
     def end(self) -> None:
         """There are no more turns: wake all tasks that wait for an event of the driver."""
@@ -361,20 +361,20 @@ class Driver:
         self.snapshots.close()
         self.connection_lost.set()
 
-    def _turn(self, *, on_arrival: bool = False) -> None:
+    def _iterate(self, *, on_arrival: bool = False) -> None:
         """Handle all input, and do what follows from it. ``on_arrival``: nothing else has requested this turn."""
         node = self.node
         raft = node.raft
         commit_unsent = raft.commit_unsent
         self.placement.iterations += 1
-        if not self._take_input() and on_arrival and not self._commit_awaited():
+        if not self._handle_input() and on_arrival and not self._commit_awaited():
             return
         self._shared_deadline = 0.0
         if self.snapshots.inbox and not self.outdated:
             self.snapshots.step_received()
-        if self._gone:  # after its last frames
-            node.report_down(self._gone)
-            self._gone = NO_NODE
+        if self._down_leader:  # after its last frames
+            node.report_down(self._down_leader)
+            self._down_leader = NO_NODE
         ticked = self._ticks_due
         if ticked:
             self._ticks_due = 0
@@ -385,7 +385,7 @@ class Driver:
         self._proposer.flush()
         if (commit_unsent and not on_arrival) or self._commit_awaited():
             node.send_commit()
-            self._told_index = raft.log.committed
+            self._sent_commit_index = raft.log.committed
         self._begin_reads()
         self._handle_ready()
         self._check_leader()
@@ -397,9 +397,9 @@ class Driver:
 
     def _commit_awaited(self) -> bool:
         """Whether callers on followers wait for a commit index that was not sent. They propose nothing more before."""
-        return self.node.raft.commit_unsent and self._proposer.forwarded_index > self._told_index
+        return self.node.raft.commit_unsent and self._proposer.forwarded_index > self._sent_commit_index
 
-    def _take_input(self) -> bool:
+    def _handle_input(self) -> bool:
         """Handle the frames and the completed writes; whether there is more to do now.
 
         Most acknowledgements need no more than this: a majority is still missing, or was complete before.
@@ -407,18 +407,18 @@ class Driver:
         if self.settings.lease_reads and self.admission.vote_leases_match:
             # All input has arrived before this reading of the clock.
             self.node.set_time(self._clock.now())
-        others = self._take_frames() if self._frames else False
+        others = self._handle_frames() if self._frames else False
         if self.persister.completed:
-            others |= self._take_completed()
+            others |= self._handle_completed_writes()
         return others or self.node.has_ready()
 
-    def _take_frames(self) -> bool:
+    def _handle_frames(self) -> bool:
         """Handle the frames; whether there was any other than the messages of consensus."""
         others = False
         frames, self._frames = self._frames, []
-        heard = self.voter_manager.last_contact
+        last_contact = self.voter_manager.last_contact
         for sender, frame in frames:
-            heard[sender] = self.ticks
+            last_contact[sender] = self.ticks
             try:
                 content = decode(frame, sender, self.node_id)
                 if type(content) is Fragment:
@@ -508,7 +508,7 @@ class Driver:
         self._proposer.tick(self.ticks)
         if self.node.raft.role is Role.LEADER:
             self.voter_manager.tick(self.ticks)
-            outpaced = self.disk_waits_ticks >= election_ticks and self._disk_outpaced()
+            outpaced = self.write_pending_ticks >= election_ticks and self._disk_outpaced()
             if self.persister.full or self.persister.lost or outpaced:
                 self.node.transfer_leadership(self.successor())  # to a peer whose disk works
         self.divergence_check.tick()
@@ -551,7 +551,7 @@ class Driver:
             self._retry_all()
             changed, self.leader_changed = self.leader_changed, trio.Event()
             changed.set()
-            self._tell_membership_changed()
+            self._notify_membership_changed()
 
     def _retry_all(self) -> None:
         self.proposals.retry_all()
@@ -567,7 +567,7 @@ class Driver:
         context = self.barriers.begin_round(self.ticks)
         if context is not None:
             if self._observer is not None:
-                self._observer.read_begun(context)
+                self._observer.read_started(context)
             self.node.read_index(context)
         self.lease_messages.send_requests(self.ticks)
 
@@ -577,7 +577,7 @@ class Driver:
         """Handle what the core hands out, until it has no more work."""
         node, persister = self.node, self.persister
         if persister.completed:
-            self._take_completed()
+            self._handle_completed_writes()
         while True:
             ready = node.ready()
             for message in ready.messages:
@@ -590,18 +590,18 @@ class Driver:
             if ready.committed:
                 self.applier.add(ready.committed)
             if ready.write is not None:
-                self._note_bindings(ready.write.entries)
+                self._record_bindings(ready.write.entries)
                 persister.submit(ready.write)
             if not persister.completed:
                 return  # only a completed write gives the core new work
-            self._take_completed()
+            self._handle_completed_writes()
 
     @property
-    def disk_waits_ticks(self) -> int:
+    def write_pending_ticks(self) -> int:
         """For how long a write is under way and none has completed; 0 if none is under way."""
         return self.ticks - self._written_ticks
 
-    def _take_completed(self) -> bool:
+    def _handle_completed_writes(self) -> bool:
         """Handle the completed writes; whether one of them has installed a snapshot."""
         installed = False
         self._written_ticks = self.ticks
@@ -651,20 +651,20 @@ class Driver:
         self.applied_changes.append((entry.index, entry.term))
         self._log.debug("membership changed", index=entry.index)
 
-    def _note_bindings(self, entries: Sequence[Entry]) -> None:
+    def _record_bindings(self, entries: Sequence[Entry]) -> None:
         for entry in entries:
             if entry.kind == EntryKind.MEMBERSHIP:
                 self.admission.record_entry(entry)
 
     def _set_membership(self, membership: Membership) -> None:
         self.admission.membership = membership
-        heard = self.voter_manager.last_contact
-        for node_id in heard.keys() - membership.ids:
-            del heard[node_id]
+        last_contact = self.voter_manager.last_contact
+        for node_id in last_contact.keys() - membership.ids:
+            del last_contact[node_id]
         self._hooks.membership_applied(membership)
-        self._tell_membership_changed()
+        self._notify_membership_changed()
 
-    def _tell_membership_changed(self) -> None:
+    def _notify_membership_changed(self) -> None:
         changed, self.membership_changed = self.membership_changed, trio.Event()
         changed.set()
 

@@ -16,11 +16,11 @@ class Observer(Protocol):
     def sending(self, message: Message) -> None:
         """A message of Raft is about to be sent."""
 
-    def read_begun(self, context: int) -> None:
+    def read_started(self, context: int) -> None:
         """A round of linearizable reads begins."""
 
     def read_confirmed(self, read: ReadState) -> None:
         """A round has its index."""
 
-    def turned(self) -> None:
+    def iteration_finished(self) -> None:
         """A turn has ended."""

@@ -41,7 +41,7 @@ class Peer:
         self.settings = supervisor.config.settings
         self.replica = supervisor.replica
         self.lease_holders = supervisor.lease_holders
-        self.leaving = supervisor.leaving
+        self.shutdown_deadline = supervisor.shutdown_deadline
         self.announcements = supervisor.announcements
         self.needs_check: Callable[[bytes], bool] = lambda _: False
         """Whether the store has to validate a command before it is proposed."""
@@ -73,7 +73,7 @@ class Peer:
             driver.wake()
             return self._propose_removed(kind, payload)
         if deadline is None:
-            return driver.proposals.submit(kind, payload, driver.expect())
+            return driver.proposals.submit(kind, payload, driver.shared_deadline())
         driver.wake()
         return driver.proposals.submit_with_early_deadline(kind, payload, min(deadline, driver.deadline()))
 
@@ -85,7 +85,7 @@ class Peer:
         driver = runtime.driver
         if len(payload) > ALWAYS_ACCEPTED_BYTES:
             driver.sizes.check(len(payload))
-        proposal = make(driver.proposals, kind, payload, caller, driver.expect())
+        proposal = make(driver.proposals, kind, payload, caller, driver.shared_deadline())
         driver.proposals.add(proposal)
         return proposal
 

@@ -78,7 +78,7 @@ class Runtime:
         """When the next tick should come."""
         self.observe: Callable[[], None] = lambda: None
         """Called at each tick that is not left out."""
-        self._awaiting_loss = trio.lowlevel.ParkingLot()
+        self._leaderless_waiters = trio.lowlevel.ParkingLot()
         self.running = False
         """Whether all parts are running."""
         self.ended = trio.Event()
@@ -89,7 +89,7 @@ class Runtime:
         """The progress of the restore; None before and after it."""
         self.refusals: dict[str, str] = {}
         """Node id -> the reason of its last refusal of this peer."""
-        self.breaks: Counter[str] = Counter()
+        self.disconnects: Counter[str] = Counter()
         """Node id -> how often its connection has ended since its log last grew. The health tracker resets it."""
         # Node id of a member -> when this peer last refused it, and the reason.
         self._declined: dict[str, tuple[float, str]] = {}
@@ -191,7 +191,7 @@ class Runtime:
                 nursery.start_soon(driver.snapshots.taker.run)
                 nursery.start_soon(self.receiver.run)
                 nursery.start_soon(self._tick)
-                nursery.start_soon(self._end_when_removed)
+                nursery.start_soon(self._stop_when_removed)
                 self._follow_membership(self.admission.membership)
                 alone = self.admission.membership.voters == {self.identity.node_id}
                 if alone and not (driver.bootstrapping or driver.outdated):
@@ -209,7 +209,7 @@ class Runtime:
                 self._nursery = None
                 driver.end()
 
-    async def hand_leadership_over(self, deadline: float) -> None:
+    async def step_down(self, deadline: float) -> None:
         """Transfer leadership before this peer ends, which saves the cluster an election timeout.
 
         Returns at the deadline at the latest, or when a part has failed.
@@ -236,7 +236,7 @@ class Runtime:
             },
         }
 
-    def note_admission(self, node_id: str, reason: str | None) -> None:
+    def record_admission(self, node_id: str, reason: str | None) -> None:
         """The node was admitted, or refused for this reason."""
         self._declined.pop(node_id, None)
         if reason is not None and node_id in self.admission.membership.ids:
@@ -262,7 +262,7 @@ class Runtime:
             await (await self._transport.open_channel(node_id)).aclose()
 
     @property
-    def lost(self) -> bool:
+    def leaderless(self) -> bool:
         """Whether no leader was known for an election timeout, or the cluster has not started."""
         raft = self.driver.node.raft
         silent = raft.leader == NO_NODE and raft.leader_contact_elapsed >= self.settings.election_ticks
@@ -283,7 +283,7 @@ class Runtime:
             self.driver.bootstrapping = False
             self._campaigns_first = self.bootstrap.campaigns_first
 
-    def _campaign_first(self) -> None:
+    def _start_first_election(self) -> None:
         """Begin the first election of a new cluster once all members are connected: they wait for this peer."""
         raft = self.driver.node.raft
         if raft.leader != NO_NODE or raft.term > 0:
@@ -321,9 +321,9 @@ class Runtime:
             driver.tick()
             self.decisions.tick()
             if not driver.quiescence.skips_sweep or trio.current_time() > self.tick_due + settings.heartbeat_interval_s:
-                self._look_around()
+                self._poll()
 
-    def _look_around(self) -> None:
+    def _poll(self) -> None:
         driver, raft = self.driver, self.driver.node.raft
         self.address_book.tick(
             driver.ticks, raft.leader, 0 if raft.role is Role.LEADER else raft.leader_contact_elapsed
@@ -331,24 +331,24 @@ class Runtime:
         self.address_book.dial_senders(driver.voter_manager.last_contact)
         self.try_bootstrap()
         if self._campaigns_first:
-            self._campaign_first()
+            self._start_first_election()
         if driver.bootstrapping:
             # Peers send no messages before the cluster starts, so each connected voter counts as alive.
             connected = filter(self.address_book.connected, self.admission.membership.voters)
             driver.voter_manager.last_contact.update(dict.fromkeys(connected, driver.ticks))
-        if self.lost:
-            self._awaiting_loss.unpark_all()
+        if self.leaderless:
+            self._leaderless_waiters.unpark_all()
         self.observe()
 
-    async def wait_lost(self) -> bool:
-        """Return when :attr:`lost` is true; whether it was so at once."""
-        if self.lost:
+    async def wait_leaderless(self) -> bool:
+        """Return when :attr:`leaderless` is true; whether it was so at once."""
+        if self.leaderless:
             return True
-        await self._awaiting_loss.park()
+        await self._leaderless_waiters.park()
         return False
 
     @trio.lowlevel.enable_ki_protection
-    async def _end_when_removed(self) -> None:
+    async def _stop_when_removed(self) -> None:
         raft = self.driver.node.raft
         while not self.removed.is_set():
             await self.removed.wait()

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from replikv.peer.runtime import Runtime
     from replikv.peer.snapshots.continuous import ContinuousBackup
 
-__all__ = ["Departure", "LeavingTime"]
+__all__ = ["Departure", "ShutdownDeadline"]
 
 
 class Departure:
@@ -29,14 +29,14 @@ class Departure:
         votes = runtime.admission.membership.is_voter(node_id)
         follows = {leader, runtime.driver.node.raft.leader}.isdisjoint({NO_NODE, node_id})
         self._cluster_continues = not last_copy and (follows or not votes)
-        self.endangers_data = last_copy and runtime.replica.keyspace.revision > 0
+        self.holds_last_copy = last_copy and runtime.replica.keyspace.revision > 0
         """Whether the data now exists only in this peer's ephemeral storage."""
 
     async def back_up(self) -> None:
         """Write the last backup, if there is a backup location. Failures are logged."""
         backup = self._backup
         if backup and await backup.finish(cluster_continues=self._cluster_continues, had_leader=self._had_leader):
-            self.endangers_data = False
+            self.holds_last_copy = False
 
     def warn(self) -> None:
         """Log that the data may be lost. A process cannot tell whether its pod is being deleted."""
@@ -45,7 +45,7 @@ class Departure:
         get_logger("peer", node=self._node_id).warning("the last copy of the data is stopping", reason=reason)
 
 
-class LeavingTime:
+class ShutdownDeadline:
     """One deadline for all steps of a stop: the ends of blocks that hold leases, the handover, the last writes.
 
     A program may hold several leases, and leaves their blocks one after the other. If the cluster does not answer, each
@@ -60,7 +60,7 @@ class LeavingTime:
         self._final = False
 
     @property
-    def ends_peer(self) -> bool:
+    def peer_is_stopping(self) -> bool:
         """Whether the peer itself ends."""
         return self._final
 
@@ -77,7 +77,7 @@ class LeavingTime:
         if not self._final:
             self._deadline = -math.inf
 
-    def end_peer(self) -> float:
+    def begin_peer_shutdown(self) -> float:
         """The peer ends: from now on the deadline is fixed, also if the cluster answers. Returns it."""
         deadline = self.deadline()
         self._final = True

@@ -57,7 +57,7 @@ from replikv.peer.network.connections import Connections
 from replikv.peer.network.sizes import announced
 from replikv.peer.requests.pending import PendingRequests
 from replikv.peer.runtime import Runtime
-from replikv.peer.shutdown import Departure, LeavingTime
+from replikv.peer.shutdown import Departure, ShutdownDeadline
 from replikv.peer.snapshots.continuous import ContinuousBackup
 from replikv.peer.snapshots.taking import call_storage
 from replikv.peer.system import SYSTEM, System
@@ -75,11 +75,11 @@ from replikv.version import __version__
 __all__ = ["Supervisor", "own_identity"]
 
 
-HOLDERS_PART: Final = 0.75
+HOLDERS_SHARE: Final = 0.75
 """The part of ``shutdown_timeout_s`` that holders of leases get at most. The handover and the disk need the rest."""
-SUCCESSOR_PART: Final = 0.5
+SUCCESSOR_SHARE: Final = 0.5
 """The part for which a voter without a disk waits until a learner becomes a voter in its place."""
-HANDOVER_PART: Final = 0.875
+TRANSFER_SHARE: Final = 0.875
 """The part after which leadership should be handed over."""
 
 
@@ -122,7 +122,7 @@ class Supervisor:
         self._pending_requests = PendingRequests(node_id, settings, self._random)
         self.listeners: list[Callable[[], None]] = []
         self.lease_holders = LeaseHolders(lambda: self.runtime.admission.recovers_after_s())  # noqa: PLW0108  # no runtime yet
-        self.leaving = LeavingTime(settings.shutdown_timeout_s)
+        self.shutdown_deadline = ShutdownDeadline(settings.shutdown_timeout_s)
         self.current: Runtime | None = None if storage.identity is None else self._new_runtime()
         """The current runtime, or None until the storage has an identity."""
         self._runtimes_started = 1
@@ -189,7 +189,7 @@ class Supervisor:
 
     def _progress(self) -> dict[str, str]:
         """The attributes that tell a caller how far this peer is."""
-        stranded = self._recovery.report() if self._recovery and not self.leaving.ends_peer else ""
+        stranded = self._recovery.report() if self._recovery and not self.shutdown_deadline.peer_is_stopping else ""
         attributes = {CATCHING_UP: "" if self.caught_up else "yes", STRANDED: stranded}
         return {name: value for name, value in attributes.items() if value}
 
@@ -263,9 +263,9 @@ class Supervisor:
 
     async def _run_open(self, task_status: trio.TaskStatus[None]) -> None:
         """Run until cancelled. Then leave while all parts still run, and end them after that."""
-        parts, tasks = trio.CancelScope(), trio.CancelScope()
+        components, tasks = trio.CancelScope(), trio.CancelScope()
         async with trio.open_nursery() as nursery:
-            await nursery.start(self._run_in, parts)
+            await nursery.start(self._run_components, components)
             try:
                 await nursery.start(self._run_tasks, tasks)
                 if self._backup is not None:
@@ -277,10 +277,10 @@ class Supervisor:
             finally:
                 try:
                     with trio.CancelScope(shield=True):
-                        await self._leave()
+                        await self._shut_down()
                 finally:
                     tasks.cancel()
-                    parts.cancel()
+                    components.cancel()
 
     async def _wait_bootstrap(self) -> None:
         """Serve nothing before a backup is restored, or before the cluster has the origin that names its backups."""
@@ -292,39 +292,39 @@ class Supervisor:
             while not self.runtime.admission.origin and not self.driver.ended:
                 await self.driver.membership_changed.wait()
 
-    async def _leave(self) -> None:
+    async def _shut_down(self) -> None:
         """Release the leases of this process, then hand leadership over: all within ``shutdown_timeout_s``."""
-        deadline, limit_s = self.leaving.end_peer(), self._settings.shutdown_timeout_s
+        deadline, limit_s = self.shutdown_deadline.begin_peer_shutdown(), self._settings.shutdown_timeout_s
         if self.runtime.removed.is_set():
             # The runtime ends by itself with RemovedError, which has to reach the application.
             with trio.CancelScope(deadline=deadline):
                 await self.runtime.ended.wait()
-        handover_deadline = deadline - (1 - HANDOVER_PART) * limit_s
+        transfer_deadline = deadline - (1 - TRANSFER_SHARE) * limit_s
         if not self.runtime.running:
             self.lease_holders.abort()
         leader = self.driver.node.raft.leader
         async with trio.open_nursery() as nursery:
             if self.config.ephemeral or isinstance(self.storage, VolatileStorage):
                 # Runs beside the ends of the lease blocks: slow ones must not use up its time.
-                patient_until = deadline - (1 - SUCCESSOR_PART) * limit_s
-                nursery.start_soon(demote_self, self.runtime, patient_until, handover_deadline)
-            await self.lease_holders.cancel_all(deadline - (1 - HOLDERS_PART) * limit_s)
+                successor_deadline = deadline - (1 - SUCCESSOR_SHARE) * limit_s
+                nursery.start_soon(demote_self, self.runtime, successor_deadline, transfer_deadline)
+            await self.lease_holders.cancel_all(deadline - (1 - HOLDERS_SHARE) * limit_s)
         if self.runtime.running and (self._backup or self.config.ephemeral):
             last_copy = self.config.ephemeral and is_last_copy(self.runtime)
             self.departure = Departure(self.runtime, self._backup, leader=leader, last_copy=last_copy)
-        await self.runtime.hand_leadership_over(handover_deadline)
+        await self.runtime.step_down(transfer_deadline)
         self.runtime.save_commit()
-        self.driver.persister.stop_timeout_s = max(deadline - trio.current_time(), (1 - HANDOVER_PART) * limit_s)
+        self.driver.persister.stop_timeout_s = max(deadline - trio.current_time(), (1 - TRANSFER_SHARE) * limit_s)
 
     async def _release_leases_when_removed(self) -> None:
         """Revoke the leases of this process. The leader accepts its messages for two more election timeouts."""
         await self.lease_holders.cancel_all(
-            self.leaving.end_peer() - (1 - HOLDERS_PART) * self._settings.shutdown_timeout_s
+            self.shutdown_deadline.begin_peer_shutdown() - (1 - HOLDERS_SHARE) * self._settings.shutdown_timeout_s
         )
 
     @trio.lowlevel.enable_ki_protection
     async def _run_tasks(self, scope: trio.CancelScope, *, task_status: trio.TaskStatus[None]) -> None:
-        """Run the tasks of the store. They end after :meth:`_leave`: until then, they keep leases alive.
+        """Run the tasks of the store. They end after :meth:`_shut_down`: until then, they keep leases alive.
 
         A task that raises (a callback that gets Ctrl-C, for example) ends the peer in good order, as a cancellation
         does.
@@ -342,14 +342,14 @@ class Supervisor:
                     self._nursery = None
 
     @trio.lowlevel.enable_ki_protection
-    async def _run_in(self, scope: trio.CancelScope, *, task_status: trio.TaskStatus[None]) -> None:
+    async def _run_components(self, scope: trio.CancelScope, *, task_status: trio.TaskStatus[None]) -> None:
         with scope:
             async with trio.open_nursery() as nursery:
                 self.access.is_open = True
                 try:
                     seeds = self._backup or self._recovery
-                    await nursery.start(self._run_part, self._run_seeding if seeds else self._run_runtimes)
-                    await nursery.start(self._run_part, self._run_transport)
+                    await nursery.start(self._run_component, self._run_seeding if seeds else self._run_runtimes)
+                    await nursery.start(self._run_component, self._run_transport)
                     self._listening = True
                     # A cancellation that came before this reaches the parts anyway: a shield would be too late.
                     if trio.current_effective_deadline() > -math.inf:
@@ -363,10 +363,12 @@ class Supervisor:
                     self._pending_requests.fail_all(self.access.closed_error)
 
     @trio.lowlevel.enable_ki_protection
-    async def _run_part(self, part: Callable[..., Awaitable[None]], *, task_status: trio.TaskStatus[None]) -> None:
+    async def _run_component(
+        self, component: Callable[..., Awaitable[None]], *, task_status: trio.TaskStatus[None]
+    ) -> None:
         """Run a part of the peer, and note its failure for the callers that find the cluster closed."""
         try:
-            await part(task_status=task_status)
+            await component(task_status=task_status)
         except BaseException as exc:
             if not is_cancellation(exc):
                 self.access.record_failure(sole_error(exc) if isinstance(exc, BaseExceptionGroup) else exc)
@@ -386,7 +388,7 @@ class Supervisor:
             self._disconnect_runtime()
             self.storage, self._enrollment.step = self.runtime.storage, None
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._expire_waiting)
+                nursery.start_soon(self._expire_pending)
                 await seed()
                 self.current = self._new_runtime()
                 await self.current.restore()
@@ -418,7 +420,7 @@ class Supervisor:
                     with trio.CancelScope(shield=True):
                         await call_storage(self.storage, self.storage.mark_outdated)
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._expire_waiting)
+                nursery.start_soon(self._expire_pending)
                 await self._rejoin(rejoin)
                 nursery.cancel_scope.cancel()
 
@@ -444,8 +446,8 @@ class Supervisor:
 
     async def _rejoin(self, rejoin: Rejoin) -> None:
         """Join the cluster again as a learner, with an empty state: this peer was removed, or has lost its data."""
-        former = self.runtime
-        identity = former.identity
+        previous = self.runtime
+        identity = previous.identity
         self._log.warning("rejoining cluster", reason=rejoin.reason)
         self._disconnect_runtime()
         if self._runtimes_started > 1:
@@ -456,11 +458,11 @@ class Supervisor:
         learner = self.config.joining is not None and self.config.joining.learner
         if not isinstance(self.storage, VolatileStorage):  # a later start need not repeat learner=True
             as_before = rejoin.outdated or not self.config.addresses
-            learner = learner or (as_before and is_permanent_learner(former.admission.attributes_of(self.node_id)))
+            learner = learner or (as_before and is_permanent_learner(previous.admission.attributes_of(self.node_id)))
         joining = Joining(identity.node_id, identity.address, identity.listen, learner=learner)
-        await self._enrollment.rejoin(self.storage, joining, rejoin, former)
+        await self._enrollment.rejoin(self.storage, joining, rejoin, previous)
         if self.storage.identity is None:
-            self.storage = former.storage
+            self.storage = previous.storage
         self.current = self._new_runtime()
         await self.runtime.restore()
 
@@ -474,7 +476,7 @@ class Supervisor:
             )
 
     @trio.lowlevel.enable_ki_protection
-    async def _expire_waiting(self) -> None:
+    async def _expire_pending(self) -> None:
         """Between two runtimes there is no driver: raise the errors of calls whose deadline has passed here."""
 
         def why() -> str:
@@ -536,10 +538,10 @@ class Supervisor:
             return [starting.diagnosis()] if starting.is_slow else []
         if self.health is None:
             return []  # it is about to restore its state, or to join
-        told = self._transport.doctor()
-        if told and not self._listening:
-            return told  # this peer has not dialed the others yet: its other problems follow from that
-        return [*diagnose(self.health.observations()), *told]
+        transport_findings = self._transport.doctor()
+        if transport_findings and not self._listening:
+            return transport_findings  # this peer has not dialed the others yet: its other problems follow from that
+        return [*diagnose(self.health.observations()), *transport_findings]
 
 
 def own_identity(storage: Storage) -> Identity:

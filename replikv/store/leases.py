@@ -185,7 +185,7 @@ class Lease(ProcessLocal):
         It ends, without an error, after ``settings.shutdown_timeout_s``. Blocks that are left one after the other share
         that time.
         """
-        return trio.CancelScope(deadline=self._replicator.leaving.deadline(), shield=True)
+        return trio.CancelScope(deadline=self._replicator.shutdown_deadline.deadline(), shield=True)
 
     # -- for the block -------------------------------------------------------------------------------------------------
 
@@ -265,7 +265,7 @@ class Lease(ProcessLocal):
         self._ended = True
         with self.cleanup(), contextlib.suppress(ReplikvError):
             await self._revoke(self.id)
-            self._replicator.leaving.answered()
+            self._replicator.shutdown_deadline.answered()
 
     def _error(self) -> ReplikvError | None:
         """The error of a block whose body ended without one, though the lease was lost.

@@ -7,7 +7,7 @@ from typing import Protocol
 
 from replikv.machine.replica import Replica
 from replikv.peer.leases.blocks import LeaseHolders
-from replikv.peer.shutdown import LeavingTime
+from replikv.peer.shutdown import ShutdownDeadline
 from replikv.settings import Settings
 
 __all__ = ["Propose", "Replicator"]
@@ -29,7 +29,7 @@ class Replicator(Protocol):
     """The replica of this process. Installing a snapshot replaces ``replica.keyspace`` by another object."""
     lease_holders: LeaseHolders
     """The blocks of this process that hold leases. Each block adds itself."""
-    leaving: LeavingTime
+    shutdown_deadline: ShutdownDeadline
     """How long a block may wait when it is left."""
 
     def check_open(self) -> None:

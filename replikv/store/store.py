@@ -617,7 +617,7 @@ class Store(LocalReads):
         self.check_thread()
         sent = trio.current_time()
         lease = Lease(self._replicator, self.revoke_lease, await self.grant_lease(ttl_s), ttl_s, sent)
-        self._replicator.leaving.answered()
+        self._replicator.shutdown_deadline.answered()
         await self._replicator.hold_lease(lease.id)
         if trio.current_time() - sent > ttl_s / 2:  # the grant took so long that little time is left for the body
             await lease._renew()

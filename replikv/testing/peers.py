@@ -369,13 +369,13 @@ class _Supervisor(Supervisor):
 
     storage: _Storage
 
-    async def _leave(self) -> None:
+    async def _shut_down(self) -> None:
         host = self.storage.host
         if host.current_process().killed:
             self.lease_holders.abort()
             await self.lease_holders.cancel_all(-math.inf)
             return
-        await super()._leave()
+        await super()._shut_down()
         host.leases.clear()
 
 

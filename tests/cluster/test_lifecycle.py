@@ -339,7 +339,7 @@ async def test_a_start_on_a_hanging_disk_logs_a_warning(tmp_path: Path, monkeypa
         assert alarm.raised.wait(60)
         return DiskStorage(*args, **options)
 
-    monkeypatch.setattr("replikv.cluster.startup.OPENING_PATIENCE_S", 0.0)
+    monkeypatch.setattr("replikv.cluster.startup.SLOW_OPEN_S", 0.0)
     use_disk(hang)
     logger = logging.getLogger("replikv.startup")
     logger.addHandler(alarm)

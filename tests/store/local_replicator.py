@@ -17,7 +17,7 @@ from replikv.machine.envelope import CommandKind, Envelope
 from replikv.machine.replica import Replica
 from replikv.peer.cluster_settings import limits_of
 from replikv.peer.leases.blocks import LeaseHolders
-from replikv.peer.shutdown import LeavingTime
+from replikv.peer.shutdown import ShutdownDeadline
 from replikv.settings import Settings
 
 NONCE = 7
@@ -29,7 +29,7 @@ class LocalReplicator:
     def __init__(self, nursery: trio.Nursery | None = None, settings: Settings | None = None) -> None:
         self.settings = settings or Settings()
         self.lease_holders = LeaseHolders()
-        self.leaving = LeavingTime(self.settings.shutdown_timeout_s)
+        self.shutdown_deadline = ShutdownDeadline(self.settings.shutdown_timeout_s)
         self.leader = Replica()
         self.replica = Replica()
         self.held = False

@@ -17,12 +17,12 @@ from pathlib import Path
 from typing import Any, Final
 
 from replikv.cluster.config import ClusterConfig
-from replikv.cluster.workers.slots import is_deserted, open_lock, take_place
+from replikv.cluster.workers.slots import acquire_slot, all_slots_free, open_lock
 from replikv.errors import ConfigurationError, StorageError
 from replikv.storage.filesystem import OsFileSystem
 from replikv.storage.meta import read_meta
 
-__all__ = ["LocalCluster", "take_local_place"]
+__all__ = ["LocalCluster", "acquire_local_slot"]
 
 HOST: Final = "127.0.0.1"
 
@@ -48,7 +48,7 @@ class LocalCluster:
         )
 
 
-def take_local_place(data_dir: Path, node_id: str | None, held: contextlib.ExitStack) -> tuple[int, LocalCluster]:
+def acquire_local_slot(data_dir: Path, node_id: str | None, held: contextlib.ExitStack) -> tuple[int, LocalCluster]:
     """A place, and the node id, address and secret of the cluster. Blocks. ``held`` gets what the run must close."""
     path = data_dir / "workers" / "local.json"
     try:
@@ -57,13 +57,13 @@ def take_local_place(data_dir: Path, node_id: str | None, held: contextlib.ExitS
         with contextlib.closing(open_lock(path.parent)) as choosing:
             while not choosing.try_lock():  # another process holds it for some milliseconds
                 time.sleep(0.005)
-            if is_deserted(data_dir):
+            if all_slots_free(data_dir):
                 identity = read_meta(OsFileSystem(), data_dir)  # the name of the host may have changed
                 name = node_id or (socket.gethostname() if identity is None else identity.node_id)
                 address = f"{HOST}:{_reserve_range(data_dir, held) + 1}"
                 _write(path, {"format": FORMAT, "node_id": name, "address": address, "secret": secrets.token_hex(32)})
             found = json.loads(path.read_bytes())
-            return take_place(data_dir, held), LocalCluster(found["node_id"], found["address"], found["secret"])
+            return acquire_slot(data_dir, held), LocalCluster(found["node_id"], found["address"], found["secret"])
     except StorageError:
         raise
     except (OSError, ValueError, KeyError) as exc:

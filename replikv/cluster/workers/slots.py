@@ -45,13 +45,13 @@ from replikv.transport.base import Transport
 
 __all__ = [
     "HostedPeer",
-    "Workplace",
-    "another_machine",
-    "another_transport",
-    "is_deserted",
+    "WorkerSlots",
+    "acquire_slot",
+    "all_slots_free",
+    "copy_machine",
+    "copy_transport",
     "is_taken_over",
     "open_lock",
-    "take_place",
 ]
 
 TAKEOVER_S: Final = 0.05
@@ -77,7 +77,7 @@ class HostedPeer:
     """Wait until the worker's own peer has no connection to the given node."""
 
 
-class Workplace:
+class WorkerSlots:
     """The worker slots of one host. Raises ConfigurationError if the host's configuration is incomplete."""
 
     def __init__(self, config: ClusterConfig) -> None:
@@ -121,7 +121,7 @@ class Workplace:
             listen=None if host.listen is None else _shifted(host.listen, shift),
             join=tuple(dict.fromkeys([self._address, *(host.members or {}).values(), *host.join])),
             learner=True,
-            transport=another_transport(host.transport),
+            transport=copy_transport(host.transport),
             machine=host.machine,
             settings=host.settings,
             secret=host.secret,
@@ -143,16 +143,16 @@ class Workplace:
     @trio.lowlevel.enable_ki_protection
     async def _host(self, hosted: HostedPeer, hosting: trio.CancelScope) -> None:
         with hosting:
-            place = await run_in_thread(open_lock, self._directory / "0")
+            slot = await run_in_thread(open_lock, self._directory / "0")
             try:
-                while not place.try_lock():
+                while not slot.try_lock():
                     await trio.sleep(TAKEOVER_S)
                     await hosted.wait_disconnected(self._node_id)
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._remove_vacant, hosted)
                     await hosted.run()
             finally:
-                place.close()
+                slot.close()
 
     async def _remove_vacant(self, hosted: HostedPeer) -> None:
         """Remove the members whose places stay free."""
@@ -161,9 +161,9 @@ class Workplace:
             await trio.sleep(VACANT_S)
             still_vacant = set()
             for number in self._members(hosted):
-                place = await run_in_thread(open_lock, self._directory / str(number))
+                slot = await run_in_thread(open_lock, self._directory / str(number))
                 try:
-                    if not place.try_lock():
+                    if not slot.try_lock():
                         continue
                     still_vacant.add(number)
                     if number in vacant:
@@ -171,7 +171,7 @@ class Workplace:
                             removal = MemberChange(ChangeKind.REMOVE, f"{self._node_id}.{number}")
                             await hosted.open_peer().change_membership([removal], forced=False)
                 finally:
-                    place.close()
+                    slot.close()
             vacant = still_vacant
 
     def _members(self, hosted: HostedPeer) -> list[int]:
@@ -184,7 +184,7 @@ class Workplace:
         return [int(number) for machine, _, number in found if machine == self._node_id and number.isdecimal()]
 
 
-def another_transport(transport: Transport | None) -> Transport | None:
+def copy_transport(transport: Transport | None) -> Transport | None:
     """A second transport with the same configuration. Raises ConfigurationError."""
     if transport is not None and not hasattr(transport, "__copy__"):
         raise ConfigurationError(
@@ -194,7 +194,7 @@ def another_transport(transport: Transport | None) -> Transport | None:
     return copy.copy(transport)
 
 
-def another_machine(machine: StateMachine | None) -> StateMachine | None:
+def copy_machine(machine: StateMachine | None) -> StateMachine | None:
     """A second machine in the same state. Raises ConfigurationError."""
     try:
         return copy.deepcopy(machine)
@@ -205,29 +205,29 @@ def another_machine(machine: StateMachine | None) -> StateMachine | None:
         ) from exc
 
 
-def open_lock(place: Path) -> File:
+def open_lock(slot: Path) -> File:
     """The lock file of a place."""
     files = SYSTEM.get().filesystem()
-    files.make_directory(place)
-    return files.open(place / "lock", create=True)
+    files.make_directory(slot)
+    return files.open(slot / "lock", create=True)
 
 
-def take_place(data_dir: Path, held: contextlib.ExitStack) -> int:
+def acquire_slot(data_dir: Path, held: contextlib.ExitStack) -> int:
     """Lock the first free place, and return its number. ``held`` gets its lock."""
     for number in itertools.count(1):
-        place = open_lock(data_dir / "workers" / str(number))
-        if place.try_lock():
-            held.callback(place.close)
+        slot = open_lock(data_dir / "workers" / str(number))
+        if slot.try_lock():
+            held.callback(slot.close)
             return number
-        place.close()
+        slot.close()
     raise AssertionError
 
 
-def is_deserted(data_dir: Path) -> bool:
+def all_slots_free(data_dir: Path) -> bool:
     """Whether no process has a place."""
     for path in (data_dir / "workers").glob("[1-9]*"):
-        with contextlib.closing(open_lock(path)) as place:
-            if not place.try_lock():
+        with contextlib.closing(open_lock(path)) as slot:
+            if not slot.try_lock():
                 return False
     return True
 

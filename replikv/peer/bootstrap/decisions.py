@@ -143,8 +143,8 @@ class Decisions:
             has_origin=bool(runtime.admission.origin),
             alone=runtime.admission.membership.ids == {self._node_id},
             bootstrapping=runtime.driver.bootstrapping,
-            has_followed=runtime.driver.has_followed,
-            unbound=runtime.driver.has_followed and self._bound_at is None,
+            has_known_leader=runtime.driver.has_known_leader,
+            unbound=runtime.driver.has_known_leader and self._bound_at is None,
             leaderless=leaderless_s >= election_s,
             silent=runtime.admission.removed_for_silence(self._node_id)
             or silent_s + election_s >= removal_after_s(settings, volatile=volatile or self._start.ephemeral),
@@ -227,7 +227,7 @@ class Decisions:
             runtime.settings,
             self._start.addresses,
             hello=runtime.admission.hello,
-            wait_needed=runtime.wait_lost,
+            wait_needed=runtime.wait_leaderless,
             on_hello=self._on_hello,
             randomness=self._random,
         )
@@ -292,6 +292,6 @@ class Decisions:
         self._log.warning("another cluster answers", reason=message)
         while True:
             self._decide(rejoining.decide_on_other_cluster(self._situation(), message))
-            if self.decision is not None or runtime.driver.has_followed:
+            if self.decision is not None or runtime.driver.has_known_leader:
                 return
             await trio.sleep(runtime.settings.heartbeat_interval_s)

@@ -66,8 +66,8 @@ class Enrollment:
         await joiner.join(storage, members, wait_for_cluster=not may_bootstrap or bool(config.expect))
         self.step = None
 
-    def _joiner(self, joining: Joining, rejoin: Rejoin | None = None, former: Runtime | None = None) -> Joiner:
-        """``former`` is the peer's previous runtime, if it must rejoin that same cluster."""
+    def _joiner(self, joining: Joining, rejoin: Rejoin | None = None, previous: Runtime | None = None) -> Joiner:
+        """``previous`` is the peer's previous runtime, if it must rejoin that same cluster."""
         outdated = rejoin is not None and rejoin.outdated
         attributes = dict(self._attributes)
         if joining.learner:
@@ -81,10 +81,10 @@ class Enrollment:
             address=joining.address,
             listen=joining.listen,
             attributes=attributes,
-            cluster_id="" if former is None else former.identity.cluster_id,
-            recognizes=former.admission.recognizes if former and (former.admission.origin or outdated) else None,
-            previous_incarnation=former.identity.incarnation
-            if former and outdated and not former.admission.origin
+            cluster_id="" if previous is None else previous.identity.cluster_id,
+            recognizes=previous.admission.recognizes if previous and (previous.admission.origin or outdated) else None,
+            previous_incarnation=previous.identity.incarnation
+            if previous and outdated and not previous.admission.origin
             else "",
             rejoin_reason=rejoin.reason if rejoin and outdated else "",
         )

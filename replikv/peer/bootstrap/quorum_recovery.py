@@ -104,7 +104,7 @@ class QuorumRecovery:
 
     def _leaderless_s(self) -> float:
         runtime = self._runtime()
-        carries = self._carried is not None and self._carried[0] is runtime and not runtime.driver.has_followed
+        carries = self._carried is not None and self._carried[0] is runtime and not runtime.driver.has_known_leader
         return runtime.decisions.leaderless_s + (self._carried[1] if self._carried and carries else 0.0)
 
     def report(self) -> str:

@@ -75,7 +75,7 @@ class Situation:
     # -- its run --
     bootstrapping: bool = False
     """It waits for the start of a new cluster."""
-    has_followed: bool = False
+    has_known_leader: bool = False
     """It has known a leader since its start."""
     unbound: bool = False
     """It has known a leader, but has not applied the entry that binds its incarnation. So its hello lacks that."""
@@ -110,7 +110,7 @@ def decide_on_removal(situation: Situation, message: str) -> Rejoin | ReplikvErr
     if situation.silent or FOR_SILENCE in message:
         return Rejoin("this peer was removed while the leader could not reach it")
     perhaps_silent = situation.expires and FORGOTTEN in message
-    removed_while_down = (situation.replaces or perhaps_silent) and not situation.has_followed
+    removed_while_down = (situation.replaces or perhaps_silent) and not situation.has_known_leader
     if situation.may_join and (situation.removed_before or situation.unused or removed_while_down):
         return Rejoin("this peer was removed before")
     return RemovedError(message)
@@ -138,7 +138,7 @@ def decide_on_refusal(situation: Situation, reason: str, message: str, *, recogn
     if recognized and not situation.unused:
         return Rejoin("its disk went back in time: the cluster knows it with a later data directory", outdated=True)
     # After an attempt to join that was cut short, the other data may be this peer's next incarnation.
-    if situation.removed_before and situation.may_join and not situation.has_followed:
+    if situation.removed_before and situation.may_join and not situation.has_known_leader:
         return Rejoin("an earlier run has ended while this peer joined again")
     return WrongClusterError(message)
 

@@ -104,7 +104,7 @@ class HealthTracker:
             self._track_followers(raft.tracker.progress, raft.log.last_index(), now)
         else:
             self._matches.clear()
-            runtime.breaks.clear()
+            runtime.disconnects.clear()
             runtime.sender.failures.clear()
 
     def _log_leader(self, now: float) -> None:
@@ -147,7 +147,7 @@ class HealthTracker:
     def _track_followers(self, members: dict[str, Progress], last_index: int, now: float) -> None:
         for node_id in self._matches.keys() - members.keys():
             del self._matches[node_id]
-        breaks, failures = self._runtime.breaks, self._runtime.sender.failures
+        breaks, failures = self._runtime.disconnects, self._runtime.sender.failures
         for node_id in {*breaks, *failures}:
             now_at = members[node_id].match if node_id in members else last_index
             if now_at >= last_index or now_at != self._matches.get(node_id, (-1, now))[0]:
@@ -212,7 +212,7 @@ class HealthTracker:
             proposals_max=settings.proposals_max,
             disk_full=driver.persister.full,
             no_descriptor=driver.persister.no_descriptor,
-            disk_waits_s=driver.disk_waits_ticks * settings.heartbeat_interval_s,
+            disk_waits_s=driver.write_pending_ticks * settings.heartbeat_interval_s,
             disk_free_bytes=free,
             disk_needed_bytes=needed,
             snapshot_failure=str(driver.snapshots.taker.failure or ""),
@@ -265,7 +265,7 @@ class HealthTracker:
                     stalled_s=now - moved_at,
                     snapshot=sending,
                     snapshot_failure=failure.reason if failure is not None and failure.repeated else "",
-                    breaks=runtime.breaks[node_id],
+                    breaks=runtime.disconnects[node_id],
                 )
             )
         return followers

@@ -39,7 +39,11 @@ class Monitor:
     @property
     def ready(self) -> bool:
         """Implement :meth:`Cluster.ready`, except for its check that the event loop is responsive."""
-        if not self._access.is_open or not self._supervisor.caught_up or self._supervisor.leaving.ends_peer:
+        if (
+            not self._access.is_open
+            or not self._supervisor.caught_up
+            or self._supervisor.shutdown_deadline.peer_is_stopping
+        ):
             return False
         return not self._why_unready(())
 

@@ -28,7 +28,7 @@ def _obstacle(driver: Driver) -> str:
         return persister.lost
     if persister.full:
         return f"the disk of {node_id} is full"
-    if driver.disk_waits_ticks >= driver.settings.election_ticks:
+    if driver.write_pending_ticks >= driver.settings.election_ticks:
         return f"the disk of {node_id} hangs"
     if raft.leader == NO_NODE and missing:
         return f"no leader; {absent}"

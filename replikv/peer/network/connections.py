@@ -85,7 +85,7 @@ class Connections:
             )
             log = self._log.info if settles or reason.startswith(Refused.REJOINING) else self._log.warning
             log("peer refused", peer=hello.node_id, reason=reason)
-        runtime.note_admission(hello.node_id, reason)
+        runtime.record_admission(hello.node_id, reason)
         return reason
 
     def _address_rejection(self, hello: Hello) -> str | None:
@@ -117,7 +117,7 @@ class Connections:
     def disconnected(self, node_id: str) -> None:
         """As :meth:`Receiver.disconnected`."""
         runtime = self._runtime()
-        runtime.breaks[node_id] += 1
+        runtime.disconnects[node_id] += 1
         runtime.driver.disconnected(node_id)
 
     def unreachable(self, node_id: str) -> None:

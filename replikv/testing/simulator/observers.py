@@ -62,7 +62,7 @@ class Observer(ObservedNode):
         self.oracle.sending(self, message)
 
     @_check
-    def read_begun(self, context: int) -> None:
+    def read_started(self, context: int) -> None:
         """See the protocol."""
         if self.oracle.readers.setdefault((self.node_id, context), self.process) is not self.process:
             violated("linearizable reads", f"{self.node_id} would take a late answer to its former process for its own")
@@ -75,7 +75,7 @@ class Observer(ObservedNode):
         if self.oracle.core.read_answered(self.node_id, read):
             self.process.world.counts["reads confirmed"] += 1
 
-    def turned(self) -> None:
+    def iteration_finished(self) -> None:
         """See the protocol."""
         if self.raft.leader and (not self.raft.leader_contact_elapsed or self.raft.leader == self.node_id):
             now, route = self.process.world.now, (self.raft.term, self.raft.leader)

@@ -70,7 +70,7 @@ class Process(BaseProcess):
     def ready(self) -> bool:
         """What a readiness probe would say, which is also checked. A paused process does not answer."""
         peer = self.cluster._peer
-        if self.is_open and peer is not None and peer.leaving.ends_peer and peer.monitor.ready:
+        if self.is_open and peer is not None and peer.shutdown_deadline.peer_is_stopping and peer.monitor.ready:
             violated("ready means ready", f"{self.name} is ready while it shuts down")
         if not self.is_open or self.stalled or self.stopping or peer is None or not peer.monitor.ready:
             return False

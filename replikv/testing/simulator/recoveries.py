@@ -232,7 +232,7 @@ class Recoveries(Disasters):
     def _fail_leaders_backups(self) -> None:
         """Only the leader cannot reach the location, so another voter has to step in."""
         for process in self._site.processes():
-            for cluster in filter(None, (process.cluster, process.cluster._machine_peer)):
+            for cluster in filter(None, (process.cluster, process.cluster._host_runner)):
                 if (
                     (peer := cluster._peer)
                     and peer.monitor.is_leader
@@ -322,7 +322,7 @@ class Recoveries(Disasters):
 
     def _backed_up(self, now: float) -> set[str]:
         """The keys that must be in the backup location by now."""
-        backups = [process.cluster._machine_peer or process.cluster for process in self._site.processes()]
+        backups = [process.cluster._host_runner or process.cluster for process in self._site.processes()]
         interval_s = max(
             (
                 one._peer.supervisor._backup._interval_s()

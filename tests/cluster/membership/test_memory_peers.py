@@ -264,7 +264,7 @@ async def test_a_late_refusal_of_the_former_incarnation_ends_nothing(autojump_cl
         peer, other = peer_of(peers["b"]), peer_of(peers["c"])
         incarnation = peer.identity.incarnation
         former = Hello(cluster_id=other.identity.cluster_id, node_id="b", incarnation="f" * 32, address="memory-b")
-        reason = other.connections.admit(former)
+        reason = other.supervisor.connections.admit(former)
         assert reason is not None
         assert incarnation[:8] in reason
         peer.supervisor.connections.refused("c", reason)

@@ -125,7 +125,7 @@ async def test_a_worker_is_ready_only_once_its_host_votes_again(autojump_clock, 
             await until(lambda name=name: all(worker._peer for worker in pods.workers[name]))
             worker = pods.workers[name][1]
             await (worker.wait_ready() if name != "b" else until(worker.ready))
-            (host,) = [one._machine_peer for one in pods.workers[name] if one._machine_peer._peer]
+            (host,) = [one._host_runner for one in pods.workers[name] if one._host_runner._peer]
             assert (15, "voter") == (host.store["discount"], worker.status().members[name].role)
         await pods.check()
 

@@ -207,7 +207,7 @@ async def test_waiting_for_readiness_raises_when_the_peer_ends(autojump_clock: t
 
         nursery.start_soon(wait)
         await trio.sleep(30)
-        assert peer_of(peers["a"]).is_leader is False
+        assert peer_of(peers["a"]).monitor.is_leader is False
         await peers.shutdown("a")
 
 

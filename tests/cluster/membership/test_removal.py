@@ -363,11 +363,11 @@ async def test_a_lagging_caller_does_not_report_its_change_as_failed(autojump_cl
         leader = await peers.leader()
         follower = (await peers.followers())[0]
         driver = peer_of(follower).supervisor.runtime.driver
-        take, driver._take_frames = driver._take_frames, lambda: None  # type: ignore[method-assign]  # deaf to the log
+        take, driver._handle_frames = driver._handle_frames, lambda: None  # type: ignore[method-assign]  # deaf to the log
         with pytest.raises(OutcomeUnknownError, match=r"the membership was changed, but .* has not applied entry"):
             await follower.remove_member("x")
         assert {*"abc"} == set(leader.status().members)
-        driver._take_frames = take  # type: ignore[method-assign]
+        driver._handle_frames = take  # type: ignore[method-assign]
         await peers.roles("abc")
 
 

@@ -71,4 +71,4 @@ def look_at_the_clock_of_leases_once_per_tick(patch: Patch) -> None:
             inner.set(clock, "now", lambda: known[self])
             original(self, on_arrival=on_arrival)
 
-    original = patch.set(Driver, "_turn", replacement)
+    original = patch.set(Driver, "_iterate", replacement)

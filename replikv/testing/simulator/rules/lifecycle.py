@@ -8,7 +8,7 @@ from replikv.peer.bootstrap.disk_rollback import RollbackCheck
 from replikv.peer.bootstrap.rejoining import Decision, Rejoin
 from replikv.peer.driver import Driver
 from replikv.peer.quiescence import Quiescence
-from replikv.peer.shutdown import LeavingTime
+from replikv.peer.shutdown import ShutdownDeadline
 from replikv.peer.supervisor import Supervisor
 from replikv.raft.core import Raft
 from replikv.raft.messages import Heartbeat, Message
@@ -33,7 +33,7 @@ class LifecycleChecks(Checks):
         self._shutting_down: dict[ObservedNode, bool] = {}
         # Process -> when the cluster last answered a block before its peer began to stop, which restarts the time.
         self._answered_at: dict[Process, float] = {}
-        self._before(LeavingTime, "answered", self._record_response)
+        self._before(ShutdownDeadline, "answered", self._record_response)
         self._after(Decisions, "caught_up", self._check_caught_up)
         self._after(Quiescence, "sleep", self._check_quiescence)
         self._after(Lease, "__init__", self._record_lease)
@@ -44,8 +44,8 @@ class LifecycleChecks(Checks):
         self._after(RollbackCheck, "inspect", self._check_heartbeat_commit)
         self._after(Decisions, "on_disk_rollback", self._check_rollback)
         self._before(Supervisor, "_rejoin", self._check_rejoin)
-        self._after(Supervisor, "_leave", self._check_shutdown)
-        self._before(Supervisor, "_leave", self._record_shutdown_start)
+        self._after(Supervisor, "_shut_down", self._check_shutdown)
+        self._before(Supervisor, "_shut_down", self._record_shutdown_start)
 
     def _check_caught_up(self, process: Process, decisions: Decisions, **_: object) -> None:
         node = node_of(decisions._runtime.driver)
@@ -120,8 +120,8 @@ class LifecycleChecks(Checks):
         others = [other for other in host.site.hosts if other is not host and (other.enabled or other.deleted)]
         return self._options.undisturbed and len(others) >= 2 and all(other.ready for other in others)
 
-    def _record_response(self, process: Process, leaving: LeavingTime) -> None:
-        if not leaving.ends_peer:
+    def _record_response(self, process: Process, leaving: ShutdownDeadline) -> None:
+        if not leaving.peer_is_stopping:
             self._answered_at[process] = self._world.now
 
     def _record_shutdown_start(self, process: Process, supervisor: Supervisor) -> None:

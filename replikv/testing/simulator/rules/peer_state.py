@@ -39,7 +39,7 @@ class PeerStateChecks(Checks):
         """As :meth:`Checks.install`."""
         self._known: dict[Runtime, Membership] = {}
         self._after(Runtime, "_follow_membership", self._on_membership_change)
-        self._after(Runtime, "_look_around", self._on_tick)
+        self._after(Runtime, "_poll", self._on_tick)
 
     def _on_membership_change(self, process: Process, runtime: Runtime, membership: Membership, **_: object) -> None:
         admission, own = runtime.admission, runtime.identity.node_id
@@ -149,7 +149,7 @@ class PeerStateChecks(Checks):
             "unbound": situation.unbound
             and any(record.incarnation == node.incarnation for record in runtime.admission.membership.members.values()),
             "volatile": situation.volatile != (node.volume is None),
-            "has_followed": situation.has_followed < (oracle.leaderless_s(node) < running_s),
+            "has_known_leader": situation.has_known_leader < (oracle.leaderless_s(node) < running_s),
             "leaderless": exact
             and (unsettled_s < 2 * timeout_s if situation.leaderless else leaderless_s > 4.5 * timeout_s),
             "silent": exact

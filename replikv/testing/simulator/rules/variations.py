@@ -55,14 +55,14 @@ class VariationChecks(Checks):
         recognized, cause = self._random.random() < 0.7, self._random.choice(("", FOR_SILENCE, FORGOTTEN))
         may_join = it.addressed and (it.replaces or not it.volatile)
         asked_to = it.removed_before or it.unused
-        while_down = not it.has_followed and (it.replaces or (it.expires and cause == FORGOTTEN))
+        while_down = not it.has_known_leader and (it.replaces or (it.expires and cause == FORGOTTEN))
         removed = "rejoins" if it.silent or cause == FOR_SILENCE or (may_join and (asked_to or while_down)) else "stops"
         if it.volatile or (it.unused and (it.replaces or it.removed_before)):
             replaced = "rejoins"
         elif recognized and not it.unused:
             replaced = "outdated"
         else:
-            replaced = "rejoins" if it.removed_before and may_join and not it.has_followed else "stops"
+            replaced = "rejoins" if it.removed_before and may_join and not it.has_known_leader else "stops"
         trusted = recognized or it.unused or (it.leaderless and not it.has_origin)
         if not trusted or (it.unbound and not it.leaderless):
             removed = replaced = "stays"
