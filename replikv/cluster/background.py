@@ -1,4 +1,4 @@
-"""Tasks that run whenever a cluster does: ``Cluster.accompany``."""
+"""Background tasks that run whenever the cluster does, registered with ``Cluster.accompany``."""
 
 from __future__ import annotations
 
@@ -15,24 +15,24 @@ __all__ = ["BackgroundTasks"]
 
 
 class BackgroundTasks:
-    """The functions, which outlast the runs of their cluster."""
+    """The registered functions. They are started again each time the cluster restarts."""
 
     def __init__(self) -> None:
         self._functions: dict[str, Callable[[], Awaitable[object]]] = {}
-        # Tells the present run of a new function, from any thread.
+        # Notifies the running cluster of a new function. Safe to call from any thread.
         self._wake: Callable[[], None] = lambda: None
         self._log = get_logger("cluster")
 
     def add(self, name: str, function: Callable[[], Awaitable[object]]) -> None:
-        """As :meth:`Cluster.accompany`."""
+        """Implement :meth:`Cluster.accompany`."""
         if self._functions.setdefault(name, function) is not function:
             raise ConfigurationError(f"this cluster has a {name} already: give one of them another name")
-        with contextlib.suppress(ClusterClosedError):  # a forked child, which has not started the cluster yet
+        with contextlib.suppress(ClusterClosedError):  # raised in a forked child that has not started the cluster yet
             self._wake()
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
-        """Run each function once, also those that are added later, until this is cancelled."""
+        """Run each function once, including functions added later, until cancelled."""
         thread, waiting = LoopThread(), trio.lowlevel.ParkingLot()
         self._wake = lambda: thread.call_soon(waiting.unpark_all)
         started = 0

@@ -123,12 +123,12 @@ class ClusterConfig:
 
     @property
     def may_bootstrap(self) -> bool:
-        """Whether this peer is a founding member, if there is no cluster yet."""
+        """Whether this peer is one of the initial members, in case the cluster does not exist yet."""
         return self.members is not None and self.node_id in self.members if self.join else True
 
     @property
     def other_addresses(self) -> list[str]:
-        """The given addresses without that of this peer."""
+        """The addresses from ``members`` and ``join``, excluding this peer's own."""
         members = self.members or {}
         own = {self.address, members.get(self.node_id or "")}
         return [address for address in dict.fromkeys([*members.values(), *self.join]) if address not in own]
@@ -143,7 +143,7 @@ def check_node_id(node_id: object) -> None:
 
 
 def check_address(node_id: str, address: object) -> None:
-    """Raise ConfigurationError unless this is a printable str. The transport checks the format of the address."""
+    """Raise ConfigurationError unless ``address`` is a printable string. The transport validates its format."""
     if not isinstance(address, str) or not address or not address.isprintable():
         raise ConfigurationError(
             f"the address of {node_id!r} must be a str, as in '10.0.0.1:7001', not {address!r:.100}"

@@ -1,4 +1,4 @@
-"""The arguments of ``Cluster.from_env()``."""
+"""Reads the arguments of ``Cluster.from_env()`` from environment variables."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def _node_id(text: str) -> str:
 
 
 def _unbracketed(text: str) -> str:
-    """A manifest has to write ``[$(POD_IP)]:7001`` whether the pod gets an IPv4 or an IPv6 address."""
+    """Strip brackets from an IPv4 address, so that a manifest can use ``[$(POD_IP)]:7001`` for both IP versions."""
     return re.sub(r"^\[([0-9]+(?:\.[0-9]+){3})\]:", r"\1:", text)
 
 
@@ -79,12 +79,12 @@ def _expect(text: str) -> int:
 
 
 def has_data_dir(given: object) -> bool:
-    """Whether the argument or the variable names a directory."""
+    """Return whether a data directory was set, by argument or by environment variable."""
     return given is not None or bool(os.environ.get(PREFIX + "DATA_DIR", "").strip())
 
 
 def can_create(directory: Path) -> bool:
-    """Whether this process may write to the directory, or create it."""
+    """Return whether this process can write to the directory, creating it if necessary."""
     return os.access(next(path for path in (directory, *directory.parents) if os.path.exists(path)), os.W_OK)
 
 
@@ -106,14 +106,14 @@ VARIABLES: Final[Mapping[str, tuple[str, Callable[[str], object]]]] = {
     "EPHEMERAL": ("ephemeral", _boolean),
     "BACKUP": ("backup", BackupLocation),
 }
-"""Name after the prefix -> its argument, and how it is read. The transport reads REPLIKV_SECRET itself."""
+"""The argument and parser for each variable, without its prefix. The transport reads REPLIKV_SECRET itself."""
 
 
 @contextlib.contextmanager
 def arguments_from_env(**given: Any) -> Iterator[dict[str, Any]]:
-    """The arguments of a Cluster: those that are given and not None, else the variables, else defaults.
+    """Yield the arguments for a Cluster. Explicit values override environment variables, which override defaults.
 
-    Raises ConfigurationError. One that is raised in the block is told which variables the arguments came from.
+    Raises ConfigurationError. If the ``with`` block raises one, the variables that were used are added to its message.
     """
     _check_spelling(given)
     arguments, origins = dict(given), []
@@ -151,7 +151,7 @@ def _add_defaults(arguments: dict[str, Any]) -> None:
 
 
 def _check_spelling(given: Mapping[str, Any]) -> None:
-    """A misspelled variable would make each machine a cluster of its own, or leave it without its secret."""
+    """Reject a misspelled variable, which could make each host its own cluster or leave it without a secret."""
     known = {name: argument for name, (argument, _) in VARIABLES.items()} | {"SECRET": "secret"}
     for variable in os.environ:
         name = variable.removeprefix(PREFIX)

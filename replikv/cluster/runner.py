@@ -1,4 +1,4 @@
-"""The base of Cluster: starts its peer, runs it beside a block, and ends it, any number of times."""
+"""The base class of Cluster, which starts, stops and restarts its peer."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ __all__ = ["Runner", "block_error"]
 
 
 class Runner(ProcessLocal):
-    """Has the arguments of a Cluster, and the state of its present or last run."""
+    """Holds a Cluster's configuration and the state of its current or most recent run."""
 
     def __init__(self, config: ClusterConfig) -> None:
         self._config = config
@@ -59,35 +59,35 @@ class Runner(ProcessLocal):
         self._startup = Startup(config, local_dir=Path(STATE_DIR, LOCAL_NODE_DIR))
         self._bindings = Bindings()
         self._background_tasks = BackgroundTasks()
-        # Whether it has workers, and its directory has its address.
+        # Whether this is a single-host cluster of workers, whose address is stored in its data directory.
         self._is_local = False
-        # Whether this is the peer of a machine, which a worker runs beside its own.
+        # Whether this is a host's peer, which a worker runs alongside its own.
         self._is_hosted = False
-        # Task -> its open blocks, the innermost last. None is a block that found the peer running.
+        # Each task's open ``async with`` blocks, innermost last. None marks a block that did not start the peer.
         self._blocks: dict[trio.lowlevel.Task, list[RunningBlock | None]] = {}
         self._reset()
         if config.workers:
-            self._for_workers()  # checks the arguments
+            self._for_workers()  # validates the arguments
 
     def _reset(self) -> None:
-        """Be as before the first start."""
-        # With ``workers``: the peer that the arguments describe, which this process may run beside its own.
+        """Reset the per-run state to what it is before the first start."""
+        # With ``workers``, the runner for the host's peer, which this process may run alongside its own.
         self._host_runner: Runner | None = None
-        # Whether a failure of the peer ends the server of this process.
+        # Whether to stop this process's web server if the peer fails.
         self._stops_server = False
-        # The peer: set when it is made, and set again under the second name when it can be used.
+        # The first is set as soon as the peer is created, and the second once it is ready for use.
         self._created_peer: Peer | None = None
         self._peer: Peer | None = None
-        # The peer when it has ended: it knows why.
+        # The peer after it has stopped, kept so that errors can say why.
         self._stopped_peer: Peer | None = None
         self._hub: WatchHub | None = None
         self._store: Store | None = None
-        # Cancelled to end the peer; the event is set when the peer has ended.
+        # Cancelling the scope stops the peer. The event is set once it has stopped.
         self._scope = trio.CancelScope()
         self._ended = trio.Event()
-        # Set when the cluster is open, or has ended.
+        # Set once the cluster is open or has stopped.
         self._opened = trio.Event()
-        # None before the first start.
+        # The thread that runs the peer, or None before the first start.
         self._thread: LoopThread | None = None
 
     @staticmethod
@@ -129,20 +129,21 @@ class Runner(ProcessLocal):
 
     @trio.lowlevel.enable_ki_protection
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run the peer until ``shutdown`` is called or this is cancelled: ``await nursery.start(cluster.run)``.
+        """Run the peer until :meth:`shutdown` is called or the task is cancelled.
 
-        ``nursery.start`` returns when an ``async with`` block would begin. At the end, the peer stops in good order,
-        shielded from cancellation for at most ``settings.shutdown_timeout_s``.
+        Start it with ``await nursery.start(cluster.run)``, which returns at the point where an ``async with`` block
+        would be entered. The peer then shuts down gracefully, shielded from cancellation for at most
+        ``settings.shutdown_timeout_s``.
 
-        Raises the error that made the peer fail (StorageError, CorruptionError, DataDirInUseError, WrongClusterError,
-        RemovedError, UpgradeRequiredError, InternalError for a replica that has diverged), and ConfigurationError if
-        the arguments contradict the data on disk.
+        If the peer fails, this raises the cause: StorageError, CorruptionError, DataDirInUseError, WrongClusterError,
+        RemovedError, UpgradeRequiredError, or InternalError if the replica has diverged. It raises ConfigurationError
+        if the arguments conflict with the data on disk.
         """
         self._begin()
         await self._run(task_status)
 
     def _begin(self) -> None:
-        """Forget the last run, and count as running from now on."""
+        """Discard the state of the previous run, and mark the cluster as running."""
         self._check_caller()
         if self._running:
             raise ClusterClosedError("this cluster runs already: use it as it is, or enter it with 'async with'")
@@ -161,7 +162,7 @@ class Runner(ProcessLocal):
                 else:
                     await self._open_and_run(self._startup, task_status)
         except Exception as exc:
-            if self._stopped_peer is not None:  # with ``workers``, the peer of the machine may have failed
+            if self._stopped_peer is not None:  # with ``workers``, it may be the host's peer that failed
                 self._stopped_peer.access.record_failure(exc)
             if self._stops_server:
                 _stop_server(exc)
@@ -175,7 +176,7 @@ class Runner(ProcessLocal):
                 self._ended.set()
 
     async def _finish_shutdown(self) -> None:
-        """Write the last backup after a graceful shutdown, or warn if the data is about to be lost."""
+        """Write a final backup after a graceful shutdown, or warn if the data is about to be lost."""
         peer, data_dir = (self._host_runner or self)._stopped_peer, self._startup.data_dir
         if peer is None or (departure := peer.supervisor.departure) is None:
             return
@@ -223,7 +224,7 @@ class Runner(ProcessLocal):
         return self._thread is not None and not self._ended.is_set()
 
     def _check_caller(self) -> None:
-        """Raise an error unless the caller runs in trio, and in the loop of the peer if that runs."""
+        """Raise an error unless the caller is running under trio and, if the peer is running, in its event loop."""
         if self._thread is not None and self._running:
             self._thread.check()
         check_trio()
@@ -257,12 +258,14 @@ class Runner(ProcessLocal):
 
     @trio.lowlevel.enable_ki_protection
     async def shutdown(self) -> None:
-        """End the peer, and return when it has ended: all acknowledged writes are on disk, and its tasks have ended.
+        """Shut the peer down, and wait until all acknowledged writes are on disk and its tasks have finished.
 
-        Inside an ``async with`` block, the body runs on without the cluster, unless it holds a lease: end it yourself.
-        A second call does nothing. After a call before the first start, that start raises ClusterClosedError. If the
-        call is cancelled, the peer ends all the same. From another thread: ``trio.from_thread.run(cluster.shutdown)``,
-        with ``trio_token=`` unless trio has started that thread.
+        If you call this inside an ``async with`` block, the body keeps running without the cluster unless it holds a
+        lease, so exit the block yourself. Calling it again does nothing. If you call it before the first start, that
+        start raises ClusterClosedError. If the call is cancelled, the peer still shuts down.
+
+        From another thread, use ``trio.from_thread.run(cluster.shutdown)``, passing ``trio_token=`` unless trio started
+        that thread.
         """
         self._check_caller()
         self._scope.cancel()
@@ -271,7 +274,7 @@ class Runner(ProcessLocal):
         else:
             await trio.lowlevel.checkpoint()
 
-    if not TYPE_CHECKING:  # type checkers report a plain ``with`` themselves
+    if not TYPE_CHECKING:  # hidden from type checkers, so that they flag a plain ``with``
 
         def __enter__(self) -> Never:
             raise TypeError(
@@ -285,7 +288,7 @@ class Runner(ProcessLocal):
     async def __aenter__(self) -> Self:
         self._check_caller()
         await trio.lowlevel.checkpoint()
-        while self._running and (self._peer is None or self._scope.cancel_called):  # it begins, or ends
+        while self._running and (self._peer is None or self._scope.cancel_called):  # starting or stopping
             await (self._ended if self._opened.is_set() else self._opened).wait()
         block = None
         if not self._running:
@@ -330,7 +333,7 @@ class Runner(ProcessLocal):
 
 
 class RunningBlock:
-    """Runs ``run`` during a block. ``scope`` is the one that ends it."""
+    """Runs a peer for the duration of an ``async with`` block. Cancelling ``scope`` stops the peer."""
 
     def __init__(self, run: Callable[[trio.TaskStatus[None]], Awaitable[None]], scope: trio.CancelScope) -> None:
         self._run = run
@@ -339,12 +342,12 @@ class RunningBlock:
         self._failure: BaseException | None = None
 
     async def enter(self) -> None:
-        """Start the peer. If this raises, the peer has ended."""
+        """Start the peer. If this raises, the peer has already stopped."""
         manager = self._nursery_manager = trio.open_nursery()
         nursery = await manager.__aenter__()
         try:
             await nursery.start(self._run_for_block, nursery.cancel_scope)
-            if self._failure is None:  # else the failure itself has cancelled this scope, and is raised below
+            if self._failure is None:  # otherwise the failure is what cancelled this scope, and it is raised below
                 await trio.lowlevel.checkpoint_if_cancelled()
         except BaseException:
             self._scope.cancel()
@@ -359,20 +362,20 @@ class RunningBlock:
     async def _run_for_block(
         self, body: trio.CancelScope, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
-        """Run the peer. A failure cancels the body of the block, and is raised at the block's end."""
+        """Run the peer. If it fails, cancel the ``async with`` body and raise the exception when the block exits."""
         started = _Started(task_status, self._outlive_body)
         try:
             await self._run(started)
         except trio.Cancelled:
             raise
-        except BaseException as exc:  # raised again at the end of the block
+        except BaseException as exc:  # re-raised when the block exits
             self._failure = exc
             body.cancel()
         started.started()
 
     def _outlive_body(self) -> None:
-        """Shield the peer from an outer cancellation: a shielded clean-up in the body may still use the cluster."""
-        # A cancellation that came before this reaches the peer's tasks anyway: a shield would be too late.
+        """Shield the peer from outside cancellation, because shielded cleanup in the body may still use the cluster."""
+        # If a cancellation is already pending, it has reached the peer's tasks and it is too late to shield.
         if trio.current_effective_deadline() > -math.inf:
             self._scope.shield = True
 
@@ -380,11 +383,11 @@ class RunningBlock:
     async def leave(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool:
-        """End the peer, as ``__aexit__``."""
+        """Stop the peer. Takes the same arguments and returns the same result as ``__aexit__``."""
         self._scope.cancel()
         try:
             swallowed = await self._close_nursery(kind, error, traceback)
-        except (trio.Cancelled, BaseExceptionGroup):  # cancelled from outside: raise that only if there is no error
+        except (trio.Cancelled, BaseExceptionGroup):  # cancelled from outside; a real error takes precedence
             if self._failure is None and (error is None or is_cancellation(error)):
                 raise
             swallowed = False
@@ -398,7 +401,7 @@ class RunningBlock:
         error: BaseException | None = None,
         traceback: TracebackType | None = None,
     ) -> bool:
-        """Wait for the peer's end. The nursery gets only cancellations: it would wrap other errors in a group."""
+        """Wait for the peer to stop. Only cancellations are passed to the nursery, which would wrap other errors."""
         manager, self._nursery_manager = self._nursery_manager, None
         assert manager is not None
         if isinstance(error, trio.Cancelled):
@@ -408,14 +411,14 @@ class RunningBlock:
 
 
 def _stop_server(failure: Exception) -> None:
-    """A server would serve on without the cluster. A program that does not handle SIGTERM gets the errors of calls."""
+    """Send SIGTERM, so that the server does not keep serving without the cluster. Skipped if there is no handler."""
     get_logger("cluster").error("the peer has failed", reason=str(failure))
     if callable(signal.getsignal(signal.SIGTERM)):
         os.kill(os.getpid(), signal.SIGTERM)
 
 
 def block_error(failure: BaseException, error: BaseException | None) -> BaseException:
-    """What a block raises whose peer has failed, and whose body has ended with this error."""
+    """Return the exception for an ``async with`` block to raise, given the peer's failure and the body's error."""
     own = None if error is None else own_error(error)
     if own is None:
         return failure
@@ -423,7 +426,7 @@ def block_error(failure: BaseException, error: BaseException | None) -> BaseExce
 
 
 def own_error(error: BaseException) -> BaseException | None:
-    """The body's error without cancellations and errors of its calls, which follow from the peer's failure."""
+    """Return the body's exception, minus the cancellations and call errors that the peer's failure caused."""
     consequences = (trio.Cancelled, ClusterClosedError, OutcomeUnknownError)
     if isinstance(error, BaseExceptionGroup):
         return error.split(consequences)[1]
@@ -431,7 +434,7 @@ def own_error(error: BaseException) -> BaseException | None:
 
 
 class _Started:
-    """A task status that may be started twice, and calls a function before the first time."""
+    """A task status that ignores repeated ``started()`` calls, and runs a callback before the first."""
 
     def __init__(self, task_status: trio.TaskStatus[None], before: Callable[[], None]) -> None:
         self._task_status: trio.TaskStatus[None] | None = task_status

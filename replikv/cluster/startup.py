@@ -1,4 +1,4 @@
-"""Makes a peer from the arguments of a Cluster, after checking them against each other and against the disk."""
+"""Creates a peer from a Cluster's configuration, after checking it against the data directory."""
 
 from __future__ import annotations
 
@@ -31,8 +31,7 @@ from replikv.transport.tcp import TcpTransport
 __all__ = ["Startup"]
 
 SLOW_OPEN_S: Final = 5.0
-"""For how long a data directory may be opened without a log line. A disk that works needs milliseconds for most logs.
-"""
+"""How long opening a data directory may take before a warning is logged. It usually takes milliseconds."""
 
 
 class Startup:
@@ -61,22 +60,22 @@ class Startup:
         self._first_state: list[bytes] | Exception | None = None
         self._host_peer = host
         self._local_dir = local_dir
-        # Unless given, None until the data directory is open.
+        # If not passed in, this stays None until the data directory is open.
         self._lease_notes = lease_notes
 
     @property
     def data_dir(self) -> Path | None:
-        """The directory of the log and the snapshots; None for a peer in memory."""
+        """The directory that holds the log and snapshots, or None for an in-memory peer."""
         return self._data_dir
 
     def prepare(self) -> None:
-        """Make the arguments ready for a start, the first or a later one. Raises ConfigurationError."""
+        """Prepare for a start, resetting the state machine and transport on a restart. Raises ConfigurationError."""
         machine = self._config.machine
         if self._first_state is None:
             self._find_data()
             try:
                 self._first_state = [] if machine is None else list(machine.snapshot())
-            except Exception as exc:  # matters only for a later start
+            except Exception as exc:  # only matters if the cluster is restarted
                 self._first_state = exc
             return
         if isinstance(self._first_state, Exception):
@@ -84,7 +83,7 @@ class Startup:
                 "this Cluster cannot start again, since snapshot() of its new StateMachine has failed: make a new"
                 " Cluster with a new machine"
             ) from self._first_state
-        if machine is not None:  # the log is applied from its beginning
+        if machine is not None:  # the log will be applied again from the beginning
             machine.activate(1)
             machine.restore(iter(self._first_state))
         self._tcp = copy.copy(self._tcp)
@@ -92,7 +91,7 @@ class Startup:
             self._transport = copy.copy(self._transport)
 
     def _find_data(self) -> None:
-        """Look for data where earlier versions kept it: they took a relative ``data_dir`` as of the start."""
+        """Look for data where earlier releases kept it. They resolved a relative ``data_dir`` at startup instead."""
         given, own = self._given_dir, self._data_dir
         if given is None or own is None or not os.path.isdir(given / "wal") or given.resolve() == own.resolve():
             return
@@ -106,7 +105,7 @@ class Startup:
         )
 
     async def open_storage(self) -> Storage:
-        """The storage; initialized, unless this peer has to join. Raises ConfigurationError, StorageError."""
+        """Open the storage, and initialize it unless this peer must join. Raises ConfigurationError or StorageError."""
         storage: Storage
         if self._data_dir is None:
             storage = VolatileStorage(SYSTEM.get().new_id)
@@ -145,7 +144,7 @@ class Startup:
         return disk
 
     def _initialize(self, storage: Storage) -> None:
-        """Prepare the first start: draw an incarnation, and write the identity and the first membership."""
+        """Prepare the first start by generating an incarnation and writing the identity and initial membership."""
         node_id = self._config.node_id
         if node_id is None:
             raise ConfigurationError(f"node_id is missing: {self._data_dir} is empty, so this is the first start")
@@ -161,7 +160,7 @@ class Startup:
         storage.initialize(identity, SnapshotMetadata(0, 0, membership))
 
     def _discard_unused_bootstrap(self, storage: Storage) -> None:
-        """Clear the storage if the first start had other ``members`` and that cluster was never founded."""
+        """Clear the storage if it was initialized with different ``members`` and that cluster never bootstrapped."""
         identity, members = storage.identity, self._config.members
         if identity is None or members is None or self._config.node_id != identity.node_id or not storage.unused:
             return
@@ -169,10 +168,10 @@ class Startup:
             storage.clear()
 
     def _check_against_disk(self, storage: Storage, identity: Identity, directory: Path) -> None:
-        """Check the arguments of a later start. The disk is right, and arguments that contradict it are an error.
+        """Check a restart's arguments against the disk, which is authoritative. Raises ConfigurationError.
 
-        ``members`` may contain more nodes than the recorded membership: they will join. With ``join``, ``members``
-        matters for the first start only, and may have changed.
+        ``members`` may list nodes that are not in the recorded membership, since they can still join. With ``join``,
+        ``members`` only matters for the first start, so it is allowed to change.
         """
         config = self._config
         if config.node_id is not None and config.node_id != identity.node_id:
@@ -195,7 +194,7 @@ class Startup:
             )
 
     def _move(self, storage: Storage, identity: Identity) -> None:
-        """Record a new address of this peer. It sends the address to the others itself."""
+        """Record this peer's new address, if it changed. The other members learn it from the handshake."""
         address = self._config.address or (self._config.members or {}).get(identity.node_id) or identity.address
         # Without ``listen=``, a peer binds its advertised address.
         listen = self._config.listen or (address if identity.listen == identity.address else identity.listen)
@@ -203,13 +202,13 @@ class Startup:
             storage.move(address, listen)
 
     def make_peer(self, storage: Storage) -> Peer:
-        """The peer with this storage. Raises ConfigurationError."""
+        """Create the peer for this storage. Raises ConfigurationError."""
         identity = storage.identity
         joining = None
         if identity is None or (self._config.join and self._config.members is None):
             joining = self._joining(identity)
         listen = joining.listen if joining is not None else own_identity(storage).listen
-        # A peer without an address is a cluster of its own, and needs no socket.
+        # A peer without an address is a single-node cluster, and needs no socket.
         transport = self._transport or (self._tcp if listen else None) or MemoryTransport()
         config = self._config
         peer_config = PeerConfig(
@@ -229,7 +228,7 @@ class Startup:
         return Peer(Supervisor(storage, transport, peer_config, machine=config.machine, lease_notes=self._lease_notes))
 
     def _empty_warning(self) -> str:
-        """What to log if a multi-host cluster starts without data; empty for a cluster on one host."""
+        """Return the warning to log if a multi-host cluster starts empty, or "" for a single-host cluster."""
         hosts = {address.rpartition(":")[0] for address in (self._config.members or {}).values()}
         if len(hosts) < 2 and not self._config.expect:
             return ""
@@ -271,12 +270,12 @@ class Startup:
 
 @contextlib.contextmanager
 def _warning_if_slow(directory: Path) -> Iterator[None]:
-    """Log a warning while the block takes long. Without it, a process on a disk that hangs would say nothing."""
+    """Log a warning if the ``with`` block is slow. Otherwise a process stuck on a hung disk would log nothing."""
     reason = "opening it takes long: check whether its disk hangs, or is very slow"
     fields = {"data_dir": str(directory), "reason": reason}
     timer = threading.Timer(SLOW_OPEN_S, get_logger("startup").warning, ("waiting for the disk",), fields)
     timer.daemon = True
-    with contextlib.suppress(RuntimeError):  # no thread can be started
+    with contextlib.suppress(RuntimeError):  # the process cannot start any more threads
         timer.start()
     try:
         yield

@@ -1,4 +1,4 @@
-"""Applies committed entries to the replica, in order and in slices."""
+"""Applies committed entries to the replica in order, a time slice at a time."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from replikv.raft.entries import Entry, EntryKind
 __all__ = ["Applier"]
 
 COMMANDS_PER_CLOCK_CHECK = 64
-"""The most commands between two readings of the clock: about half a millisecond. Fewer if they change much data."""
+"""The most commands to apply between clock checks, about 0.5 ms of work. Commands that change a lot get fewer."""
 
 
 class Applier:
-    """Applies committed entries, and reports the results.
+    """Applies committed entries and reports the results.
 
-    Invariant: the replica has applied all entries up to ``index``, and the first ``_offset`` commands of the next one.
-    A snapshot may be taken only ``at_boundary``, because its state must be exactly that of its index.
+    Invariant: the replica has applied all entries up to ``index``, plus the first ``_offset`` commands of the next one.
+    A snapshot may only be taken ``at_boundary``, because its state must correspond exactly to its index.
     """
 
     commands_per_clock_check = COMMANDS_PER_CLOCK_CHECK
@@ -36,32 +36,32 @@ class Applier:
         self._on_results = on_results
         self._on_membership = on_membership
         self.index = index
-        """The index of the last entry that is completely applied."""
+        """The index of the last fully applied entry."""
         self.term = term
-        """Its term."""
+        """The term of the last fully applied entry."""
         self.commands = 0
-        """How many commands were applied."""
+        """The number of commands applied so far."""
         self._pending: deque[Entry] = deque()
-        # The commands of the first pending entry while it is being applied, and how many of them are applied.
+        # The commands of the entry that is being applied, and how many of them are done.
         self._commands: list[bytes] | None = None
         self._offset = 0
 
     @property
     def at_boundary(self) -> bool:
-        """Whether no entry is partly applied."""
+        """Whether the applier is between entries, rather than partway through one."""
         return self._commands is None
 
     @property
     def behind(self) -> bool:
-        """Whether committed entries wait to be applied."""
+        """Whether any committed entries are waiting to be applied."""
         return bool(self._pending)
 
     def add(self, entries: Sequence[Entry]) -> None:
-        """Add committed entries, in order."""
+        """Queue committed entries, which must be in log order."""
         self._pending.extend(entries)
 
     def apply(self, until: float, clock: Callable[[], float]) -> list[Entry]:
-        """Apply pending entries until the time ``until``; the entries that were completed."""
+        """Apply pending entries until the clock reaches ``until``, and return those that were completed."""
         done: list[Entry] = []
         while self._pending:
             entry = self._pending[0]
@@ -77,7 +77,7 @@ class Applier:
         return done
 
     def _apply_commands(self, entry: Entry, until: float, clock: Callable[[], float]) -> bool:
-        """Apply the commands of an entry; whether all of them are applied."""
+        """Apply an entry's commands until the clock reaches ``until``, and return whether all of them were applied."""
         if self._commands is None:
             self._commands, self._offset = unpack_commands(entry.data), 0
         while self._offset < len(self._commands):
@@ -92,7 +92,7 @@ class Applier:
         return True
 
     def installed(self, index: int, term: int) -> None:
-        """The replica now has the state of a snapshot, which includes the pending entries."""
+        """Skip ahead to a newly installed snapshot, which already includes the pending entries."""
         self._pending.clear()
         self._commands = None
         self.index, self.term = index, term

@@ -1,20 +1,18 @@
-"""What the leader proposes by itself for all replicas: newer versions of the commands, and limits.
+"""The cluster-wide settings that a leader proposes automatically: command versions and limits.
 
-Rules:
+1. A version takes effect once *every* member supports it. Members announce their supported versions in their hello
+   attributes, and one that announces a lower version, or none, blocks the upgrade. While any member supports only
+   version 0, nothing is proposed at all, because that member could read neither an UPGRADE of just the state machine
+   nor the snapshots that follow it.
+2. A member that has never connected blocks every upgrade except the first, so that a new cluster is usable before all
+   of its initial members have started. If such a member later starts with too old a program, it stops at the UPGRADE.
+3. The limits come from the leader's settings. It proposes them once per term, if different limits are in force.
+4. A leader proposes nothing until it has applied the entries from earlier terms, because only then does it know which
+   versions and limits are in force.
+5. A version above ``DEFAULT_VERSION`` takes effect only if a member requests it.
 
-1. A version takes effect when *every* member knows it. Each member sends the versions that it knows in its attributes.
-   A member with a lower version, or without a version in its attributes, blocks the upgrade.
-   While a member knows only version 0, nothing is proposed at all: that member would know neither an UPGRADE of the
-   machine alone, nor the snapshots that follow one.
-2. A member that has never sent attributes blocks an upgrade, but not the first one: a new cluster is usable before all
-   of its founding members have started. If such a member starts with too old a program, it stops at the UPGRADE.
-3. The limits are those in the settings of the leader. It proposes them once per term, if other limits are in force.
-4. The leader proposes nothing before its replica has applied the entries of earlier terms: until then it does not know
-   which versions and limits are in force.
-5. A version above ``DEFAULT_VERSION`` takes effect only when a member asks for it.
-
-An UPGRADE never lowers a version, and both commands may be repeated. So they belong to no session, and a lost one is
-proposed again at the next tick or by the next leader.
+An UPGRADE never lowers a version, and both commands are idempotent. They therefore need no session, and a lost one is
+simply proposed again on the next tick or by the next leader.
 """
 
 from __future__ import annotations
@@ -36,13 +34,13 @@ from replikv.transport.refusals import Refused
 __all__ = ["NEEDS_COMMANDS", "ClusterSettingsKeeper", "limits_of", "versions_in"]
 
 NEEDS_COMMANDS: Final = "needs-commands"
-"""The word by which a member asks for the newest version of the commands."""
+"""The announcement with which a member requests the newest command version."""
 
 _FIRST: Final = Versions(0, 0)
 
 
 def versions_in(attributes: Mapping[str, str]) -> Versions | None:
-    """The versions that a member with these attributes knows; None if it has never sent attributes."""
+    """Return the versions that a member announced in its attributes, or None if it has never sent any attributes."""
     if not attributes.keys() - GRANTED:
         return None
     return Versions(_number(attributes.get(COMMANDS, "")), _number(attributes.get(MACHINE, "")))
@@ -53,7 +51,7 @@ def _number(text: str) -> int:
 
 
 def limits_of(settings: Settings) -> Limits:
-    """The limits that a leader with these settings asks for."""
+    """Return the limits that a leader with these settings proposes."""
     return Limits(
         state_bytes=settings.state_bytes_max,
         keys=settings.keys_max,
@@ -64,22 +62,22 @@ def limits_of(settings: Settings) -> Limits:
 
 
 class ClusterSettingsKeeper:
-    """Compares versions and limits with those in force; proposes new ones while this peer leads."""
+    """Compares this peer's versions and limits with those in force, and proposes changes while it is the leader."""
 
     def __init__(self, settings: Settings, node: RawNode, replica: Replica, admission: Admission) -> None:
         self._limits = limits_of(settings)
         self._node = node
         self._replica = replica
         self._admission = admission
-        # (term, tick) of the last look: one look per tick is enough, but a new leader looks at once.
+        # The term and tick of the last check. Once per tick is enough, but a new leader checks immediately.
         self._last_check = (0, 0)
-        # The term in which the limits were proposed; the term and the versions of the last UPGRADE.
+        # The term in which the limits were last proposed, and the term and versions of the last proposed UPGRADE.
         self._limits_proposed = 0
         self._upgrade_proposed: tuple[int, Versions] = (0, _FIRST)
         self._log = get_logger("settings", node=node.raft.id)
 
     def propose_due(self, ticks: int) -> None:
-        """Propose the commands that are due. Called in each turn of a leader, before other proposals."""
+        """Propose any pending upgrade or limits. A leader calls this in each iteration, before other proposals."""
         term = self._node.raft.term
         this_check = (term, ticks)
         if self._last_check == this_check or not self._caught_up():
@@ -112,13 +110,13 @@ class ClusterSettingsKeeper:
             self._log.info("upgrade proposed", commands=wanted.commands, machine=wanted.machine)
 
     def _caught_up(self) -> bool:
-        """Whether all entries that are not applied yet are of this term."""
+        """Return whether every entry from earlier terms has been applied."""
         raft = self._node.raft
         applied = raft.log.applied
         return applied == raft.log.last_index() or raft.log.term(applied + 1) == raft.term
 
     def _wanted(self) -> Versions:
-        """The versions that are to take effect if all members know them."""
+        """Return the versions that should take effect once all members support them."""
         known = self._replica.supported_versions
         if any(
             ANNOUNCEMENT_PREFIX + NEEDS_COMMANDS in record.attributes
@@ -138,7 +136,7 @@ class ClusterSettingsKeeper:
         return known if known.commands else _FIRST
 
     def _announced(self) -> dict[str, Versions | None]:
-        """The versions that each other member sent last; None for a member that has never sent attributes."""
+        """Return the versions that each other member last announced, or None for one that has never connected."""
         admission = self._admission
         return {
             node_id: versions_in(admission.attributes_of(node_id))
@@ -147,7 +145,7 @@ class ClusterSettingsKeeper:
         }
 
     def too_old(self, attributes: Mapping[str, str]) -> str | None:
-        """Why a joining peer with these attributes would stop at once; None if it knows all versions in use."""
+        """Return why a joining peer with these attributes is too old, or None if it supports the versions in use."""
         versions, now = versions_in(attributes) or _FIRST, self._replica.cluster_settings.versions
         if versions.commands < now.commands:
             return (
@@ -163,10 +161,10 @@ class ClusterSettingsKeeper:
         return None
 
     def machine_missing(self, hello: Hello) -> str | None:
-        """Why a member with these attributes is rejected; None if it has a StateMachine, or needs none.
+        """Return the reason to refuse a member that lacks the cluster's StateMachine, or None if it can be admitted.
 
-        A peer without the machine does not always stop by itself: older versions skip commands of the machine, and
-        their snapshots lack its state.
+        Such a peer does not always stop on its own: earlier releases skip the state machine's commands, and their
+        snapshots then lack its state.
         """
         versions = versions_in(hello.attributes)
         machine = self._replica.cluster_settings.versions.machine
@@ -178,7 +176,7 @@ class ClusterSettingsKeeper:
         )
 
     def blocking_members(self) -> dict[str, str]:
-        """Members that block a version that this peer knows: node id -> the reason. For the doctor, on any peer."""
+        """Return the members that are blocking an upgrade, each with the reason. Works on any peer."""
         known, now = self._wanted(), self._replica.cluster_settings.versions
         if now.covers(known):
             return {}

@@ -1,16 +1,15 @@
-"""Detects replicas that differ: peers compare digests of their state, and a replica that a majority contradicts stops.
+"""Detects diverged replicas. Peers compare digests of their state, and a replica that is outvoted stops.
 
-Rules:
+1. Once per tick, each voter sends its newest digest to the other members, unless it has already sent it. Only digests
+   for the same position are compared. The state at a position depends only on the log, so a delayed, duplicated or lost
+   digest cannot cause a false alarm.
+2. A peer that finds a mismatch broadcasts its own digest for that position, once. Every peer can then compare all the
+   digests for that position.
+3. A peer whose digest differs from one shared by a majority of the voters fails with InternalError, even if it is the
+   leader. Without such a majority, as with two voters, there is no way to tell which replica is correct, and
+   ``doctor()`` reports that.
 
-1. Once per tick, each voter sends its newest digest to all other members, if it is new. Only digests of the same
-   position are compared. The state at a position depends on the log alone, so a digest that is late, repeated or lost
-   raises no false alarm.
-2. A peer that finds a difference sends its own digest of that position to all members, once. So every peer can compare
-   all digests of the same position.
-3. A peer whose digest differs from one that a majority of the voters share ends with an InternalError, also if it
-   leads. Without such a majority (one voter against one) it is unknown which replica is right, and the doctor says so.
-
-The number of remembered positions is bounded, both ahead of this replica and behind it.
+Only a bounded number of positions is remembered, both ahead of this replica and behind it.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ from replikv.transport.base import Transport
 __all__ = ["DivergenceCheck"]
 
 POSITIONS_MAX: Final = 64
-"""Received digests are kept for so many positions ahead of this replica, and as many behind it: seconds of ticks."""
+"""How many positions to keep received digests for, both ahead of this replica and behind it. That spans seconds."""
 
 
 class DivergenceCheck:
@@ -42,19 +41,19 @@ class DivergenceCheck:
         self._replica = replica
         self._admission = admission
         self._transport = transport
-        # The position of the digest that was sent last.
+        # The position of the last digest sent.
         self._sent = 0
-        # Position -> node id -> digest, for positions that this replica has not reached yet, and for those it has.
+        # Received digests by position and node id, split by whether this replica has reached the position yet.
         self._ahead: dict[int, dict[str, StateDigest]] = {}
         self._behind: dict[int, dict[str, StateDigest]] = {}
-        # Positions for which this peer has sent its digest to all members because one of them differs.
+        # The positions for which this peer has broadcast its digest because of a mismatch.
         self._disputed: dict[int, None] = {}
         self.divergences: dict[str, Divergence] = {}
-        """Node id -> the difference that was found, until that member agrees again."""
+        """The mismatch found with each member, kept until that member's digest matches again."""
         self._log = get_logger("divergence", node=node_id)
 
     def tick(self) -> None:
-        """Send the newest digest, and compare at the positions reached since. Raises InternalError, by rule 3."""
+        """Send the newest digest and compare any newly reached positions. Raises InternalError if outvoted."""
         notes = self._replica.digests
         if notes.newest != self._sent and self._node_id in self._admission.membership.voters:
             self._sent = notes.newest
@@ -66,13 +65,13 @@ class DivergenceCheck:
             del self.divergences[node_id]
 
     def handle(self, sender: str, received: Digest) -> None:
-        """Compare a digest that ``sender`` has sent. Raises InternalError, by rule 3."""
+        """Compare a digest received from ``sender``. Raises InternalError if this replica is outvoted."""
         if received.format != FORMAT or sender not in self._admission.membership.ids:
             return
         position = received.position
         if position <= self._replica.position:
             self._record(position, {sender: received.digest})
-        elif position in self._ahead or len(self._ahead) < POSITIONS_MAX:  # else dropped: later digests follow
+        elif position in self._ahead or len(self._ahead) < POSITIONS_MAX:  # otherwise drop it; more will follow
             self._ahead.setdefault(position, {})[sender] = received.digest
 
     def _broadcast(self, position: int) -> None:
@@ -82,13 +81,13 @@ class DivergenceCheck:
         frame = encode_digest(Digest(FORMAT, position, digest))
         for node_id in sorted(self._admission.membership.ids - {self._node_id}):
             versions = versions_in(self._admission.attributes_of(node_id))
-            if versions is not None and versions.commands >= 1:  # older versions do not know this frame
+            if versions is not None and versions.commands >= 1:  # earlier releases cannot decode this frame
                 self._transport.send(node_id, frame)
 
     def _record(self, position: int, digests: dict[str, StateDigest]) -> None:
         own = self._replica.digests.get(position)
         if own is None:
-            return  # too long ago, or the digest there was of a state that a snapshot has replaced
+            return  # the position is too old, or an installed snapshot skipped over it
         known = self._behind.setdefault(position, {})
         known.update(digests)
         while len(self._behind) > POSITIONS_MAX:

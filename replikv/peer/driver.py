@@ -1,12 +1,13 @@
-"""The driver: only its turns change the state of consensus.
+"""The driver: the event loop of a peer's Raft core, and the only code that changes consensus state.
 
-Tasks put their input into its inbox and wake it. Each turn handles everything that has arrived: completed writes,
-frames, ticks. It packs the waiting commands into as few entries as possible and proposes them. Then it does the work
-that the core hands out, and applies committed entries. So the cost of consensus is per turn, not per command. A turn
-never awaits: no other task sees the state between two steps, and no cancellation can interrupt a turn.
+Other tasks put their input in the driver's inbox and wake it. Each iteration handles everything that has arrived
+(completed writes, frames and ticks), packs the queued commands into as few log entries as possible, carries out the
+core's ``Ready`` work, and applies committed entries. Consensus therefore costs the same per iteration however many
+commands it covers. An iteration never awaits, so other tasks never see intermediate state and cancellation cannot
+interrupt it.
 
-While the driver's task waits, the task that brings a frame or a completed write runs the turn itself. One put takes
-about seven such turns on three peers, and each of them would need another round of an event loop.
+While the driver's task is parked, the task that delivers a frame or a completed write runs the iteration inline. A put
+on three peers takes about seven such iterations, each of which would otherwise cost an extra event loop pass.
 """
 
 from __future__ import annotations
@@ -67,10 +68,10 @@ from replikv.transport.base import Transport
 __all__ = ["Driver", "DriverFactories", "DriverHooks"]
 
 CHANGES_REMEMBERED = 16
-"""Applied membership changes whose log position is kept. Only one change is under way at a time."""
+"""How many applied membership changes have their log position remembered. Only one is in progress at a time."""
 
 TRIMMED_PER_TICK = 500
-"""Changes below the history floor that are freed per tick: about 1 ms. Each command frees some as well."""
+"""How many compacted history records are freed per tick, which takes about 1 ms. Each command also frees a few."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -93,9 +94,9 @@ class DriverHooks:
     """Start sending a snapshot. Takes the follower's node id, the term and the snapshot's index."""
     membership_applied: Callable[[Membership], None]
     moved: Callable[[Moved], None]
-    """A member has reported a new address."""
+    """Called when a member reports a new address."""
     on_disk_rollback: Callable[[Message, str], None]
-    """A message shows that this peer's disk was rolled back. Takes the message and a description of the evidence."""
+    """Called with a message that proves this peer's disk was rolled back, and a description of the evidence."""
     why_unavailable: Callable[[], str]
     """Return the reason to give to callers that time out."""
 
@@ -157,29 +158,29 @@ class Driver:
             is_responsive=self._is_responsive,
         )
         self.listeners = listeners
-        """Called after commands were applied or a snapshot was installed."""
+        """Callbacks to run after commands are applied or a snapshot is installed."""
         self.leader_changed = trio.Event()
-        """Set, and replaced by a new event, when the leader or the term has changed."""
+        """An event that is set and replaced whenever the leader or the term changes."""
         self.membership_changed = trio.Event()
-        """Set, and replaced by a new event, when the membership, the leader or the term has changed."""
+        """An event that is set and replaced whenever the membership, the leader or the term changes."""
         self.connection_lost = trio.Event()
-        """Set, and replaced by a new event, when a connection to a member has ended."""
+        """An event that is set and replaced whenever a connection to a member is lost."""
         self.applied_changes: deque[tuple[int, int]] = deque(maxlen=CHANGES_REMEMBERED)
-        """(index, term) of the membership changes that were applied last."""
+        """The log index and term of the most recently applied membership changes."""
         self.ended = False
-        """Whether the driver has ended: there are no more turns."""
+        """Whether the driver has stopped running."""
         self.leader_found_at = -math.inf
         """When this peer last learned of a new leader, which may be gone again by the next tick."""
         self.bootstrapping = False
-        """Whether this peer has no data and waits for the start of a new cluster, without elections (bootstrap.py)."""
+        """Whether this peer is empty and is waiting for a new cluster to bootstrap. It does not campaign until then."""
         self.accepts: Callable[[Message], bool] = lambda _: True
-        """While ``bootstrapping``, whether a message may be handled."""
+        """Decides which Raft messages may be handled while ``bootstrapping``."""
         self.outdated = False
-        """Whether the disk went back in time: then this peer takes no part in consensus (disk_rollback.py)."""
+        """Whether a disk rollback was detected, which excludes this peer from consensus (``disk_rollback.py``)."""
         self.leader_changes = 0
         """The number of terms in which this peer has known a leader."""
         self.ticks = 0
-        # The last tick at which a write completed, or at which none was under way.
+        # The last tick at which a write completed or no write was in flight.
         self._written_ticks = 0
         self._storage = storage
         self._image = storage.image
@@ -192,17 +193,17 @@ class Driver:
         self._frames: list[tuple[str, bytes]] = []
         self._ticks_due = 0
         self._down_leader = NO_NODE
-        # The deadline of the operations that have begun since the last turn; 0 if there are none.
+        # The deadline shared by the operations started since the last iteration, or 0 if there are none.
         self._shared_deadline = 0.0
         # -- in progress --
-        # (term, leader) as of the last turn.
+        # The term and leader as of the last iteration.
         self._route = (node.raft.term, node.raft.leader)
         self._role = node.raft.role
-        # The commit index that was sent last without entries.
+        # The last commit index that was sent on its own, without entries.
         self._sent_commit_index = 0
         # The last term that is counted in leader_changes.
         self._led_term = 0
-        # Whether another task runs a turn, and the error of such a turn, for ``run``.
+        # Whether another task is running an iteration inline, and any exception it raised, which ``run`` re-raises.
         self._iterating = False
         self._failure: BaseException | None = None
         self._log = get_logger("driver", node=node_id)
@@ -211,17 +212,17 @@ class Driver:
     # -- the inbox -----------------------------------------------------------------------------------------------------
 
     def wake(self) -> None:
-        """Request a turn."""
+        """Schedule an iteration."""
         self._woken.set()
 
     def receive(self, sender: str, frame: bytes) -> None:
-        """A frame has arrived."""
+        """Handle a frame from another peer."""
         self._frames.append((sender, frame))
         self.input_arrived()
 
     @trio.lowlevel.enable_ki_protection
     def input_arrived(self) -> None:
-        """Frames or completed writes have arrived: handle them now, or in the turn that is scheduled."""
+        """Handle new frames or completed writes inline, unless an iteration is already scheduled or running."""
         if not self._woken.awaited or self._iterating:
             self._woken.set()
             return
@@ -230,23 +231,23 @@ class Driver:
             self._iterate(on_arrival=not self._ticks_due)
             if self._observer is not None:
                 self._observer.iteration_finished()
-        except BaseException as exc:  # it belongs to the driver's task
+        except BaseException as exc:  # re-raised in the driver's own task
             self._failure = exc
             self._woken.set()
         finally:
             self._iterating = False
 
     def tick(self) -> None:
-        """A heartbeat interval has passed."""
-        # One tick after a pause of any length: time in which the process could not run must not start an election.
+        """Advance the Raft clock by one heartbeat interval."""
+        # A pause of any length counts as one tick, so that a process that was suspended does not start an election.
         self._ticks_due = 1
         if self.quiescence.skips_sweep:
-            self.input_arrived()  # saves a round of the event loop
+            self.input_arrived()  # saves an event loop pass
         else:
             self._woken.set()
 
     def record_activity(self) -> None:
-        """Something has happened that the next ticks may have to act on."""
+        """Resume full ticks, because something happened that they may need to act on."""
         self.quiescence.record_activity(self.ticks, self.applier.index)
         self._woken.set()
 
@@ -270,59 +271,58 @@ class Driver:
         return self.voter_manager.last_contact.get(node_id, 0) >= self.ticks - self.settings.election_ticks
 
     def replay_ticks(self, ticks: int) -> None:
-        """A rest has left out so many ticks since the last message of the leader: fewer than an election timeout."""
+        """Catch up on the ticks skipped since the last heartbeat, which add up to less than an election timeout."""
         self.ticks += ticks
         self._written_ticks += ticks
         for _ in range(ticks):
             self.node.tick()
 
     def connected(self, node_id: str) -> None:
-        """The connection to the node is back. If it leads, send it again what may have been lost."""
+        """Handle a new connection. If it is to the leader, resend any requests that may have been lost."""
         if node_id == self.node.raft.leader:
             self._retry_all()
         self.record_activity()
 
     def disconnected(self, node_id: str) -> None:
-        """The connection to the node has ended: frames may have been lost."""
+        """Handle a lost connection, which may have dropped frames."""
         self.node.report_unreachable(node_id)
         lost, self.connection_lost = self.connection_lost, trio.Event()
         lost.set()
         self.record_activity()
 
     def unreachable(self, node_id: str) -> None:
-        """A dial has found no process of the node."""
+        """Handle a connection attempt that found no process listening at the node's address."""
         if node_id == self.node.raft.leader and not self.outdated:
             self._down_leader = node_id
             self._woken.set()
 
     def snapshot_sent(self, node_id: str, failed: bool) -> None:
-        """An attempt to send a snapshot has ended."""
+        """Report the outcome of a snapshot transfer to the core."""
         self.node.report_snapshot(node_id, failed=failed)
         self._woken.set()
 
     def deadline(self) -> float:
-        """The deadline of an operation that begins now."""
+        """Return the deadline for an operation that starts now."""
         return trio.current_time() + self.settings.request_budget_s
 
     def shared_deadline(self) -> float:
-        """Request a turn for an operation that begins now. Returns its deadline.
+        """Schedule an iteration for an operation that starts now, and return the operation's deadline.
 
-        All operations until the next turn share the deadline of the first, so the others have a little less time.
+        All operations started before the next iteration share the first one's deadline, so they get slightly less time.
         """
         if not self._shared_deadline:
             self._woken.set()
             self._shared_deadline = self.deadline()
         return self._shared_deadline
 
-    # -- before the first turn, and after the last ---------------------------------------------------------------------
+    # -- startup and shutdown ------------------------------------------------------------------------------------------
 
     def replay(self) -> bool:
-        """Apply a slice of the entries that the disk shows as committed; whether there are more.
+        """Apply one batch of the entries that are recorded as committed on disk, and return whether more remain.
 
-        Called before the first turn, until it returns False. So after a clean stop, the replica is at once as new as it
-        was. This is safe without a leader: committed entries never change, and the commit index was written after the
-        entries that it covers, or together with them. The only voter continues to the end of its log: see
-        :meth:`Raft.commit_as_sole_voter`.
+        Call this before the first iteration until it returns False. After a graceful shutdown, that brings the replica
+        back to where it was. No leader is needed, because committed entries never change and the commit index is never
+        written before the entries it covers. A sole voter replays its entire log (:meth:`Raft.commit_as_sole_voter`).
         """
         self._handle_ready()
         self._apply()
@@ -331,30 +331,30 @@ class Driver:
         return self.applier.behind or self.node.has_ready()
 
     def save_commit(self) -> None:
-        """Write the commit index: the next start replays up to it. The persister must be running."""
+        """Persist the commit index, so that the next start replays up to it. The persister must be running."""
         self.node.save_commit()
         self._handle_ready()
 
-    # -- turns ---------------------------------------------------------------------------------------------------------
+    # -- iterations ----------------------------------------------------------------------------------------------------
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
-        """Run turns until cancelled. Raises InternalError if an invariant is violated."""
+        """Run iterations until cancelled. Raises InternalError if an invariant is violated."""
         while True:
             await self._woken.wait()
             if self._failure is not None:
                 raise self._failure
             if self.node.raft.commit_unsent and not self.proposals.waiting:
-                # Tasks that have their results now may propose more. Their entries carry the commit index.
+                # Tasks that just got their results may propose more, and the commit index can piggyback on that.
                 await trio.lowlevel.checkpoint()
-            await trio.lowlevel.checkpoint_if_cancelled()  # no turn without the transport
+            await trio.lowlevel.checkpoint_if_cancelled()  # never iterate after the transport has been cancelled
             self._woken.clear()
             self._iterate()
             if self._observer is not None:
                 self._observer.iteration_finished()
 
     def end(self) -> None:
-        """There are no more turns: wake all tasks that wait for an event of the driver."""
+        """Mark the driver as stopped, and wake every task that is waiting on one of its events."""
         self.ended = True
         self.leader_changed.set()
         self.membership_changed.set()
@@ -362,7 +362,7 @@ class Driver:
         self.connection_lost.set()
 
     def _iterate(self, *, on_arrival: bool = False) -> None:
-        """Handle all input, and do what follows from it. ``on_arrival``: nothing else has requested this turn."""
+        """Run one iteration. ``on_arrival`` means that it runs inline, triggered only by a frame or a write."""
         node = self.node
         raft = node.raft
         commit_unsent = raft.commit_unsent
@@ -372,7 +372,7 @@ class Driver:
         self._shared_deadline = 0.0
         if self.snapshots.inbox and not self.outdated:
             self.snapshots.step_received()
-        if self._down_leader:  # after its last frames
+        if self._down_leader:  # reported only after the leader's last frames have been handled
             node.report_down(self._down_leader)
             self._down_leader = NO_NODE
         ticked = self._ticks_due
@@ -396,16 +396,17 @@ class Driver:
             self.quiescence.sleep_scope.cancel()
 
     def _commit_awaited(self) -> bool:
-        """Whether callers on followers wait for a commit index that was not sent. They propose nothing more before."""
+        """Return whether callers on followers are blocked on a commit index that has not been sent yet."""
         return self.node.raft.commit_unsent and self._proposer.forwarded_index > self._sent_commit_index
 
     def _handle_input(self) -> bool:
-        """Handle the frames and the completed writes; whether there is more to do now.
+        """Handle frames and completed writes, and return whether the rest of the iteration needs to run.
 
-        Most acknowledgements need no more than this: a majority is still missing, or was complete before.
+        Most acknowledgements need nothing further, because they arrive either before or after the one that completes
+        the quorum.
         """
         if self.settings.lease_reads and self.admission.vote_leases_match:
-            # All input has arrived before this reading of the clock.
+            # The clock is read after all of this input arrived, so a valid read lease covers all of it.
             self.node.set_time(self._clock.now())
         others = self._handle_frames() if self._frames else False
         if self.persister.completed:
@@ -413,7 +414,7 @@ class Driver:
         return others or self.node.has_ready()
 
     def _handle_frames(self) -> bool:
-        """Handle the frames; whether there was any other than the messages of consensus."""
+        """Handle the queued frames, and return whether any of them was not a Raft message."""
         others = False
         frames, self._frames = self._frames, []
         last_contact = self.voter_manager.last_contact
@@ -464,7 +465,7 @@ class Driver:
             self._hooks.on_disk_rollback(message, evidence)
 
     def successor(self, among: Collection[str] | None = None) -> str:
-        """The best voter to transfer leadership to; NO_NODE if none is connected, or if this peer does not lead."""
+        """Return the best connected voter to transfer leadership to, or NO_NODE if none or if this is a follower."""
         statistics = self.transport.statistics()
         voters = self.node.raft.membership.voters
         allowed = voters if among is None else among
@@ -481,7 +482,7 @@ class Driver:
         if not self.persister.outstanding:
             self._written_ticks = self.ticks
         if self.bootstrapping:
-            self.node.raft.leader_contact_elapsed += 1  # with lease_reads, it grants no vote for an election timeout
+            self.node.raft.leader_contact_elapsed += 1  # with lease_reads, no vote is granted for an election timeout
         elif not self.outdated:
             self.node.tick(idle=self.quiescence.skips_sweep)
         now, election_ticks = trio.current_time(), self.settings.election_ticks
@@ -495,7 +496,7 @@ class Driver:
             self._sweep(now)
 
     def _sweep(self, now: float) -> None:
-        """Look at everything that has a time limit."""
+        """Run the periodic checks: expire deadlines, retry requests and do housekeeping."""
         self._pending_requests.expire(now, self._hooks.why_unavailable)
         if self.persister.lost:
             self._pending_requests.fail_proposals(self.persister.lost)
@@ -518,10 +519,10 @@ class Driver:
             self.quiescence.record_activity(self.ticks)
 
     def _disk_outpaced(self) -> bool:
-        """Whether the successor has more of the log on disk than this leader.
+        """Return whether the best successor has persisted more of the log than this leader.
 
-        If all disks are busy with the same large entry, a transfer would only add an election: the leader accepts no
-        commands during a transfer.
+        If every disk is busy with the same large entry, transferring leadership would only add an election, during
+        which no commands are accepted.
         """
         progress = self.node.raft.tracker.progress
         successor, own = progress.get(self.successor()), progress.get(self.node_id)
@@ -571,10 +572,10 @@ class Driver:
             self.node.read_index(context)
         self.lease_messages.send_requests(self.ticks)
 
-    # -- the work that the core hands out ------------------------------------------------------------------------------
+    # -- output from the core ------------------------------------------------------------------------------------------
 
     def _handle_ready(self) -> None:
-        """Handle what the core hands out, until it has no more work."""
+        """Process the core's ``Ready`` batches until it has no more work."""
         node, persister = self.node, self.persister
         if persister.completed:
             self._handle_completed_writes()
@@ -598,11 +599,11 @@ class Driver:
 
     @property
     def write_pending_ticks(self) -> int:
-        """For how long a write is under way and none has completed; 0 if none is under way."""
+        """The number of ticks spent waiting for a disk write to complete, or 0 if none is in flight."""
         return self.ticks - self._written_ticks
 
     def _handle_completed_writes(self) -> bool:
-        """Handle the completed writes; whether one of them has installed a snapshot."""
+        """Handle the completed writes, and return whether any of them installed a snapshot."""
         installed = False
         self._written_ticks = self.ticks
         completed, self.persister.completed = self.persister.completed, []
@@ -674,7 +675,7 @@ class Driver:
         return max(self.replica.keyspace.state_bytes, self._storage.snapshot_bytes)
 
     def restored(self) -> None:
-        """The replica was rebuilt from the newest snapshot: complete this peer's commands that it contains."""
+        """Complete this peer's pending commands that a restored snapshot already contains, and notify listeners."""
         self.proposals.resolve_from_sessions(self.replica.sessions)
         for listener in self.listeners:
             listener()

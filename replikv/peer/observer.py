@@ -1,4 +1,4 @@
-"""How the simulator sees the steps of a driver, to check invariants at each."""
+"""The hooks through which the simulator checks invariants at each step of a driver."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ __all__ = ["Observer"]
 
 
 class Observer(Protocol):
-    """Called by one driver. It changes nothing."""
+    """Callbacks from one driver. They must not modify its state."""
 
     def sending(self, message: Message) -> None:
-        """A message of Raft is about to be sent."""
+        """Called just before a Raft message is sent."""
 
     def read_started(self, context: int) -> None:
-        """A round of linearizable reads begins."""
+        """Called when a ReadIndex round starts."""
 
     def read_confirmed(self, read: ReadState) -> None:
-        """A round has its index."""
+        """Called when a ReadIndex round is confirmed."""
 
     def iteration_finished(self) -> None:
-        """A turn has ended."""
+        """Called after each driver iteration."""

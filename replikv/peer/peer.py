@@ -45,7 +45,7 @@ class Peer:
         self.announcements = supervisor.announcements
         self.needs_check: Callable[[bytes], bool] = lambda _: False
         """Whether the store has to validate a command before it is proposed."""
-        # Bound methods rather than wrappers, because local reads call check_open and would pay for the extra call.
+        # Bound methods instead of wrappers: every local read calls check_open, and would pay for the extra call.
         self.check_open = access.check_open
         self.check_thread = access.check_thread
         self.call_soon = access.call_soon
@@ -63,7 +63,7 @@ class Peer:
     # -- the store's replicator ----------------------------------------------------------------------------------------
 
     def propose(self, kind: int, payload: bytes, deadline: float | None = None) -> Coroutine[Any, Any, bytes]:
-        """As :meth:`Replicator.propose`."""
+        """Implement :meth:`Replicator.propose`."""
         self.access.check()
         runtime = self.supervisor.runtime
         driver = runtime.driver
@@ -78,7 +78,7 @@ class Peer:
         return driver.proposals.submit_with_early_deadline(kind, payload, min(deadline, driver.deadline()))
 
     def propose_as(self, make: type[P], kind: int, payload: bytes, caller: Any) -> P | None:
-        """Queue a proposal of this class, for a caller that is no task. None if this is not the ordinary case."""
+        """Queue a proposal of type ``make`` for a caller outside trio. Returns None if the fast path does not apply."""
         runtime = self.supervisor.current
         if not self.access.is_open or runtime is None or runtime.removed.is_set() or self.needs_check(payload):
             return None
@@ -90,7 +90,7 @@ class Peer:
         return proposal
 
     async def _propose_removed(self, kind: int, payload: bytes) -> bytes:
-        """Propose a command after the removal of this peer. It does not receive the outcome, so it waits briefly."""
+        """Propose a command from a peer that was removed. The result may never arrive, so it waits only briefly."""
         deadline = trio.current_time() + 2 * self.settings.heartbeat_interval_s
         removed = f"{self.node_id} was removed from the cluster"
         try:
@@ -105,16 +105,16 @@ class Peer:
             ) from exc
 
     async def wait_machine(self) -> None:
-        """Return when every member has the StateMachine, so that its commands take effect. Cancelling changes nothing.
+        """Wait until every member has the application's StateMachine. Cancelling has no side effects.
 
-        An earlier command would stop every member without the machine. Raises UnavailableError.
+        A command proposed earlier would stop any member that lacks the state machine. Raises UnavailableError.
         """
         await self._wait_versions(
             Versions(0, 1), "commands of a StateMachine take effect only when every member has the machine"
         )
 
     async def wait_commands(self, version: int) -> None:
-        """As :meth:`Replicator.wait_commands`."""
+        """Implement :meth:`Replicator.wait_commands`."""
         await self._wait_versions(
             Versions(version, 0), "a new command of replikv takes effect only when every member knows it"
         )
@@ -135,49 +135,49 @@ class Peer:
             await trio.sleep(self.settings.heartbeat_interval_s / 4)
 
     async def outcome(self, token: tuple[int, int]) -> Outcome:
-        """As :meth:`Cluster.outcome`."""
+        """Implement :meth:`Cluster.outcome`."""
         self.access.check()
         driver = self.supervisor.driver
         driver.wake()
         return outcome_of(token, await driver.proposals.settle(token, driver.deadline()))
 
     async def query_lease(self, lease: int, *, renew: bool) -> tuple[float, int, int]:
-        """As :meth:`Replicator.query_lease`."""
+        """Implement :meth:`Replicator.query_lease`."""
         self.access.check()
         driver = self.supervisor.driver
         driver.wake()
         return await driver.lease_messages.lease_client.request(lease, renew=renew, deadline=driver.deadline())
 
     async def hold_lease(self, lease: int) -> None:
-        """As :meth:`Replicator.hold_lease`."""
+        """Implement :meth:`Replicator.hold_lease`."""
         await self.supervisor.notes.add(lease, self.replica.map.leases.table)
 
     def lease_revoked(self, lease: int) -> None:
-        """As :meth:`Replicator.lease_revoked`."""
+        """Implement :meth:`Replicator.lease_revoked`."""
         self.supervisor.notes.discard(lease)
 
     @property
     def orphaned_leases(self) -> tuple[int, ...]:
-        """The leases that the previous process on this data directory has not revoked."""
+        """The leases that the previous process using this data directory did not revoke."""
         return self.supervisor.notes.orphaned
 
     async def confirm_orphaned_leases(self) -> tuple[int, ...]:
-        """As :attr:`orphaned_leases`, without those of an earlier cluster. Call it once this peer has caught up."""
+        """Return :attr:`orphaned_leases`, minus any from a previous cluster. The peer must have caught up first."""
         await self.supervisor.notes.claim()
         return self.orphaned_leases
 
     def add_listener(self, listener: Callable[[], None]) -> None:
-        """As :meth:`Replicator.add_listener`."""
+        """Implement :meth:`Replicator.add_listener`."""
         self.supervisor.listeners.append(listener)
 
     def remove_listener(self, listener: Callable[[], None]) -> None:
-        """As :meth:`Replicator.remove_listener`."""
+        """Implement :meth:`Replicator.remove_listener`."""
         self.supervisor.listeners.remove(listener)
 
     # -- operations on the cluster -------------------------------------------------------------------------------------
 
     async def wait_disconnected(self, node_id: str) -> None:
-        """Return when this peer has no connection to the member."""
+        """Wait until this peer has no connection to the given member."""
         while (
             (runtime := self.supervisor.current) is not None
             and runtime.running
@@ -186,7 +186,7 @@ class Peer:
             await runtime.driver.connection_lost.wait()
 
     async def transfer_leadership(self, to: str | None) -> None:
-        """As :meth:`Cluster.transfer_leadership`."""
+        """Implement :meth:`Cluster.transfer_leadership`."""
         self.access.check()
         driver = self.supervisor.driver
         node = driver.node
@@ -206,7 +206,7 @@ class Peer:
             if not successor or not node.transfer_leadership(successor):
                 raise UnavailableError(f"leadership was not handed over: {why_unavailable(driver)}")
             driver.wake()
-            # The leader gives up after one election timeout; this peer knows the new leader after two.
+            # The leader abandons a transfer after one election timeout, so two are enough to learn the result.
             with trio.move_on_after(2 * self.settings.election_timeout_s):
                 while node.raft.leader != successor and not driver.ended:
                     await driver.leader_changed.wait()
@@ -217,7 +217,7 @@ class Peer:
         await trio.lowlevel.checkpoint()
 
     async def snapshot(self) -> None:
-        """Take a snapshot of this peer's state, and return when it is durable. Cancelling does not undo it.
+        """Take a snapshot of this peer's state, and wait until it is durable. Cancelling does not abort it.
 
         Raises StorageError if the disk is full.
         """
@@ -229,6 +229,6 @@ class Peer:
         await trio.lowlevel.checkpoint()
 
     async def change_membership(self, changes: Sequence[MemberChange], *, forced: bool) -> None:
-        """As :meth:`Cluster.change_members`."""
+        """Implement :meth:`Cluster.change_members`."""
         self.access.check()
         await self.supervisor.runtime.membership_changes.change(changes, forced=forced)

@@ -1,7 +1,7 @@
-"""Group commit: one write to the disk at a time, and one sync covers all writes that came meanwhile.
+"""Group commit: one disk write is in flight at a time, and one fsync covers all the writes queued behind it.
 
-The kernel does the writes in the background where it can (``storage/uring.py``), and a thread does the others: all on
-other systems, and large ones and those that need a new file everywhere.
+Where io_uring is available, the kernel performs writes asynchronously (``storage/uring.py``). A thread performs the
+rest: every write on other platforms, and any write that is large or needs a new file.
 """
 
 from __future__ import annotations
@@ -25,34 +25,34 @@ from replikv.storage.base import NoDescriptorError, Storage, StorageFullError
 __all__ = ["Persister"]
 
 FULL_RETRY_S = 0.5
-"""How often a write to a full disk is repeated. This is safe, because nothing was written."""
+"""The retry interval for a write to a full disk. Retrying is safe because nothing was written."""
 
 BATCH_BYTES_MAX = 16 * 1024 * 1024
-"""How much one sync covers at most; later writes wait for the next one."""
+"""The most data that one fsync covers. Further writes wait for the next batch."""
 
 CHECK_S = 0.5
-"""How often the thread checks that the files still exist, even without writes."""
+"""How often the writer thread checks that the files still exist, even when it is idle."""
 
 LOST_S = 2.0
-"""The time between the loss of the files and the end of the peer. In it, a leader transfers leadership, and waiting
-callers receive an error with the reason."""
+"""How long a peer keeps running after its files disappear. This gives a leader time to transfer leadership, and lets
+pending calls fail with the reason."""
 
 
 class Persister:
-    """Passes writes to the storage in order, and returns them when they are durable.
+    """Passes writes to the storage in order, and reports them once they are durable.
 
-    Invariant: ``completed`` receives the writes in the order of ``submit``, each once, and only after its sync. After a
-    failure no write completes any more, and ``run`` raises the error.
+    Invariant: each write is added to ``completed`` exactly once, in submission order, and only after its fsync. After a
+    failure no further write completes, and ``run`` raises the error.
     """
 
     def __init__(self, storage: Storage, wake: Callable[[], None], shutdown_timeout_s: float) -> None:
         self._storage = storage
         self.stop_timeout_s = shutdown_timeout_s
-        """How long to wait for the disk when the peer ends."""
+        """How long to wait for the disk during shutdown."""
         self._wake = wake
-        # Writes, and indexes to release. Those in the kernel's hands, those in the thread's queue or hands, and those
-        # that wait for the end of either. Invariant: the first two are never both in use, and without a ring, all go to
-        # the thread at once.
+        # Work items are writes and log indexes to release. Each is in flight in the ring, has been passed to the
+        # thread, or is waiting for either to finish. Invariant: the ring and the thread are never both in use, and
+        # without a ring every item goes straight to the thread.
         self._in_ring: list[Write] = []
         self._in_thread = 0
         self._waiting: collections.deque[Write | int] = collections.deque()
@@ -61,24 +61,24 @@ class Persister:
         # Durable writes that the driver has not handled yet.
         self.completed: list[Write] = []
         self.full = False
-        """Whether the disk is full: this peer acknowledges nothing until there is space."""
+        """Whether the disk is full. This peer acknowledges nothing until there is space again."""
         self.no_descriptor = ""
-        """The error text while writes fail for lack of a file descriptor; empty otherwise."""
+        """The error message while writes are failing for lack of file descriptors, and otherwise empty."""
         self.lost = ""
-        """The error text once the files are lost: this peer acknowledges nothing, and ends. Empty otherwise."""
+        """The error message if the files have disappeared, after which the peer acknowledges nothing and stops."""
         self.outstanding = 0
-        """Writes that are under way or wait. While there are any, writes without data wait as well."""
+        """The number of queued and in-flight writes. While there are any, even writes without data have to queue."""
         self.syncs = Distribution()
-        """The time of each write with its sync."""
+        """The latency of each write, including its fsync."""
         self._stopping = False
         self._thread_ended = threading.Event()
         self._thread_scope = trio.CancelScope(shield=True)
         self.abandoned = False
-        """Whether the disk did not respond when the peer ended: the thread still uses the storage."""
+        """Whether the disk hung during shutdown, leaving the writer thread still using the storage."""
         self._log = get_logger("persister")
 
     def submit(self, write: Write) -> None:
-        """Queue a write. It is in ``completed`` at once if the storage is in memory, or if there is nothing to sync."""
+        """Queue a write. It completes immediately if the storage is in memory or there is nothing to sync."""
         if not self._storage.blocking:
             self._storage.write([write])
         elif write.must_sync or self.outstanding:
@@ -88,7 +88,7 @@ class Persister:
         self.completed.append(write)
 
     def release(self, index: int) -> None:
-        """Let the storage delete files that only hold entries up to ``index``, after the writes in the queue."""
+        """Let the storage delete files that hold only entries up to ``index``, once the queued writes are done."""
         if not self._storage.blocking:
             self._storage.release(index)
         else:
@@ -99,7 +99,7 @@ class Persister:
         self._proceed()
 
     def _proceed(self) -> None:
-        """Begin what waits, unless something is under way."""
+        """Start the waiting items, unless a write is already in flight."""
         if self._in_ring or self.lost:
             return
         by_thread = self._storage.ring is None or self._stopping
@@ -107,7 +107,7 @@ class Persister:
             self._pass_to_thread()
 
     def _begin(self) -> bool:
-        """Let the kernel write all that waits; whether it can."""
+        """Try to submit all waiting writes to io_uring, and return whether that worked."""
         writes = [item for item in self._waiting if isinstance(item, Write)]
         if len(writes) < len(self._waiting) or not self._storage.begin([write for write in writes if write.must_sync]):
             return False
@@ -121,25 +121,25 @@ class Persister:
             self._queue.put(self._waiting.popleft())
 
     def _finish(self) -> None:
-        """The kernel's write has ended."""
+        """Handle the completion of an io_uring write."""
         writes, self._in_ring = self._in_ring, []
         try:
             durable = self._storage.finish()
         except BaseException:
-            self._waiting.clear()  # no later write either: the log must not have a gap
+            self._waiting.clear()  # drop later writes too, because the log must not have a gap
             raise
         if self.lost:
             return
         if durable:
             self.syncs.add(time.perf_counter() - self._began_at)
             self._complete(writes)
-        else:  # the disk may be full: the thread knows what to do then
+        else:  # the disk may be full, which the thread's retry loop handles
             self._waiting.extendleft(reversed(writes))
             self._pass_to_thread()
 
     @trio.lowlevel.enable_ki_protection
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Write until cancelled. Writes in the queue are still completed, within ``stop_timeout_s``.
+        """Perform writes until cancelled, then flush the queued ones for at most ``stop_timeout_s``.
 
         Raises StorageError.
         """
@@ -166,9 +166,9 @@ class Persister:
                     await self._drain(limiter)
 
     async def _drain(self, limiter: trio.CapacityLimiter) -> None:
-        """Complete what is under way or waits, within ``stop_timeout_s``.
+        """Finish the queued and in-flight writes, waiting at most ``stop_timeout_s``.
 
-        A thread waits for it, in real time: a mock clock would not wait for the disk.
+        The wait happens in a thread and in real time, because a mock clock would not wait for the disk.
         """
         deadline = time.monotonic() + self.stop_timeout_s
         try:
@@ -209,7 +209,7 @@ class Persister:
             while more:
                 batch, released, more = self._next_batch()
                 if batch and not self._write(batch, token):
-                    return  # no later write either: the log must not have a gap
+                    return  # drop later writes too, because the log must not have a gap
                 if more and time.monotonic() >= checked_at + CHECK_S:
                     try:
                         self._storage.check()
@@ -228,9 +228,9 @@ class Persister:
             self._thread_ended.set()
 
     def _next_batch(self) -> tuple[list[Write], list[int], bool]:
-        """Wait for the queue, then empty it: the writes, the indexes to release, and whether to continue.
+        """Wait for queued items, and return the writes, the indexes to release, and whether to keep running.
 
-        After ``CHECK_S`` without input the result is empty.
+        Returns an empty batch if nothing arrives within ``CHECK_S``.
         """
         batch: list[Write] = []
         released: list[int] = []
@@ -255,7 +255,7 @@ class Persister:
                 return batch, released, True
 
     def _write(self, batch: Sequence[Write], token: trio.lowlevel.TrioToken) -> bool:
-        """Whether the batch is durable. It is not if the peer ends while the disk is full."""
+        """Write a batch and return True, or return False if the peer shuts down while the disk is full."""
         durable = [write for write in batch if write.must_sync]
         while durable:
             began = time.perf_counter()
@@ -272,7 +272,7 @@ class Persister:
         return True
 
     def _stopped_in_time(self) -> bool:
-        """Whether the peer ends by itself within ``LOST_S``. Writes that are queued until then are dropped."""
+        """Wait up to ``LOST_S`` for the peer to shut down, dropping any writes, and return whether it did."""
         deadline = time.monotonic() + LOST_S
         with contextlib.suppress(queue.Empty):
             while self._queue.get(timeout=max(deadline - time.monotonic(), 0.0)) is not None:
@@ -280,7 +280,7 @@ class Persister:
             return True
         return False
 
-    # -- on the loop ---------------------------------------------------------------------------------------------------
+    # -- in the event loop ---------------------------------------------------------------------------------------------
 
     def _written(self, batch: list[Write]) -> None:
         if self.full:
@@ -295,7 +295,7 @@ class Persister:
 
     def _complete(self, writes: list[Write]) -> None:
         if not self._in_thread:
-            # Writes without data have only waited for those before them.
+            # Writes without data were only waiting for the writes ahead of them.
             while self._waiting and isinstance(write := self._waiting[0], Write) and not write.must_sync:
                 writes.append(write)
                 self._waiting.popleft()

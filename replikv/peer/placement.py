@@ -1,14 +1,15 @@
-"""Moves leadership away from a process whose application computes: there, it would slow down the puts of all.
+"""Moves leadership away from a process whose application is CPU-bound, since a busy leader slows down every write.
 
-1.  A busy leader says BUSY to the voters, twice in an election timeout.
-2.  A voter that had time between three of these answers IDLE. The leader transfers leadership to one of those, if it
-    keeps up with the log: a process whose disk hangs is idle, too. So nothing moves when all are busy.
-3.  A peer that has given leadership away does not answer for a while, and for longer each time. So leadership comes to
-    rest also if the application computes wherever ``is_leader`` is true. A leader whose transfer fails waits as long
-    before the next one, because it accepts no writes during a transfer.
-4.  ``Cluster.transfer_leadership`` says STAY to the successor, which then keeps the leadership of that term.
+1.  A busy leader sends BUSY to the voters twice per election timeout.
+2.  A voter that had spare CPU across three of these messages replies IDLE. The leader transfers leadership to such a
+    voter only if it is keeping up with the log, because a process with a hung disk is idle too. If every voter is busy,
+    nothing moves.
+3.  A peer that has given up leadership stops replying for a while, with exponential backoff. This lets leadership
+    settle even if the application does its heavy work wherever ``is_leader`` is true. A leader whose transfer fails
+    backs off in the same way, because it accepts no writes during a transfer.
+4.  ``Cluster.transfer_leadership`` sends STAY to the successor, which then keeps leadership for that term.
 
-The load of the application is the processor time of the process, less a generous estimate of the peer's own work.
+The application's load is the CPU time of the process, minus a generous estimate of the peer's own work.
 """
 
 from __future__ import annotations
@@ -34,24 +35,24 @@ IDLE: Final = 2
 STAY: Final = 3
 
 BUSY_CPU_SHARE: Final = 0.2
-"""A part of a core. On a crowded machine, a process that computes all the time gets little more."""
+"""The fraction of a core at which a leader counts as busy. On an overloaded host, a CPU-bound process gets no more."""
 IDLE_LOAD_RATIO: Final = 1 / 3
-"""A voter has time if its load is less than this part of the leader's."""
+"""A voter counts as idle if its load is below this fraction of the leader's."""
 
 ITERATION_S: Final = 0.0003
 OPERATION_S: Final = 0.0001
-"""The estimate of the peer's own work: some three times what a turn of the driver, and a put or read, cost."""
+"""Estimates of the peer's own CPU time per driver iteration and per put or read, about three times the real cost."""
 
 BACKOFF_TIMEOUTS: Final = 30
 BACKOFF_TIMEOUTS_MAX: Final = 3600
-"""Election timeouts of rule 3: the first time, and at most."""
+"""The initial and maximum backoff after a leadership transfer, in election timeouts."""
 
 COMMANDS_VERSION_MIN: Final = 3
-"""Members that know this version of the commands know these frames."""
+"""Load reports are sent only to members that support this command version, since older ones cannot decode them."""
 
 
 class LeaderPlacement:
-    """The part of one peer in these rules."""
+    """One peer's side of the load reporting protocol, as a leader or as a voter."""
 
     def __init__(
         self, node: RawNode, admission: Admission, transport: Transport, settings: Settings, cpu_s: Callable[[], float]
@@ -63,12 +64,12 @@ class LeaderPlacement:
         self.cpu_s = cpu_s
         self.iterations = 0
         self.operations = 0
-        """Counted by the driver."""
-        # The time, and the processor time of the application, at the last look.
+        """The number of commands and reads handled. The driver increments this and ``iterations``."""
+        # The time of the last sample, and the application's CPU time at that point.
         self._last_sample: tuple[float, float] | None = None
         self._idle_samples = 0
         self._idle_voters: set[str] = set()
-        # The commit index at the last look, and the term of the last transfer.
+        # The commit index at the last check, and the term of the last transfer.
         self._committed = self._transfer_term = 0
         self._pinned_term = 0
         self._backoff_until = -float("inf")
@@ -76,7 +77,7 @@ class LeaderPlacement:
         self._log = get_logger("placement", node=node.raft.id)
 
     def check(self, successor: Callable[[Collection[str]], str]) -> None:
-        """Called twice in an election timeout while this peer leads."""
+        """Report the leader's load or transfer leadership if it is busy. Called twice per election timeout."""
         raft = self._node.raft
         progress = raft.tracker.progress
         idle = [voter for voter in self._idle_voters if voter in progress and progress[voter].match >= self._committed]
@@ -97,14 +98,14 @@ class LeaderPlacement:
             self._send(node_id, LoadReport(BUSY, raft.term, min(100, round(100 * share))))
 
     def pin(self, leader: str) -> None:
-        """The user has made this peer the leader of the present term."""
+        """Keep leadership with ``leader`` for the current term, because the user transferred it there explicitly."""
         if leader == self._node.raft.id:
             self._pinned_term = self._node.raft.term
         else:
             self._send(leader, LoadReport(STAY, self._node.raft.term))
 
     def handle(self, sender: str, load: LoadReport, *, can_lead: bool) -> None:
-        """Handle a frame."""
+        """Handle a load report from another member."""
         if load.term != self._node.raft.term:
             return
         if load.kind == STAY:
@@ -119,7 +120,7 @@ class LeaderPlacement:
                 self._send(sender, LoadReport(IDLE, load.term))
 
     def _cpu_share(self) -> float | None:
-        """The part of a core that the application has used since the last look; None if that is not recent."""
+        """Return the fraction of a core the application used since the last sample, or None if that sample is old."""
         now, used_s = trio.current_time(), self.cpu_s() - self.iterations * ITERATION_S - self.operations * OPERATION_S
         previous, self._last_sample = self._last_sample, (now, used_s)
         if previous is None or not 0 < now - previous[0] <= 3 * self._settings.election_timeout_s:
@@ -133,7 +134,7 @@ class LeaderPlacement:
 
 
 def processor_time_s() -> float:
-    """Of this process. Always 0 under a virtual clock, with whose time it cannot be compared."""
+    """Return this process's CPU time, or 0 under a virtual clock, where the two cannot be compared."""
     try:
         return time.process_time() if type(trio.lowlevel.current_clock()).__name__ == "SystemClock" else 0.0
     except RuntimeError:  # no event loop

@@ -1,6 +1,6 @@
-"""The runtime of a peer: its parts, from the restore of its state until its end.
+"""The components of a peer that belong to one incarnation, and the tasks that run them.
 
-A peer has one runtime, and another each time that it joins its cluster again (``bootstrap/rejoining.py``).
+A peer gets a new runtime each time it rejoins its cluster (``bootstrap/rejoining.py``).
 """
 
 from __future__ import annotations
@@ -46,11 +46,11 @@ from replikv.transport.base import Channel, Hello, Transport
 __all__ = ["Runtime", "core_config"]
 
 RESTORE_SLICE_S = 0.005
-"""How long the restore of the replica may run before other tasks do."""
+"""How long restoring the replica may run before yielding to other tasks."""
 
 
 class Runtime:
-    """The parts of a peer that belong to one identity and one storage."""
+    """The driver and its supporting components, for one identity and one storage."""
 
     def __init__(
         self,
@@ -73,25 +73,25 @@ class Runtime:
         self.settings = settings
         self.replica = replica
         self.removed = trio.Event()
-        """Set when this peer was removed from the cluster."""
+        """Set when this peer is removed from the cluster."""
         self.tick_due = math.inf
-        """When the next tick should come."""
+        """The time at which the next tick is due."""
         self.observe: Callable[[], None] = lambda: None
-        """Called at each tick that is not left out."""
+        """A callback that runs on every tick, except while the peer is quiescent."""
         self._leaderless_waiters = trio.lowlevel.ParkingLot()
         self.running = False
-        """Whether all parts are running."""
+        """Whether all of the runtime's tasks are running."""
         self.ended = trio.Event()
-        """Set when they have ended."""
+        """Set when the runtime stops."""
         self.last_commit = "yes"
-        """The value of ``REJOINS``. A removed peer may be the only one that knows that its removal is committed."""
+        """The value to announce in the ``REJOINS`` attribute. Only a removed peer may know its removal committed."""
         self.restoring: RestoreProgress | None = None
-        """The progress of the restore; None before and after it."""
+        """The progress of restoring the replica from disk, or None when no restore is running."""
         self.refusals: dict[str, str] = {}
-        """Node id -> the reason of its last refusal of this peer."""
+        """The reason that each node gave when it last refused this peer's connection."""
         self.disconnects: Counter[str] = Counter()
-        """Node id -> how often its connection has ended since its log last grew. The health tracker resets it."""
-        # Node id of a member -> when this peer last refused it, and the reason.
+        """How often each node has disconnected since its log last grew. The health tracker resets the counts."""
+        # Maps each member that this peer has refused to the time of the last refusal and the reason.
         self._declined: dict[str, tuple[float, str]] = {}
         self._transport = transport
         self._release_leases = release_leases
@@ -128,7 +128,7 @@ class Runtime:
             storage, transport, settings, self._snapshot_sent, self.driver.sizes.frame_bytes_of
         )
         self.bootstrap: StaticBootstrap | None = None
-        """What this peer knows of the other members while it waits for the start of a new cluster; otherwise None."""
+        """The state of the static bootstrap, or None if this peer did not start as an empty initial member."""
         self.driver.node.raft.awaits_log = start.restores and image.hard_state.vote == NO_NODE
         if storage.unused and (
             start.replaces or start.restores or snapshot.membership.voters != {self.identity.node_id}
@@ -139,7 +139,7 @@ class Runtime:
             self.driver.bootstrapping = True
             self.driver.accepts = partial(self.bootstrap.accepts, admitted_by=self.address_book.connected)
         self.admission.is_empty = self._is_empty
-        # Whether this peer holds the first election of a new cluster.
+        # Whether this peer is the one that starts the new cluster's first election.
         self._campaigns_first = False
         self.decisions: Decisions = Decisions(self, start, transport, randomness)
         snapshots = self.driver.snapshots
@@ -150,9 +150,9 @@ class Runtime:
     # -- running -------------------------------------------------------------------------------------------------------
 
     async def restore(self) -> None:
-        """Rebuild the replica from the disk, in slices: the newest snapshot, then the log.
+        """Rebuild the replica from the newest snapshot and the log, yielding to other tasks regularly.
 
-        Waits for no other peer and for no write. Does not change the disk, also when cancelled.
+        This does not wait for other peers or for writes, and never modifies the disk, even if it is cancelled.
         """
         self.restoring = RestoreProgress(self.identity.node_id)
         await self._restore_snapshot()
@@ -181,7 +181,7 @@ class Runtime:
 
     @trio.lowlevel.enable_ki_protection
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run all parts until cancelled. Raises the error of a part that fails."""
+        """Run the runtime's tasks until cancelled. If one of them fails, its exception propagates."""
         driver = self.driver
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
@@ -195,7 +195,7 @@ class Runtime:
                 self._follow_membership(self.admission.membership)
                 alone = self.admission.membership.voters == {self.identity.node_id}
                 if alone and not (driver.bootstrapping or driver.outdated):
-                    driver.node.campaign()  # the only voter need not wait for another leader
+                    driver.node.campaign()  # a sole voter does not need to wait for an election timeout
                 driver.wake()
                 self.running = True
                 task_status.started()
@@ -210,9 +210,9 @@ class Runtime:
                 driver.end()
 
     async def step_down(self, deadline: float) -> None:
-        """Transfer leadership before this peer ends, which saves the cluster an election timeout.
+        """Transfer leadership before shutting down, which saves the cluster an election timeout.
 
-        Returns at the deadline at the latest, or when a part has failed.
+        Returns early if the deadline passes or the runtime fails.
         """
         node, driver = self.driver.node, self.driver
         if not self.running or node.raft.role is not Role.LEADER:
@@ -225,7 +225,7 @@ class Runtime:
                 await driver.leader_changed.wait()
 
     def rejections(self) -> dict[str, str]:
-        """Node id of a member -> why this peer refuses it, or the peer that answers at its address."""
+        """Return, by node id, why this peer refuses a member or whatever process answers at that member's address."""
         recent_since = trio.current_time() - RECENT_S
         return {
             **self._transport.objections(),
@@ -237,7 +237,7 @@ class Runtime:
         }
 
     def record_admission(self, node_id: str, reason: str | None) -> None:
-        """The node was admitted, or refused for this reason."""
+        """Record that a node was refused for the given reason, or was admitted if the reason is None."""
         self._declined.pop(node_id, None)
         if reason is not None and node_id in self.admission.membership.ids:
             self._declined[node_id] = trio.current_time(), reason
@@ -253,23 +253,23 @@ class Runtime:
 
     @property
     def awaits_restore(self) -> bool:
-        """Whether this peer has no data, and it is not yet known that the backup location is empty."""
+        """Whether this peer is empty and may still have to restore from the backup location."""
         return lacks_log(self.driver.node.raft)
 
     async def greet(self, node_id: str) -> None:
-        """Send the current hello to a member, if it can be reached. Every channel starts with one."""
+        """Send this peer's current hello to a member by opening a channel. Does nothing if it is unreachable."""
         with contextlib.suppress(OSError, AuthenticationError):
             await (await self._transport.open_channel(node_id)).aclose()
 
     @property
     def leaderless(self) -> bool:
-        """Whether no leader was known for an election timeout, or the cluster has not started."""
+        """Whether this peer has had no leader for an election timeout, or the cluster is still bootstrapping."""
         raft = self.driver.node.raft
         silent = raft.leader == NO_NODE and raft.leader_contact_elapsed >= self.settings.election_ticks
         return self.driver.bootstrapping or silent
 
     def record_hello(self, hello: Hello) -> None:
-        """A member has sent its hello."""
+        """Handle the hello from a member's handshake."""
         if self.bootstrap is not None:
             self.bootstrap.record_hello(hello)
             self.try_bootstrap()
@@ -278,13 +278,13 @@ class Runtime:
             self.driver.node.report_commit(int(commit[1]), int(commit[2]))
 
     def try_bootstrap(self) -> None:
-        """Start the new cluster, if the conditions are met."""
+        """Bootstrap the new cluster if its conditions are met."""
         if self.running and self.driver.bootstrapping and self.bootstrap is not None and self.bootstrap.can_start:
             self.driver.bootstrapping = False
             self._campaigns_first = self.bootstrap.campaigns_first
 
     def _start_first_election(self) -> None:
-        """Begin the first election of a new cluster once all members are connected: they wait for this peer."""
+        """Start a new cluster's first election once all members are connected. They are waiting for this peer."""
         raft = self.driver.node.raft
         if raft.leader != NO_NODE or raft.term > 0:
             self._campaigns_first = False
@@ -293,14 +293,14 @@ class Runtime:
             self.driver.wake()
 
     def save_commit(self) -> None:
-        """Write the commit index to the disk, so that the next start applies everything up to it."""
+        """Persist the commit index, so that the next start applies everything up to it."""
         if self.running:
             self.driver.save_commit()
 
     async def close_storage(self) -> None:
-        """Release the data directory, unless a thread still waits for the disk."""
+        """Release the data directory, unless a thread is still blocked on the disk."""
         if self.driver.persister.abandoned:
-            # The thread still uses the storage. The directory stays locked until the thread or the process ends.
+            # The thread is still using the storage, so the directory stays locked until it or the process exits.
             self._log.error("disk hangs", seconds=self.settings.shutdown_timeout_s)
             return
         with trio.CancelScope(shield=True):
@@ -308,11 +308,11 @@ class Runtime:
 
     @trio.lowlevel.enable_ki_protection
     async def _tick(self) -> None:
-        """The only timer of a peer that has nothing to do."""
+        """Tick the driver at every heartbeat interval. This is the only timer that an idle peer runs."""
         driver, raft, settings = self.driver, self.driver.node.raft, self.settings
         while True:
             self.tick_due = trio.current_time() + settings.heartbeat_interval_s
-            # With lease_reads, the count of ticks is a promise to the leader.
+            # With lease_reads, the leader relies on this peer's tick count, so it never quiesces.
             if raft.role is Role.FOLLOWER and driver.idle and not settings.lease_reads:
                 self.tick_due = math.inf
                 ticks, self.tick_due = await driver.quiescence.sleep()
@@ -341,7 +341,7 @@ class Runtime:
         self.observe()
 
     async def wait_leaderless(self) -> bool:
-        """Return when :attr:`leaderless` is true; whether it was so at once."""
+        """Wait until :attr:`leaderless` is true, and return whether it already was."""
         if self.leaderless:
             return True
         await self._leaderless_waiters.park()
@@ -352,16 +352,16 @@ class Runtime:
         raft = self.driver.node.raft
         while not self.removed.is_set():
             await self.removed.wait()
-            # A removed leader still sends the commit index and transfers leadership, and it may have answers to send. A
-            # leader that was removed with this peer may fail to do so. Then this peer's answers to requests for votes
-            # show the remaining voters that both were removed.
+            # A removed leader still has to send the commit index, transfer leadership and perhaps answer requests. If
+            # the leader was removed along with this peer and fails to do so, this peer's responses to vote requests
+            # tell the remaining voters that both were removed.
             with trio.move_on_after(5 * self.settings.election_timeout_s):
                 while raft.leader != NO_NODE and raft.leader not in self.admission.membership.voters:
                     await self.driver.leader_changed.wait()
             await trio.sleep(2 * self.settings.heartbeat_interval_s)
             if self.identity.node_id in self.admission.membership.ids:
-                self.removed = trio.Event()  # removed and added again before this peer knew of either
-        if self.decisions.stops_if_removed:  # a peer that joins again keeps its leases
+                self.removed = trio.Event()  # it was removed and re-added before it learned of either change
+        if self.decisions.stops_if_removed:  # a peer that rejoins keeps its leases
             await self._release_leases()
         self.decisions.removed()
 
@@ -369,7 +369,7 @@ class Runtime:
         self.decisions.on_disk_rollback(message, evidence)
 
     def _membership_applied(self, membership: Membership) -> None:
-        if self.running:  # before that, entries of the past are applied
+        if self.running:  # until then, the driver is only replaying old entries
             self._follow_membership(membership)
 
     def _follow_membership(self, membership: Membership) -> None:
@@ -387,7 +387,7 @@ class Runtime:
         self.driver.snapshot_sent(node_id, failed)
 
     async def send_first_snapshot(self, channel: Channel, node_id: str, index: int) -> None:
-        """Send a new member a snapshot at ``index`` or later; takes one if necessary. Raises trio's resource errors."""
+        """Send a new member a snapshot at ``index`` or later, taking one if needed. Raises trio's resource errors."""
         driver = self.driver
         await driver.barriers.wait_applied(index, driver.deadline())
         await driver.snapshots.take(index)
@@ -395,7 +395,7 @@ class Runtime:
 
 
 def core_config(node_id: str, settings: Settings, applied: int) -> Config:
-    """The configuration of a peer's core. Its replica has the state of the entries up to ``applied``."""
+    """Return the Raft configuration for a peer whose replica has applied the log up to index ``applied``."""
     return Config(
         node_id=node_id,
         election_ticks=settings.election_ticks,

@@ -1,4 +1,4 @@
-"""The last steps of a peer that shuts down gracefully, and the time that it may spend on them."""
+"""The final steps of a graceful shutdown, and the deadline that they share."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ __all__ = ["Departure", "ShutdownDeadline"]
 
 
 class Departure:
-    """What remains to be done once a peer has released its directory, so that no successor has to wait for it."""
+    """The shutdown steps that run after the data directory is released, so that they do not delay a successor."""
 
     def __init__(self, runtime: Runtime, backup: ContinuousBackup | None, *, leader: str, last_copy: bool) -> None:
-        """``leader`` is the one that the peer knew when it began to shut down."""
+        """``leader`` is the node that was the leader, as far as this peer knew, when the shutdown started."""
         self._node_id = node_id = runtime.identity.node_id
         self._backup = backup
         self._had_leader = leader != NO_NODE
-        # The last voter has every committed write. Where voters keep their votes, the last leader has.
+        # The last voter has every committed write. In a cluster whose voters are not demoted, the last leader does.
         votes = runtime.admission.membership.is_voter(node_id)
         follows = {leader, runtime.driver.node.raft.leader}.isdisjoint({NO_NODE, node_id})
         self._cluster_continues = not last_copy and (follows or not votes)
@@ -33,7 +33,7 @@ class Departure:
         """Whether the data now exists only in this peer's ephemeral storage."""
 
     async def back_up(self) -> None:
-        """Write the last backup, if there is a backup location. Failures are logged."""
+        """Write a final backup, if there is a backup location. Failures are logged."""
         backup = self._backup
         if backup and await backup.finish(cluster_continues=self._cluster_continues, had_leader=self._had_leader):
             self.holds_last_copy = False
@@ -46,12 +46,12 @@ class Departure:
 
 
 class ShutdownDeadline:
-    """One deadline for all steps of a stop: the ends of blocks that hold leases, the handover, the last writes.
+    """A deadline shared by all shutdown steps: releasing leases, transferring leadership and flushing writes.
 
-    A program may hold several leases, and leaves their blocks one after the other. If the cluster does not answer, each
-    block would wait for ``shutdown_timeout_s``. So the first step that waits sets the deadline, and later steps share
-    it until the cluster answers one of them. The program does not announce that it stops: an exception that passes
-    through the blocks, such as Ctrl-C, comes without notice.
+    A program may hold several leases and exit their context managers one after another. If the cluster is unreachable,
+    each would wait for ``shutdown_timeout_s``. Instead, the first step that waits sets the deadline, and later steps
+    share it until the cluster responds. The deadline has to be inferred this way because a shutdown is not announced:
+    an exception such as KeyboardInterrupt simply unwinds the stack.
     """
 
     def __init__(self, limit_s: float) -> None:
@@ -61,24 +61,24 @@ class ShutdownDeadline:
 
     @property
     def peer_is_stopping(self) -> bool:
-        """Whether the peer itself ends."""
+        """Whether the whole peer is shutting down, rather than just releasing a lease."""
         return self._final
 
     def deadline(self) -> float:
-        """The time on trio's clock until which a step that begins now may wait. May be in the past."""
+        """Return the deadline, on trio's clock, for a step that starts now. It may already have passed."""
         now = trio.current_time()
-        # A step that begins so much later belongs to another stop: the program has continued in between.
+        # A step that starts this long after the deadline is unrelated: the program kept running in between.
         if not self._final and now > self._deadline + self.limit_s:
             self._deadline = now + self.limit_s
         return self._deadline
 
     def answered(self) -> None:
-        """The cluster has answered a step: the next one has the full time again, unless the peer itself ends."""
+        """Record a response from the cluster. The next step gets the full timeout, unless the peer is stopping."""
         if not self._final:
             self._deadline = -math.inf
 
     def begin_peer_shutdown(self) -> float:
-        """The peer ends: from now on the deadline is fixed, also if the cluster answers. Returns it."""
+        """Fix the deadline for the peer's shutdown and return it. Later responses no longer extend it."""
         deadline = self.deadline()
         self._final = True
         return deadline

@@ -76,11 +76,11 @@ __all__ = ["Supervisor", "own_identity"]
 
 
 HOLDERS_SHARE: Final = 0.75
-"""The part of ``shutdown_timeout_s`` that holders of leases get at most. The handover and the disk need the rest."""
+"""The fraction of ``shutdown_timeout_s`` that lease holders get. The rest is for leadership transfer and the disk."""
 SUCCESSOR_SHARE: Final = 0.5
-"""The part for which a voter without a disk waits until a learner becomes a voter in its place."""
+"""The fraction of ``shutdown_timeout_s`` that an ephemeral voter waits for a learner to be promoted in its place."""
 TRANSFER_SHARE: Final = 0.875
-"""The part after which leadership should be handed over."""
+"""The fraction of ``shutdown_timeout_s`` by which leadership should have been transferred."""
 
 
 class Supervisor:
@@ -137,7 +137,7 @@ class Supervisor:
         self.connections = Connections(
             node_id, transport, settings, runtime=lambda: self.runtime, progress=self._progress
         )
-        """The transport's Receiver."""
+        """The Receiver that the transport reports connections and frames to."""
         self.announcements = Announcements(lambda: self.runtime, self.start_soon)
         self._backup = (
             None if config.backup is None else ContinuousBackup(config.backup, settings, lambda: self.runtime)
@@ -153,7 +153,7 @@ class Supervisor:
                 directory=None if config.directory is None else (system.filesystem(), config.directory),
             )
         self.departure: Departure | None = None
-        """What is left to do after a graceful shutdown; None if nothing is."""
+        """The work that remains after a graceful shutdown, if any."""
         register_at_fork(self)
 
     @property
@@ -188,7 +188,7 @@ class Supervisor:
         return {name: value for name, value in attributes.items() if value} | {ORIGIN: ""}
 
     def _progress(self) -> dict[str, str]:
-        """The attributes that tell a caller how far this peer is."""
+        """Return the hello attributes that say whether this peer is catching up, or is stranded without a quorum."""
         stranded = self._recovery.report() if self._recovery and not self.shutdown_deadline.peer_is_stopping else ""
         attributes = {CATCHING_UP: "" if self.caught_up else "yes", STRANDED: stranded}
         return {name: value for name, value in attributes.items() if value}
@@ -212,14 +212,15 @@ class Supervisor:
 
     @trio.lowlevel.enable_ki_protection
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run the peer until cancelled. Started once it is a member, its state is restored, and the transport listens.
+        """Run the peer until cancelled.
 
-        At the end a leader hands leadership over, all queued writes reach the disk, and the storage is closed. Tasks
-        that still wait for an answer get ClusterClosedError; if their command was already proposed,
-        OutcomeUnknownError.
+        It reports having started once the peer is a member, its state is restored and the transport is listening.
 
-        Raises the error that made the peer fail: StorageError, WrongClusterError, RemovedError, OSError if the address
-        cannot be bound, InternalError.
+        On shutdown, a leader transfers leadership, queued writes are flushed to disk and the storage is closed. Pending
+        calls raise ClusterClosedError, or OutcomeUnknownError if their command was already proposed.
+
+        If the peer fails, this raises the cause: StorageError, WrongClusterError, RemovedError, InternalError, or
+        OSError if the address cannot be bound.
         """
         self.access.thread = LoopThread()
         try:
@@ -241,7 +242,7 @@ class Supervisor:
             await self._close_storage()
 
     async def _abandon_storage(self) -> None:
-        """Note on disk that this peer was removed: if it is started again with addresses of members, it rejoins."""
+        """Record on disk that this peer was removed, so that it rejoins if it is restarted with member addresses."""
         with trio.CancelScope(shield=True), contextlib.suppress(StorageError):
             await call_storage(self.storage, self.storage.draw_incarnation)
 
@@ -262,7 +263,7 @@ class Supervisor:
             await call_storage(self.storage, self.storage.close)
 
     async def _run_open(self, task_status: trio.TaskStatus[None]) -> None:
-        """Run until cancelled. Then leave while all parts still run, and end them after that."""
+        """Serve until cancelled, then shut down gracefully before stopping the components that the shutdown needs."""
         components, tasks = trio.CancelScope(), trio.CancelScope()
         async with trio.open_nursery() as nursery:
             await nursery.start(self._run_components, components)
@@ -283,20 +284,20 @@ class Supervisor:
                     components.cancel()
 
     async def _wait_bootstrap(self) -> None:
-        """Serve nothing before a backup is restored, or before the cluster has the origin that names its backups."""
+        """Wait until any backup has been restored and the cluster has an origin, which its backups are named after."""
         try:
             await self.wait_leader()
         except ClusterClosedError:
-            await trio.sleep_forever()  # the error that has closed it is raised elsewhere
-        with trio.move_on_after(self._settings.request_timeout_s):  # a voter of an earlier version prevents an origin
+            await trio.sleep_forever()  # another task raises the error that closed the cluster
+        with trio.move_on_after(self._settings.request_timeout_s):  # voters on an old release never allow an origin
             while not self.runtime.admission.origin and not self.driver.ended:
                 await self.driver.membership_changed.wait()
 
     async def _shut_down(self) -> None:
-        """Release the leases of this process, then hand leadership over: all within ``shutdown_timeout_s``."""
+        """Release this process's leases and then transfer leadership, all within ``shutdown_timeout_s``."""
         deadline, limit_s = self.shutdown_deadline.begin_peer_shutdown(), self._settings.shutdown_timeout_s
         if self.runtime.removed.is_set():
-            # The runtime ends by itself with RemovedError, which has to reach the application.
+            # Let the runtime fail with RemovedError, which has to reach the application.
             with trio.CancelScope(deadline=deadline):
                 await self.runtime.ended.wait()
         transfer_deadline = deadline - (1 - TRANSFER_SHARE) * limit_s
@@ -305,7 +306,7 @@ class Supervisor:
         leader = self.driver.node.raft.leader
         async with trio.open_nursery() as nursery:
             if self.config.ephemeral or isinstance(self.storage, VolatileStorage):
-                # Runs beside the ends of the lease blocks: slow ones must not use up its time.
+                # Runs concurrently with releasing the leases, so that slow lease holders cannot use up its time.
                 successor_deadline = deadline - (1 - SUCCESSOR_SHARE) * limit_s
                 nursery.start_soon(demote_self, self.runtime, successor_deadline, transfer_deadline)
             await self.lease_holders.cancel_all(deadline - (1 - HOLDERS_SHARE) * limit_s)
@@ -317,21 +318,20 @@ class Supervisor:
         self.driver.persister.stop_timeout_s = max(deadline - trio.current_time(), (1 - TRANSFER_SHARE) * limit_s)
 
     async def _release_leases_when_removed(self) -> None:
-        """Revoke the leases of this process. The leader accepts its messages for two more election timeouts."""
+        """Revoke this process's leases. The leader accepts a removed peer's messages for two more election timeouts."""
         await self.lease_holders.cancel_all(
             self.shutdown_deadline.begin_peer_shutdown() - (1 - HOLDERS_SHARE) * self._settings.shutdown_timeout_s
         )
 
     @trio.lowlevel.enable_ki_protection
     async def _run_tasks(self, scope: trio.CancelScope, *, task_status: trio.TaskStatus[None]) -> None:
-        """Run the tasks of the store. They end after :meth:`_shut_down`: until then, they keep leases alive.
+        """Run the store's tasks. They outlive :meth:`_shut_down`, because they keep leases alive until then.
 
-        A task that raises (a callback that gets Ctrl-C, for example) ends the peer in good order, as a cancellation
-        does.
+        If a task raises, as a callback does on Ctrl-C, the peer shuts down gracefully just as if it were cancelled.
         """
         with scope:
             async with trio.open_nursery() as nursery:
-                # After a cancellation, trio does not accept ``started()``: a shield would keep this task for ever.
+                # Trio ignores ``started()`` after a cancellation, so shielding would leave this task running forever.
                 if trio.current_effective_deadline() > -math.inf:
                     scope.shield = True
                 self._nursery = nursery
@@ -351,14 +351,14 @@ class Supervisor:
                     await nursery.start(self._run_component, self._run_seeding if seeds else self._run_runtimes)
                     await nursery.start(self._run_component, self._run_transport)
                     self._listening = True
-                    # A cancellation that came before this reaches the parts anyway: a shield would be too late.
+                    # If a cancellation is already pending, it has reached the components and it is too late to shield.
                     if trio.current_effective_deadline() > -math.inf:
                         scope.shield = True
                     task_status.started()
                     await trio.sleep_forever()
                 finally:
                     self.access.is_open = False
-                    self.replica.keyspace.value_cache.clear()  # cached reads do not check whether it is open
+                    self.replica.keyspace.value_cache.clear()  # cached reads skip the check that the peer is open
                     self.lease_holders.abort()
                     self._pending_requests.fail_all(self.access.closed_error)
 
@@ -366,7 +366,7 @@ class Supervisor:
     async def _run_component(
         self, component: Callable[..., Awaitable[None]], *, task_status: trio.TaskStatus[None]
     ) -> None:
-        """Run a part of the peer, and note its failure for the callers that find the cluster closed."""
+        """Run a component, and record its exception so that later calls can say why the cluster is closed."""
         try:
             await component(task_status=task_status)
         except BaseException as exc:
@@ -376,7 +376,7 @@ class Supervisor:
 
     @trio.lowlevel.enable_ki_protection
     async def _run_seeding(self, *, task_status: trio.TaskStatus[None]) -> None:
-        """As :meth:`_run_runtimes`, which is interrupted whenever this peer restarts the log (``seeding.py``)."""
+        """Run :meth:`_run_runtimes`, interrupting it whenever this peer restarts the log (``seeding.py``)."""
         seeder = Seeder(lambda: self.runtime, self._recovery, self._backup, self._system.new_id)
         while True:
             async with trio.open_nursery() as nursery:
@@ -396,7 +396,7 @@ class Supervisor:
 
     @trio.lowlevel.enable_ki_protection
     async def _run_runtimes(self, *, task_status: trio.TaskStatus[None]) -> None:
-        """Run one runtime after the other: a new one begins each time that this peer has to rejoin."""
+        """Run the current runtime, and replace it with a new one each time this peer has to rejoin."""
         while True:
             runtime = self.runtime
             try:
@@ -426,7 +426,7 @@ class Supervisor:
 
     @trio.lowlevel.enable_ki_protection
     async def _catch_up(self, driver: Driver) -> None:
-        """Note whether the replica is fresh: after a time without a leader, it is not until a barrier has passed."""
+        """Keep :attr:`caught_up` current. After losing its leader, a replica is stale until a read barrier succeeds."""
         try:
             while not driver.ended:
                 with contextlib.suppress(UnavailableError):
@@ -440,23 +440,23 @@ class Supervisor:
                         await driver.leader_changed.wait()
                 self.caught_up = False
         except ClusterClosedError:
-            pass  # the error that has closed it is raised elsewhere
+            pass  # another task raises the error that closed the cluster
         finally:
             self.caught_up = False
 
     async def _rejoin(self, rejoin: Rejoin) -> None:
-        """Join the cluster again as a learner, with an empty state: this peer was removed, or has lost its data."""
+        """Rejoin the cluster as an empty learner, after this peer was removed or lost its data."""
         previous = self.runtime
         identity = previous.identity
         self._log.warning("rejoining cluster", reason=rejoin.reason)
         self._disconnect_runtime()
         if self._runtimes_started > 1:
-            await trio.sleep(self._settings.election_timeout_s)  # the same refusal may come again at once
+            await trio.sleep(self._settings.election_timeout_s)  # back off, in case the same refusal comes again
         self._runtimes_started += 1
         if isinstance(self.storage, VolatileStorage):
             self.storage = VolatileStorage(self._system.new_id)
         learner = self.config.joining is not None and self.config.joining.learner
-        if not isinstance(self.storage, VolatileStorage):  # a later start need not repeat learner=True
+        if not isinstance(self.storage, VolatileStorage):  # a restart does not have to pass learner=True again
             as_before = rejoin.outdated or not self.config.addresses
             learner = learner or (as_before and is_permanent_learner(previous.admission.attributes_of(self.node_id)))
         joining = Joining(identity.node_id, identity.address, identity.listen, learner=learner)
@@ -467,7 +467,7 @@ class Supervisor:
         await self.runtime.restore()
 
     def _disconnect_runtime(self) -> None:
-        """Close the connections of a runtime that has stopped. Raises StorageError if it still holds the disk."""
+        """Close a stopped runtime's connections. Raises StorageError if one of its threads is stuck on the disk."""
         self.runtime.address_book.disconnect_all()
         if self.driver.persister.abandoned:
             raise StorageError(
@@ -477,7 +477,7 @@ class Supervisor:
 
     @trio.lowlevel.enable_ki_protection
     async def _expire_pending(self) -> None:
-        """Between two runtimes there is no driver: raise the errors of calls whose deadline has passed here."""
+        """Time out pending calls between two runtimes, while there is no driver to do it."""
 
         def why() -> str:
             step = self._enrollment.step
@@ -496,16 +496,16 @@ class Supervisor:
             task_status=task_status,
         )
 
-    # -- what both the parts and the callers use -----------------------------------------------------------------------
+    # -- operations used by both the supervisor and Peer ---------------------------------------------------------------
 
     def _after_fork_in_child(self) -> None:
-        """This process is a forked child: the peer stays with the parent."""
+        """Close the peer in a forked child. It keeps running in the parent."""
         self.access.is_open = False
         self.replica.keyspace.value_cache.clear()
         self._nursery = None
 
     async def barrier(self) -> None:
-        """As :meth:`Replicator.barrier`."""
+        """Implement :meth:`Replicator.barrier`."""
         self.access.check()
         driver = self.driver
         driver.wake()
@@ -513,10 +513,10 @@ class Supervisor:
         await driver.barriers.wait(driver.deadline())
 
     async def wait_leader(self) -> str:
-        """As :meth:`Cluster.wait_leader`.
+        """Implement :meth:`Cluster.wait_leader`.
 
-        This is a barrier without a deadline. A leader confirms a barrier only after it has committed an entry of its
-        own term, so the barrier covers all that earlier leaders have committed.
+        This is a read barrier without a deadline. A leader confirms a barrier only after committing an entry in its own
+        term, so the barrier covers everything that earlier leaders committed.
         """
         while True:
             with contextlib.suppress(UnavailableError):
@@ -525,7 +525,7 @@ class Supervisor:
                     return leader
 
     def start_soon(self, task: Callable[[], Awaitable[None]], name: str) -> None:
-        """As :meth:`Replicator.start_soon`."""
+        """Implement :meth:`Replicator.start_soon`."""
         self.access.check()
         if self._nursery is None:
             raise self.access.closed_error()
@@ -537,15 +537,15 @@ class Supervisor:
         if starting:
             return [starting.diagnosis()] if starting.is_slow else []
         if self.health is None:
-            return []  # it is about to restore its state, or to join
+            return []  # the peer is about to restore its state or join
         transport_findings = self._transport.doctor()
         if transport_findings and not self._listening:
-            return transport_findings  # this peer has not dialed the others yet: its other problems follow from that
+            return transport_findings  # the peer is not listening yet, and any other problem follows from that
         return [*diagnose(self.health.observations()), *transport_findings]
 
 
 def own_identity(storage: Storage) -> Identity:
-    """The identity in the storage. Raises ConfigurationError if there is none."""
+    """Return the identity stored in ``storage``. Raises ConfigurationError if there is none."""
     if storage.identity is None:
         raise ConfigurationError("the storage has no identity: initialize it first, or join a cluster")
     return storage.identity

@@ -1,4 +1,4 @@
-"""What a peer is made of, besides its arguments. The test tools make peers from other parts."""
+"""The seam through which tests and the simulator replace a peer's components."""
 
 from __future__ import annotations
 
@@ -25,18 +25,18 @@ __all__ = ["SYSTEM", "System"]
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class System(DriverFactories):
-    """Each field makes one part, from the arguments of its default."""
+    """Factories for the components of a peer. Each takes the same arguments as its default."""
 
     random: Callable[[], Random] = Random
-    """For timeouts and nonces, not for secrets."""
+    """Creates the random generator for timeouts and nonces. It is never used for secrets."""
     new_id: Callable[[], str] = random_id
     disk: Callable[..., DiskStorage] = DiskStorage
     filesystem: Callable[[], FileSystem] = OsFileSystem
-    """For the locks of workers."""
+    """Creates the file system that holds the lock files of worker slots."""
     lease_notes: Callable[[Path, str], LeaseNotes] = LeaseNotes
     replica: Callable[[StateMachine | None], Replica] = Replica
     node: Callable[[Config, MemoryStorage, Random], RawNode] = RawNode
 
 
 SYSTEM: Final = contextvars.ContextVar("the system of replikv's peers", default=System())  # noqa: B039  # frozen
-"""The system of the peers that start in this context."""
+"""The component factories used by peers that start in the current context."""

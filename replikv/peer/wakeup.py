@@ -8,7 +8,7 @@ __all__ = ["Wakeup"]
 
 
 class Wakeup:
-    """Wakes the one task that waits for it, as an event that can be used again."""
+    """Like ``trio.Event``, but it can be cleared and supports only one waiting task."""
 
     __slots__ = ("_is_set", "_task")
 
@@ -18,22 +18,22 @@ class Wakeup:
 
     @property
     def awaited(self) -> bool:
-        """Whether the task waits: it is neither scheduled nor cancelled."""
+        """Whether a task is parked in :meth:`wait`, and has been neither woken nor cancelled."""
         return self._task is not None
 
     def set(self) -> None:
-        """Wake the task, or let its next ``wait`` return at once."""
+        """Wake the waiting task, or make the next :meth:`wait` return immediately."""
         self._is_set = True
         if (task := self._task) is not None:
             self._task = None
             trio.lowlevel.reschedule(task)
 
     def clear(self) -> None:
-        """Forget the calls of ``set``."""
+        """Reset the event, so that the next :meth:`wait` blocks."""
         self._is_set = False
 
     async def wait(self) -> None:
-        """Return when ``set`` was called after the last ``clear``."""
+        """Wait until the event is set."""
         if self._is_set:
             await trio.lowlevel.checkpoint()
             return

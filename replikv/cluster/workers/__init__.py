@@ -1,1 +1,1 @@
-"""Several worker processes of one machine with the same arguments: ``workers=True``."""
+"""Support for ``workers=True``: several worker processes on one host that share the same arguments."""

@@ -1,6 +1,6 @@
-"""The cluster of one machine that needs no arguments. Its directory has its name, its port and its secret.
+"""The zero-configuration single-host cluster, which keeps its name, port and secret in its data directory.
 
-The process that starts while no other one runs chooses a range of free ports. Later ones read its choice.
+The first process to start picks a range of free ports and records it for the processes that start later.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ __all__ = ["LocalCluster", "acquire_local_slot"]
 HOST: Final = "127.0.0.1"
 
 RANGES: Final = range(10240, 19968, 128)
-"""The first port of each range: above those of common servers, and below those of outgoing connections."""
+"""The first port of each candidate range. They lie above common server ports and below the ephemeral port range."""
 
 FORMAT: Final = 1
 
@@ -49,16 +49,16 @@ class LocalCluster:
 
 
 def acquire_local_slot(data_dir: Path, node_id: str | None, held: contextlib.ExitStack) -> tuple[int, LocalCluster]:
-    """A place, and the node id, address and secret of the cluster. Blocks. ``held`` gets what the run must close."""
+    """Lock a worker slot, and return its number and the cluster's details. Blocks. Cleanup is pushed onto ``held``."""
     path = data_dir / "workers" / "local.json"
     try:
         with contextlib.suppress(FileExistsError):
             data_dir.mkdir(mode=0o700, parents=True)
         with contextlib.closing(open_lock(path.parent)) as choosing:
-            while not choosing.try_lock():  # another process holds it for some milliseconds
+            while not choosing.try_lock():  # other processes hold this lock for only a few milliseconds
                 time.sleep(0.005)
             if all_slots_free(data_dir):
-                identity = read_meta(OsFileSystem(), data_dir)  # the name of the host may have changed
+                identity = read_meta(OsFileSystem(), data_dir)  # the hostname may have changed
                 name = node_id or (socket.gethostname() if identity is None else identity.node_id)
                 address = f"{HOST}:{_reserve_range(data_dir, held) + 1}"
                 _write(path, {"format": FORMAT, "node_id": name, "address": address, "secret": secrets.token_hex(32)})
@@ -74,15 +74,15 @@ def acquire_local_slot(data_dir: Path, node_id: str | None, held: contextlib.Exi
 
 
 def _write(path: Path, fields: dict[str, Any]) -> None:
-    """Only this user may read it. It need not be durable: it is written anew when no process runs."""
+    """Write a file that only this user can read. No fsync is needed, as the first process to start rewrites it."""
     path.unlink(missing_ok=True)
     with open(path, "x", encoding="utf-8", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
         json.dump(fields, file)
 
 
 def _reserve_range(data_dir: Path, held: contextlib.ExitStack) -> int:
-    """The first port of a free range. It stays bound, so that a project that starts meanwhile takes another range."""
-    start = zlib.crc32(os.fsencode(data_dir)) % len(RANGES)  # usually the range of the last start
+    """Find a free port range and return its first port, which stays bound so that other projects skip this range."""
+    start = zlib.crc32(os.fsencode(data_dir)) % len(RANGES)  # usually the same range as last time
     firsts = list(RANGES)
     for first in firsts[start:] + firsts[:start]:
         with contextlib.suppress(OSError), contextlib.ExitStack() as attempt:

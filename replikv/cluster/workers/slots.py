@@ -1,19 +1,19 @@
-"""Peers of several worker processes on one machine that have the same arguments.
+"""Runs peers for several worker processes that share one host and one configuration.
 
-Servers such as gunicorn start, replace and end workers as they like. During a reload, new workers start before the old
-ones end, and fewer workers may be wanted at any time. So no worker may own the disk and the vote of its machine. Each
-machine has two kinds of peers:
+Servers such as gunicorn start, replace and stop workers at will. During a reload, new workers start before the old ones
+exit, and the number of workers can shrink at any time. No single worker can therefore own the host's disk and vote.
+Instead, each host has two kinds of peers:
 
--   One peer has the arguments as they are given: the node id, the address, the directory, and usually a vote. Any
-    worker can run it beside its own peer. The one with the lock of place 0 does. When that process ends, however it
-    ends, the system releases the lock, and another worker continues with the peer's directory.
--   Each worker has a peer of its own, a learner in memory. Its place has a number from 1, which gives its node id and
-    its port. A place belongs to the process that holds its lock, so no two processes have the same place. A new worker
-    takes the first free place, which usually is that of the worker that it replaces. It revokes the leases that a
-    killed worker has held there (``storage/lease_notes.py``).
+-   The *host's peer* uses the configured node id, address and data directory, and is usually a voter. Whichever worker
+    holds the lock on slot 0 runs it alongside its own peer. When that process exits for any reason, the operating
+    system releases the lock and another worker takes over the same data directory.
+-   Each worker also has its own peer, an in-memory learner. Its *slot* number, counting from 1, determines its node id
+    and port. A slot belongs to the process that holds its lock, so no two processes share one. A new worker takes the
+    first free slot, which is usually that of the worker it replaces, and revokes any leases that a killed predecessor
+    left behind (``storage/lease_notes.py``).
 
-A learner that does not come back would stay a member for ever. So the worker that runs the peer of the machine removes
-the members whose places are free. It holds the lock of the place meanwhile, so that no new worker takes it.
+A learner that never comes back would stay a member forever, so the worker that runs the host's peer removes the members
+whose slots are free. It holds the slot's lock while doing so, to keep a new worker from taking the slot.
 """
 
 from __future__ import annotations
@@ -55,14 +55,14 @@ __all__ = [
 ]
 
 TAKEOVER_S: Final = 0.05
-"""How often a worker tries whether the peer of the machine needs a process, while it has no connection to that peer."""
+"""How often a worker tries to take over the host's peer while it has no connection to that peer."""
 
 VACANT_S: Final = 10.0
-"""How often free places are looked for. A place that is free twice in a row loses its member, before ``doctor()`` would
-report it as missing. A worker that returns later joins again, as every new worker does."""
+"""How often to scan for free slots. If a slot is free in two consecutive scans, its member is removed, which happens
+before ``doctor()`` would report it as missing. A worker that takes the slot later joins like any new worker."""
 
 SPARE_PORTS: Final = 200
-"""Ports for the workers of each member whose next ports belong to another member on the same host."""
+"""The size of the port range for a member's workers if the ports after its own are used by another member."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -94,11 +94,11 @@ class WorkerSlots:
 
     @contextlib.asynccontextmanager
     async def work(self, number: int, hosted: HostedPeer) -> AsyncGenerator[Startup]:
-        """Work at a place, and run the peer of the machine whenever no other process does.
+        """Occupy a slot, and run the host's peer whenever no other process does.
 
-        The value is for the peer of this worker. The peer of the machine runs until the block has ended, although the
-        block is cancelled: it may be the leader that the other one needs for its last steps. If it fails, the block is
-        cancelled, and raises its error.
+        Yields the Startup for this worker's own peer. The host's peer keeps running until the ``async with`` block
+        exits, even if the block is cancelled, because it may be the leader that the worker's peer needs to shut down.
+        If the host's peer fails, the block is cancelled and raises that exception.
         """
         try:
             async with trio.open_nursery() as nursery:
@@ -113,7 +113,7 @@ class WorkerSlots:
             raise sole_error(group) from None
 
     def _startup(self, number: int, notes: LeaseNotes) -> Startup:
-        """The arguments of the worker with this place."""
+        """Create the Startup for the peer in the given slot."""
         host, shift = self._config, self._shift(number)
         config = ClusterConfig(
             node_id=f"{self._node_id}.{number}",
@@ -129,7 +129,7 @@ class WorkerSlots:
         return Startup(config, lease_notes=notes, host=HostPeer(self._node_id, self._address))
 
     def _shift(self, number: int) -> int:
-        """By how much the port of a place is higher than that of the machine: by its number, where there is room."""
+        """Return a slot's port offset from the host's port. This is the slot number, unless that would collide."""
         host, own = parse_address(self._address)
         ports = sorted(
             {own, *(port for at, port in map(parse_address, (self._config.members or {}).values()) if at == host)}
@@ -138,7 +138,7 @@ class WorkerSlots:
             return number
         return ports[-1] + SPARE_PORTS * (ports.index(own) + 1) + number - own
 
-    # -- the peer of the machine ---------------------------------------------------------------------------------------
+    # -- the host's peer -----------------------------------------------------------------------------------------------
 
     @trio.lowlevel.enable_ki_protection
     async def _host(self, hosted: HostedPeer, hosting: trio.CancelScope) -> None:
@@ -155,7 +155,7 @@ class WorkerSlots:
                 slot.close()
 
     async def _remove_vacant(self, hosted: HostedPeer) -> None:
-        """Remove the members whose places stay free."""
+        """Periodically remove the members whose slots have stayed free."""
         vacant: set[int] = set()
         while True:
             await trio.sleep(VACANT_S)
@@ -167,7 +167,7 @@ class WorkerSlots:
                         continue
                     still_vacant.add(number)
                     if number in vacant:
-                        with contextlib.suppress(ReplikvError):  # the next round tries again
+                        with contextlib.suppress(ReplikvError):  # retried in the next scan
                             removal = MemberChange(ChangeKind.REMOVE, f"{self._node_id}.{number}")
                             await hosted.open_peer().change_membership([removal], forced=False)
                 finally:
@@ -175,7 +175,7 @@ class WorkerSlots:
             vacant = still_vacant
 
     def _members(self, hosted: HostedPeer) -> list[int]:
-        """The numbers of the workers of this machine that are members."""
+        """Return the slot numbers of this host's workers that are cluster members."""
         try:
             members = hosted.open_peer().status().members
         except ClusterClosedError:  # not open yet
@@ -185,7 +185,7 @@ class WorkerSlots:
 
 
 def copy_transport(transport: Transport | None) -> Transport | None:
-    """A second transport with the same configuration. Raises ConfigurationError."""
+    """Return a new transport with the same configuration. Raises ConfigurationError."""
     if transport is not None and not hasattr(transport, "__copy__"):
         raise ConfigurationError(
             f"workers=True needs a second transport for the peer of this machine: give {type(transport).__name__} a"
@@ -195,7 +195,7 @@ def copy_transport(transport: Transport | None) -> Transport | None:
 
 
 def copy_machine(machine: StateMachine | None) -> StateMachine | None:
-    """A second machine in the same state. Raises ConfigurationError."""
+    """Return an independent copy of a state machine. Raises ConfigurationError."""
     try:
         return copy.deepcopy(machine)
     except TypeError as exc:
@@ -206,14 +206,14 @@ def copy_machine(machine: StateMachine | None) -> StateMachine | None:
 
 
 def open_lock(slot: Path) -> File:
-    """The lock file of a place."""
+    """Open a slot's lock file, creating it if needed."""
     files = SYSTEM.get().filesystem()
     files.make_directory(slot)
     return files.open(slot / "lock", create=True)
 
 
 def acquire_slot(data_dir: Path, held: contextlib.ExitStack) -> int:
-    """Lock the first free place, and return its number. ``held`` gets its lock."""
+    """Lock the first free slot and return its number. Closing ``held`` releases the lock."""
     for number in itertools.count(1):
         slot = open_lock(data_dir / "workers" / str(number))
         if slot.try_lock():
@@ -224,7 +224,7 @@ def acquire_slot(data_dir: Path, held: contextlib.ExitStack) -> int:
 
 
 def all_slots_free(data_dir: Path) -> bool:
-    """Whether no process has a place."""
+    """Return whether no worker process holds a slot."""
     for path in (data_dir / "workers").glob("[1-9]*"):
         with contextlib.closing(open_lock(path)) as slot:
             if not slot.try_lock():
@@ -233,7 +233,7 @@ def all_slots_free(data_dir: Path) -> bool:
 
 
 async def is_taken_over(data_dir: Path) -> bool:
-    """Whether another worker continues with the host's peer, which this process has just stopped."""
+    """Return whether another worker took over the host's peer after this process stopped it."""
     await trio.sleep(4 * TAKEOVER_S)
     with (
         contextlib.suppress(OSError),
@@ -244,6 +244,6 @@ async def is_taken_over(data_dir: Path) -> bool:
 
 
 def _shifted(address: str, number: int) -> str:
-    """The address with a port that is higher by this number."""
+    """Return the address with ``number`` added to its port."""
     host, port = parse_address(address, listening=True)
     return str(Address(host, port + number))

@@ -1,9 +1,9 @@
-"""The start of a worker without a majority.
+"""Lets a worker start and serve reads while the cluster has no quorum.
 
-The peer of a worker has no disk, and joins the cluster at each start, which needs a majority. Without one, it copies
-the replica of its machine's peer through the control socket, and the application reads that copy. Everything else waits
-until the worker has joined. Reads do not go back then: the copy has only committed commands, and the snapshot that a
-new member gets is of a later entry, which adds it.
+A worker's peer has no disk, so it joins the cluster on every start, which requires a quorum. Without one, it copies the
+replica of the host's peer over the control socket, and the application reads from that copy. All other operations wait
+until the worker has joined. Reads never go back in time: the copy contains only committed commands, and the snapshot
+that a new member receives includes the later entry that added it.
 """
 
 from __future__ import annotations
@@ -31,15 +31,15 @@ __all__ = ["start_worker"]
 
 
 class WaitingPeer:
-    """Stands for a peer that has a copy of the state, and has not joined yet. Afterwards it hands everything over."""
+    """A proxy for a peer that has a copy of the state but has not joined yet. After the join it just delegates."""
 
     def __init__(self, peer: Peer, nursery: trio.Nursery) -> None:
         self._peer = peer
         self._nursery = nursery
         self.copying = trio.CancelScope()
         self.copied: Status | None = None
-        """What the peer of the machine knew when it was copied."""
-        # Set when the peer has joined, or has ended.
+        """The status of the host's peer at the time its replica was copied."""
+        # Set once the peer has joined or stopped.
         self._settled = trio.Event()
 
     @trio.lowlevel.enable_ki_protection
@@ -52,7 +52,7 @@ class WaitingPeer:
                 self.copying.cancel()
         finally:
             self._settled.set()
-            self._peer.replica.keyspace.value_cache.clear()  # as Replicator.check_open asks
+            self._peer.replica.keyspace.value_cache.clear()  # required by the contract of Replicator.check_open
 
     @property
     def _waits(self) -> bool:
@@ -66,12 +66,12 @@ class WaitingPeer:
         return member
 
     def check_open(self) -> None:
-        """As :meth:`Replicator.check_open`."""
+        """Implement :meth:`Replicator.check_open`."""
         if not self._waits:
             self._peer.check_open()
 
     def propose(self, kind: int, payload: bytes, deadline: float | None = None) -> Awaitable[bytes]:
-        """As :meth:`Replicator.propose`."""
+        """Implement :meth:`Replicator.propose`."""
         if not self._waits:
             return self._peer.propose(kind, payload, deadline)
         self._peer.check_thread()
@@ -79,7 +79,7 @@ class WaitingPeer:
         return self._after_join(deadline - trio.current_time(), self._peer.propose, kind, payload, deadline)
 
     def start_soon(self, task: Callable[[], Awaitable[None]], name: str) -> None:
-        """As :meth:`Replicator.start_soon`."""
+        """Implement :meth:`Replicator.start_soon`."""
         if self._waits:
             self._peer.check_thread()
             self._nursery.start_soon(task, name=name)
@@ -87,7 +87,7 @@ class WaitingPeer:
             self._peer.start_soon(task, name)
 
     def status(self) -> Status:
-        """As :meth:`Cluster.status`."""
+        """Implement :meth:`Cluster.status`."""
         return self.copied if self._waits and self.copied is not None else self._peer.status()
 
     async def _after_join(self, wait_s: float, function: Callable[..., Awaitable[Any]], *args: Any, **more: Any) -> Any:
@@ -103,25 +103,25 @@ class WaitingPeer:
 
 
 ASK_S: Final = 0.25
-"""How often the peer of the machine is asked whether the majority is missing."""
+"""How often to poll the host's peer to find out whether the quorum is lost."""
 
 
 async def start_worker(nursery: trio.Nursery, peer: Peer, socket: Path) -> Peer:
-    """Run the peer in the nursery. Returns when it has joined, or has a copy from the peer at this control socket."""
+    """Start the peer, and return once it has joined or has copied the state of the host's peer via ``socket``."""
     waiting = WaitingPeer(peer, nursery)
     nursery.start_soon(waiting.run)
     with waiting.copying:
-        await trio.sleep(peer.settings.election_timeout_s)  # machines that start together find each other
+        await trio.sleep(peer.settings.election_timeout_s)  # give hosts that start together time to connect
         while waiting.copied is None:
             await trio.sleep(ASK_S)
-            with contextlib.suppress(OSError):  # that peer is starting, or moves to another process
+            with contextlib.suppress(OSError):  # the host's peer is starting or moving to another process
                 waiting.copied = await _copy(peer, socket)
         return cast("Peer", waiting)
     return peer
 
 
 async def _copy(peer: Peer, path: Path) -> Status | None:
-    """Fill the replica, and return the status that belongs to it. None if there is no need, or no data."""
+    """Copy the state of the host's peer and return its status, or None if it has a quorum or no data."""
     restorer, received = peer.replica.restorer(), b""
     try:
         with trio.socket.socket(trio.socket.AF_UNIX) as socket, short_path(path) as address:
