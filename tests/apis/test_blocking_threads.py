@@ -207,7 +207,9 @@ def test_a_failed_peer_is_named_by_every_call(workers: bool, disk: FailingDisk, 
             use_disk(functools.partial(DiskStorage, filesystem=disk))
             await super().run(task_status=task_status)
 
-    cluster = Cluster._of(OnFailingDisk("b", address="b:1", data_dir=tmp_path, transport=network, workers=workers))
+    cluster = Cluster._from_trio(
+        OnFailingDisk("b", address="b:1", data_dir=tmp_path, transport=network, workers=workers)
+    )
     cluster.start()
     store = cluster.store
     store["a"] = 1

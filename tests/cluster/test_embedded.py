@@ -60,11 +60,11 @@ async def test_a_quiet_cluster_has_few_turns_and_wakes_at_once(autojump_clock):
         learner = await peers.join("d", learner=True)
         await trio.sleep(10)
         counters = [peer_of(cluster).supervisor.driver.placement for cluster in (follower, learner)]
-        before = [counter.turns for counter in counters]
+        before = [counter.iterations for counter in counters]
         for _ in range(30):
             await trio.sleep(1)
             assert [[]] * 4 == [cluster.doctor() for cluster in peers.all]
-        turns = [(counter.turns - count) / 30 for counter, count in zip(counters, before, strict=True)]
+        turns = [(counter.iterations - count) / 30 for counter, count in zip(counters, before, strict=True)]
         assert turns[0] < 7
         assert turns[1] < 2
         with trio.fail_after(0.01):

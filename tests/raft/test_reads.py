@@ -18,15 +18,15 @@ from replikv.raft.reads import ReadQueue, ReadState
 from replikv.raft.roles import Role
 
 
-def read_in_rounds(network: Network, askers: str) -> None:
-    """Ten proposals, then a read, for each asker: the index is the leader's commit index, told to the asker."""
+def read_in_rounds(network: Network, requesters: str) -> None:
+    """Ten proposals, then a read, for each requester: the index is the leader's commit index, told to the requester."""
     network.campaign("1")
-    for number, asker in enumerate(askers):
+    for number, requester in enumerate(requesters):
         for _ in range(10):
             network.propose("1", b"")
-        network.read(asker, 100 + number)
+        network.read(requester, 100 + number)
 
-        assert ReadState(100 + number, 11 + 10 * number) == network[asker].reads.pop()
+        assert ReadState(100 + number, 11 + 10 * number) == network[requester].reads.pop()
         assert not any(peer.reads for peer in network)
 
 
@@ -185,13 +185,13 @@ def test_reads_of_a_lost_leadership_are_forgotten() -> None:
 def test_the_queue_confirms_in_order(acknowledged: dict[str, int], confirmed: list[str]) -> None:
     """A position confirms itself and all before it, once (two of a, b and c; a is the leader)."""
     queue = ReadQueue()
-    for asker in "xyz":
-        queue.acknowledge("a", queue.add(10, asker, 0))
+    for requester in "xyz":
+        queue.acknowledge("a", queue.add(10, requester, 0))
     for node_id, position in acknowledged.items():
         queue.acknowledge(node_id, position)
         queue.acknowledge(node_id, 0)
 
     position = committed_index("abc", queue.acknowledged)
 
-    assert confirmed == [read.asker for read in queue.confirmed(position)]
+    assert confirmed == [read.requester for read in queue.confirmed(position)]
     assert [] == queue.confirmed(position)

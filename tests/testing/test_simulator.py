@@ -250,7 +250,7 @@ def test_a_sweep_that_misses_a_rule_can_fail(capsys: pytest.CaptureFixture[str])
 
 def test_frames_that_multiply_end_a_run() -> None:
     """Simulated time would hardly advance, and the run would never end."""
-    world = World(Options(seed=1), waiting_max=1000)
+    world = World(Options(seed=1), pending_events_max=1000)
 
     def multiply() -> None:
         world.after(0.001, multiply)
