@@ -26,7 +26,7 @@ class BackgroundTasks:
     def add(self, name: str, function: Callable[[], Awaitable[object]]) -> None:
         """Implement :meth:`Cluster.accompany`."""
         if self._functions.setdefault(name, function) is not function:
-            raise ConfigurationError(f"this cluster has a {name} already: give one of them another name")
+            raise ConfigurationError(f"this cluster already has a {name}; give one of them a different name")
         with contextlib.suppress(ClusterClosedError):  # raised in a forked child that has not started the cluster yet
             self._wake()
 

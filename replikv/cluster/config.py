@@ -44,7 +44,7 @@ class ClusterConfig:
         self._check_types(self.ephemeral, self.settings, self.members, self.data_dir, self.machine)
         if self.secret is not None and self.transport is not None:
             raise ConfigurationError(
-                "secret= and transport= contradict each other: give it to the transport, as in"
+                "secret= and transport= cannot be combined; pass the secret to the transport, as in"
                 " transport=TcpTransport(secret=...)"
             )
         self._check_addresses()
@@ -61,20 +61,18 @@ class ClusterConfig:
         if not isinstance(settings, Settings):
             raise ConfigurationError(f"settings must be a Settings, such as Settings(zone='b'), not {settings!r:.100}")
         if members is not None and not isinstance(members, Mapping):
-            raise ConfigurationError(f"members must be a dict, node id -> address, not {members!r:.100}")
+            raise ConfigurationError(f"members must be a dict of node ids to addresses, not {members!r:.100}")
         if data_dir is not None and not isinstance(data_dir, str | os.PathLike):
             raise ConfigurationError(f"data_dir must be a path, not {data_dir!r:.100}")
         if machine is not None and not isinstance(machine, StateMachine):
-            raise ConfigurationError(f"machine must be an instance of a subclass of StateMachine, not {machine!r:.100}")
+            raise ConfigurationError(f"machine must be an instance of a StateMachine subclass, not {machine!r:.100}")
         if machine is not None and (type(machine.version) is not int or machine.version < 1):
-            raise ConfigurationError(
-                f"a StateMachine has a version of at least 1, an int, not {machine.version!r:.100}"
-            )
+            raise ConfigurationError(f"StateMachine.version must be an int of at least 1, not {machine.version!r:.100}")
 
     def _check_addresses(self) -> None:
         node_id, members = self.node_id, self.members
         if node_id is None and self.data_dir is None:
-            raise ConfigurationError("node_id is missing: a peer without a data_dir to read it from needs a name")
+            raise ConfigurationError("node_id is missing; it is required unless it can be read from data_dir")
         if node_id is not None:
             check_node_id(node_id)
         if self.expect is not None:
@@ -82,27 +80,27 @@ class ClusterConfig:
         for joined in self.join:
             check_address("join", joined)
         if self.learner and (not self.join or self.may_bootstrap):
-            raise ConfigurationError("learner=True needs join=: the first members of a cluster vote")
+            raise ConfigurationError("learner=True needs join=, because initial members are always voters")
         if self.join and not self.may_bootstrap and self.address is None and self.data_dir is None:
-            raise ConfigurationError("address is missing: the members have to dial a peer that joins")
+            raise ConfigurationError("address is missing; the members need it to connect to a joining peer")
         if self.address is not None:
             check_address(str(node_id or "this peer"), self.address)
         if members is None:
             return
         if not members:
-            raise ConfigurationError("members is empty: name at least this peer, or leave members out")
+            raise ConfigurationError("members is empty; list at least this peer, or omit the argument")
         for name, address in members.items():
             check_node_id(name)
             check_address(name, address)
         if node_id is not None and node_id not in members and not self.join:
             raise ConfigurationError(
-                f"node_id {node_id!r} is not among the members {sorted(members)}: a peer that joins later needs"
-                " join=, too"
+                f"node_id {node_id!r} is not among the members {sorted(members)}; a peer that joins later also"
+                " needs join="
             )
         if node_id is not None and node_id in members and self.address not in (None, members[node_id]):
             raise ConfigurationError(
-                f"address={self.address!r} contradicts members[{node_id!r}]={members[node_id]!r}:"
-                " others dial what members says; use listen= for what to bind"
+                f"address={self.address!r} conflicts with members[{node_id!r}]={members[node_id]!r};"
+                " other peers connect to the address in members, so use listen= to bind a different one"
             )
         addresses = list(members.values())
         if len(set(addresses)) < len(addresses):
@@ -112,13 +110,15 @@ class ClusterConfig:
         if type(expect) is not int or expect < 1:
             raise ConfigurationError(f"expect must be a number of processes, 1 or more, not {expect!r:.100}")
         if self.members is not None or self.learner:
-            raise ConfigurationError("expect= finds the first voters itself: leave out members= and learner=")
+            raise ConfigurationError("expect= discovers the initial voters, so omit members= and learner=")
         if not self.join:
-            raise ConfigurationError("expect= needs join=: a host name with the addresses of all processes, or a list")
+            raise ConfigurationError(
+                "expect= needs join=, either a hostname that resolves to all the processes or a list of addresses"
+            )
         if self.transport is not None and not hasattr(self.transport, "__copy__"):
             raise ConfigurationError(
-                f"expect= needs a second transport until there is a cluster: give {type(self.transport).__name__} a"
-                " method __copy__, which returns a new one with the same configuration"
+                f"expect= needs a second transport for discovery; give {type(self.transport).__name__} a"
+                " __copy__ method that returns a new transport with the same configuration"
             )
 
     @property

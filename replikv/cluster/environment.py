@@ -50,9 +50,9 @@ def _members(text: str) -> dict[str, str]:
     for member in text.replace(",", " ").split():
         name, equals, address = member.partition("=")
         if not equals:
-            raise ConfigurationError(f"{member!r} lacks a name: write a=10.0.0.1:7001,b=10.0.0.2:7001")
+            raise ConfigurationError(f"{member!r} has no node id; use the form a=10.0.0.1:7001,b=10.0.0.2:7001")
         if name in members:
-            raise ConfigurationError(f"{name!r} is named twice")
+            raise ConfigurationError(f"{name!r} is listed twice")
         members[_node_id(name)] = _address(address)
     return members
 
@@ -74,7 +74,7 @@ def _join(text: str) -> list[str] | bool:
 
 def _expect(text: str) -> int:
     if not text.isdecimal():
-        raise ConfigurationError(f"{text!r} is no number of processes")
+        raise ConfigurationError(f"{text!r} is not a valid number of processes")
     return int(text)
 
 
@@ -91,7 +91,7 @@ def can_create(directory: Path) -> bool:
 def _directory(text: str) -> Path:
     path = Path(os.path.expanduser(text))
     if os.path.isfile(path):
-        raise ConfigurationError(f"{text!r} is a file: name a directory")
+        raise ConfigurationError(f"{text!r} is a file, not a directory")
     return path
 
 
@@ -143,7 +143,7 @@ def _add_defaults(arguments: dict[str, Any]) -> None:
         if arguments["address"] is None and name not in (members or ()):
             names = f" ({', '.join(members)})" if members else ""
             raise ConfigurationError(
-                f"the node {name!r} has no address: set {PREFIX}ADDRESS to the one that other machines dial, or"
+                f"the node {name!r} has no address; set {PREFIX}ADDRESS to where other hosts can reach it, or"
                 f" {PREFIX}NODE to one of the names in {PREFIX}MEMBERS{names}"
             )
     if arguments["data_dir"] is None:
@@ -158,4 +158,4 @@ def _check_spelling(given: Mapping[str, Any]) -> None:
         if name != variable and name not in known:
             for meant in difflib.get_close_matches(name, known, n=1, cutoff=0.7):
                 if PREFIX + meant not in os.environ and given[known[meant]] is None:
-                    raise ConfigurationError(f"{variable} is not a variable of replikv: did you mean {PREFIX}{meant}?")
+                    raise ConfigurationError(f"{variable} is not a replikv variable; did you mean {PREFIX}{meant}?")

@@ -146,10 +146,10 @@ class Runner(ProcessLocal):
         """Discard the state of the previous run, and mark the cluster as running."""
         self._check_caller()
         if self._running:
-            raise ClusterClosedError("this cluster runs already: use it as it is, or enter it with 'async with'")
+            raise ClusterClosedError("this cluster is already running; use it as it is, or enter it with 'async with'")
         if self._thread is None and self._scope.cancel_called:
             self._scope = trio.CancelScope()
-            raise ClusterClosedError("this cluster was shut down before its start")
+            raise ClusterClosedError("this cluster was shut down before it started")
         self._startup.prepare()
         self._reset()
         self._thread = LoopThread()
@@ -278,8 +278,7 @@ class Runner(ProcessLocal):
 
         def __enter__(self) -> Never:
             raise TypeError(
-                "a Cluster of replikv needs 'async with': in a program on threads, import everything from"
-                " replikv.blocking"
+                "replikv.Cluster needs 'async with'; in a threaded program, import everything from replikv.blocking"
             )
 
         def __exit__(self, *_: object) -> None: ...
@@ -306,7 +305,7 @@ class Runner(ProcessLocal):
             exit_child(error)
         task = trio.lowlevel.current_task()
         if task not in self._blocks:
-            raise RuntimeError("this task has not entered the cluster: on trio, a block ends in the task that began it")
+            raise RuntimeError("this task has not entered the cluster; with trio, the task that enters it must exit it")
         block = self._blocks[task].pop()
         if not self._blocks[task]:
             del self._blocks[task]
@@ -328,7 +327,7 @@ class Runner(ProcessLocal):
         if self._stopped_peer is not None:
             return self._stopped_peer.access.closed_error()
         if self._ended.is_set():
-            return ClusterClosedError("the cluster is not open: its start has failed, or was cancelled")
+            return ClusterClosedError("the cluster is not open: it failed to start or was cancelled")
         return unstarted_error()
 
 
@@ -422,7 +421,7 @@ def block_error(failure: BaseException, error: BaseException | None) -> BaseExce
     own = None if error is None else own_error(error)
     if own is None:
         return failure
-    return BaseExceptionGroup("the cluster failed, and so did the block's body", [own, failure])
+    return BaseExceptionGroup("the cluster failed, and so did the body of the 'async with' block", [own, failure])
 
 
 def own_error(error: BaseException) -> BaseException | None:

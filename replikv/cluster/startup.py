@@ -80,8 +80,8 @@ class Startup:
             return
         if isinstance(self._first_state, Exception):
             raise ConfigurationError(
-                "this Cluster cannot start again, since snapshot() of its new StateMachine has failed: make a new"
-                " Cluster with a new machine"
+                "this Cluster cannot be restarted, because its StateMachine's snapshot() failed before the first start;"
+                " create a new Cluster with a new state machine"
             ) from self._first_state
         if machine is not None:  # the log will be applied again from the beginning
             machine.activate(1)
@@ -101,7 +101,7 @@ class Startup:
         get_logger("startup").warning(
             "relative data_dir is ambiguous",
             data_dir=str(self._data_dir),
-            reason=f"it meant {own} when the Cluster was made, and {other} has data: give data_dir an absolute path",
+            reason=f"it resolved to {own} when the Cluster was created, but {other} has data; use an absolute path",
         )
 
     async def open_storage(self) -> Storage:
@@ -131,7 +131,7 @@ class Startup:
                 self._move(disk, disk.identity)
             elif disk.outdated and not self._config.other_addresses:
                 raise ConfigurationError(
-                    f"{directory} belongs to a peer that was stopped while it joined its cluster again: start it with"
+                    f"{directory} belongs to a peer that was stopped while rejoining its cluster; start it with"
                     " its node id, its address and join="
                 )
             elif self._config.may_bootstrap and not disk.outdated:
@@ -147,7 +147,7 @@ class Startup:
         """Prepare the first start by generating an incarnation and writing the identity and initial membership."""
         node_id = self._config.node_id
         if node_id is None:
-            raise ConfigurationError(f"node_id is missing: {self._data_dir} is empty, so this is the first start")
+            raise ConfigurationError(f"node_id is missing: {self._data_dir} is empty, so it cannot be read from there")
         address = self._config.address or (self._config.members[node_id] if self._config.members else "")
         if self._config.members is None:
             cluster_id = SYSTEM.get().new_id()
@@ -176,9 +176,8 @@ class Startup:
         config = self._config
         if config.node_id is not None and config.node_id != identity.node_id:
             raise ConfigurationError(
-                f"node_id={config.node_id!r} contradicts {directory}, which belongs to {identity.node_id!r}: a copy of"
-                f" a peer's directory is that peer; give {config.node_id!r} an empty one, and join= to enter its"
-                " cluster"
+                f"node_id={config.node_id!r} conflicts with {directory}, which belongs to {identity.node_id!r};"
+                f" a copied data directory keeps its identity, so start {config.node_id!r} with an empty one and join="
             )
         if config.members is None or config.join:
             return
@@ -189,8 +188,8 @@ class Startup:
         if cluster_id != identity.cluster_id and not grown:
             raise ConfigurationError(
                 f"members={sorted(config.members)} with cluster_name={config.settings.cluster_name!r} is cluster"
-                f" {cluster_id}, but {directory} belongs to cluster {identity.cluster_id}:"
-                " leave members out to go on with what is on disk"
+                f" {cluster_id}, but {directory} belongs to cluster {identity.cluster_id};"
+                " omit members to continue with the membership on disk"
             )
 
     def _move(self, storage: Storage, identity: Identity) -> None:
@@ -232,20 +231,20 @@ class Startup:
         hosts = {address.rpartition(":")[0] for address in (self._config.members or {}).values()}
         if len(hosts) < 2 and not self._config.expect:
             return ""
-        warning = "this is a new cluster without any data, which is expected only at its first start"
+        warning = "this is a new cluster without any data, which is expected only on the very first start"
         if self._config.backup is not None:
             warning += f"; {self._config.backup.name} has no backup"
         elif self._config.is_ephemeral or self._data_dir is None:
             warning += "; set backup= or REPLIKV_BACKUP to keep the data when all members stop"
         else:
-            warning += f"; otherwise check that {self._data_dir} is the right directory, and outlasts releases"
+            warning += f"; otherwise check that {self._data_dir} is the right directory and survives deployments"
         if (
             self._local_dir
             and os.path.isdir(self._local_dir / "wal")
             and (local := self._local_dir.absolute()) != self._data_dir
         ):
             warning += (
-                f"; {local} still has the data of a single-host cluster: copy it with 'replikv export' and"
+                f"; {local} still has the data of a single-host cluster, which you can copy with 'replikv export' and"
                 " 'replikv import'"
             )
         return warning
@@ -256,14 +255,14 @@ class Startup:
             return Joining(identity.node_id, identity.address, identity.listen, members, self._config.learner)
         if self._config.node_id is None:
             raise ConfigurationError(
-                f"node_id is missing: {self._data_dir} is empty, so this peer has to join under one"
+                f"node_id is missing: {self._data_dir} is empty, so this peer needs a node id to join"
             )
         address = self._config.address or (self._config.members or {}).get(self._config.node_id)
         if address is None:
-            raise ConfigurationError("address is missing: the members have to dial a peer that joins")
+            raise ConfigurationError("address is missing; the members need it to connect to a joining peer")
         if not members and self._config.expect != 1:
             raise ConfigurationError(
-                f"join={list(self._config.join)} contains only this peer: give addresses of members"
+                f"join={list(self._config.join)} contains only this peer; list the addresses of other members"
             )
         return Joining(self._config.node_id, address, self._config.listen or address, members, self._config.learner)
 
@@ -271,7 +270,7 @@ class Startup:
 @contextlib.contextmanager
 def _warning_if_slow(directory: Path) -> Iterator[None]:
     """Log a warning if the ``with`` block is slow. Otherwise a process stuck on a hung disk would log nothing."""
-    reason = "opening it takes long: check whether its disk hangs, or is very slow"
+    reason = "opening the data directory is taking a long time; check for a hung or very slow disk"
     fields = {"data_dir": str(directory), "reason": reason}
     timer = threading.Timer(SLOW_OPEN_S, get_logger("startup").warning, ("waiting for the disk",), fields)
     timer.daemon = True

@@ -67,10 +67,10 @@ class Access:
             return forked_error()
         if self.failure is not None:
             return ClusterClosedError(
-                f"the cluster of {self._node_id} is not open: its peer has failed with {type(self.failure).__name__}:"
+                f"the cluster is not open on {self._node_id}: the peer failed with {type(self.failure).__name__}:"
                 f" {self.failure}"
             )
         return ClusterClosedError(
-            f"the cluster of {self._node_id} is not open: use it inside its block, or until it is shut down; after a"
-            " new start, take cluster.store again"
+            f"the cluster is not open on {self._node_id}; it can only be used inside its 'with' block or until it is"
+            " shut down, and after a restart you need to get cluster.store again"
         )

@@ -149,14 +149,13 @@ class ClusterSettingsKeeper:
         versions, now = versions_in(attributes) or _FIRST, self._replica.cluster_settings.versions
         if versions.commands < now.commands:
             return (
-                f"the cluster uses version {now.commands} of replikv's commands, and the new peer knows"
-                f" {versions.commands}: start it with the program that the others run"
+                f"the cluster uses version {now.commands} of replikv's commands, but the new peer supports only"
+                f" {versions.commands}; start it with the same release as the other members"
             )
         if versions.machine < now.machine:
             return (
-                f"the cluster uses version {now.machine} of its StateMachine, and the newcomer has"
-                f" {versions.machine or 'none'}: start it with the program that the others run, and the machine= of the"
-                " others"
+                f"the cluster uses version {now.machine} of its StateMachine, but the new peer has"
+                f" {versions.machine or 'none'}; start it with the same program and machine= as the other members"
             )
         return None
 
@@ -171,8 +170,8 @@ class ClusterSettingsKeeper:
         if versions is None or versions.machine or not machine or hello.node_id not in self._admission.membership.ids:
             return None
         return (
-            f"{Refused.MACHINE}: the cluster uses version {machine} of its StateMachine, and {hello.node_id!r} has"
-            " none: start it with the machine= of the others; its data on disk is undamaged"
+            f"{Refused.MACHINE}: the cluster uses version {machine} of its StateMachine, but {hello.node_id!r} has"
+            " none; start it with the same machine= as the other members (its data on disk is intact)"
         )
 
     def blocking_members(self) -> dict[str, str]:
@@ -183,15 +182,13 @@ class ClusterSettingsKeeper:
         reasons = {}
         for node_id, versions in self._announced().items():
             if versions is None and now != _FIRST:
-                reasons[node_id] = "has never announced its versions: start it once, or remove it"
+                reasons[node_id] = "has never announced its versions; start it once, or remove it"
             elif versions is not None and versions.commands < known.commands > now.commands:
-                reasons[node_id] = (
-                    f"knows commands of version {versions.commands} only: restart it with a newer replikv"
-                )
+                reasons[node_id] = f"supports only command version {versions.commands}; restart it with a newer replikv"
             elif versions is not None and versions.machine < known.machine > now.machine:
                 reasons[node_id] = (
-                    f"has a StateMachine of version {versions.machine}: restart it with the newer program"
+                    f"has a StateMachine of version {versions.machine}; restart it with the newer program"
                     if versions.machine
-                    else "has no StateMachine: start it with the machine= of the others"
+                    else "has no StateMachine; start it with the same machine= as the other members"
                 )
         return reasons

@@ -110,11 +110,12 @@ class DivergenceCheck:
             agreed = [node_id for node_id, other in digests.items() if other == digest]
             if self._is_majority(agreed):
                 raise InternalError(
-                    f"the replica of {self._node_id} has diverged: at position {position} its digest is {own}, and a"
-                    f" majority of the voters ({', '.join(sorted(agreed))}) has {digest}. It stops, so that no client"
-                    " reads wrong data from it. Start it again; if it stops again, remove it and let it join with an"
-                    " empty data_dir. Possible causes: damaged memory, a StateMachine.apply that depends on more than"
-                    " its commands, two peers on copies of one data directory, or a bug of replikv (please report that)"
+                    f"the replica of {self._node_id} has diverged: at position {position} its digest is {own}, but a"
+                    f" majority of the voters ({', '.join(sorted(agreed))}) has {digest}. The peer is stopping so that"
+                    " no client reads incorrect data from it. Restart it; if it stops again, remove it and let it join"
+                    " with an empty data_dir. Possible causes are faulty memory, a nondeterministic"
+                    " StateMachine.apply, two peers running on copies of one data directory, or a bug in replikv"
+                    " (please report it)"
                 )
         right = self._is_majority([self._node_id, *(digests.keys() - others.keys())])
         for node_id, digest in others.items():

@@ -99,8 +99,8 @@ class Peer:
             raise UnavailableError(f"not applied: {removed}; nothing was changed, so use another member") from exc
         except OutcomeUnknownError as exc:
             raise OutcomeUnknownError(
-                f"the command may have been applied: {removed} before an answer came; settle that with"
-                " cluster.outcome(error.token) on another member before you send it again",
+                f"the command may have been applied: {removed} before the result arrived; check with"
+                " cluster.outcome(error.token) on another member before you retry",
                 exc.token,
             ) from exc
 
@@ -110,13 +110,13 @@ class Peer:
         A command proposed earlier would stop any member that lacks the state machine. Raises UnavailableError.
         """
         await self._wait_versions(
-            Versions(0, 1), "commands of a StateMachine take effect only when every member has the machine"
+            Versions(0, 1), "custom commands take effect only once every member has the StateMachine"
         )
 
     async def wait_commands(self, version: int) -> None:
         """Implement :meth:`Replicator.wait_commands`."""
         await self._wait_versions(
-            Versions(version, 0), "a new command of replikv takes effect only when every member knows it"
+            Versions(version, 0), "a new replikv command takes effect only once every member supports it"
         )
 
     async def _wait_versions(self, wanted: Versions, rule: str) -> None:
@@ -192,19 +192,19 @@ class Peer:
         node = driver.node
         if to is not None and to not in node.raft.membership.voters:
             voters = ", ".join(sorted(node.raft.membership.voters))
-            raise ConfigurationError(f"{to!r} is not a voter of this cluster: choose one of {voters}")
+            raise ConfigurationError(f"{to!r} is not a voter of this cluster; choose one of {voters}")
         if to is None and node.raft.role is not Role.LEADER:
             leader = node.raft.leader or None
-            problem = f"{self.node_id} is not the leader: name the successor"
+            problem = f"{self.node_id} is not the leader; specify a successor"
             where = f"call this on the leader, {leader}" if leader else "wait for a leader"
             error = NotLeaderError(f"{problem} (to=), or {where}{'' if leader else ' (wait_leader)'}", leader)
             raise with_cli_message(error, f"{problem}, or {where}")
         if to is None and node.raft.membership.voters == {self.node_id}:
-            raise ConfigurationError(f"{self.node_id} is the only voter: no other peer can take leadership over")
+            raise ConfigurationError(f"{self.node_id} is the only voter, so no other peer can take over leadership")
         successor = to or driver.successor()
         if node.raft.leader != successor:
             if not successor or not node.transfer_leadership(successor):
-                raise UnavailableError(f"leadership was not handed over: {why_unavailable(driver)}")
+                raise UnavailableError(f"leadership was not transferred: {why_unavailable(driver)}")
             driver.wake()
             # The leader abandons a transfer after one election timeout, so two are enough to learn the result.
             with trio.move_on_after(2 * self.settings.election_timeout_s):
@@ -212,7 +212,7 @@ class Peer:
                     await driver.leader_changed.wait()
                     self.check_open()
             if node.raft.leader != successor:
-                raise UnavailableError(f"{successor} did not take leadership over in time: {why_unavailable(driver)}")
+                raise UnavailableError(f"{successor} did not take over leadership in time: {why_unavailable(driver)}")
         driver.placement.pin(successor)
         await trio.lowlevel.checkpoint()
 

@@ -158,7 +158,7 @@ class Runtime:
         await self._restore_snapshot()
         image, driver = self.storage.image, self.driver
         while driver.replay():
-            self.restoring.report(f"entry {driver.applier.index} of {image.last_index()} of the log is applied")
+            self.restoring.report(f"applied {driver.applier.index} of {image.last_index()} log entries")
             await trio.lowlevel.checkpoint()
         self.restoring = None
 
@@ -173,7 +173,7 @@ class Runtime:
             for count, chunk in enumerate(chunks, start=1):
                 restorer.feed(chunk)
                 if trio.current_time() >= slice_end:
-                    self.restoring.report(f"{count} chunks of the snapshot at entry {index} are read")
+                    self.restoring.report(f"read {count} chunks of the snapshot at entry {index}")
                     await trio.lowlevel.checkpoint()
                     slice_end = trio.current_time() + RESTORE_SLICE_S
         restorer.finish()

@@ -41,7 +41,7 @@ class Departure:
     def warn(self) -> None:
         """Log that the data may be lost. A process cannot tell whether its pod is being deleted."""
         advice = "the last backup failed" if self._backup else "set backup= or REPLIKV_BACKUP to keep it"
-        reason = f"no other running member has the data, so it is lost if this pod is being deleted: {advice}"
+        reason = f"no other running member has the data, so it will be lost if this pod is being deleted; {advice}"
         get_logger("peer", node=self._node_id).warning("the last copy of the data is stopping", reason=reason)
 
 

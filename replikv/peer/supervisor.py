@@ -471,8 +471,8 @@ class Supervisor:
         self.runtime.address_book.disconnect_all()
         if self.driver.persister.abandoned:
             raise StorageError(
-                f"the disk of {self.node_id} hangs, so {self.node_id} cannot rejoin the cluster: check the disk, and"
-                " start the process again"
+                f"{self.node_id} cannot rejoin the cluster because its disk is not responding; check the disk and"
+                " restart the process"
             )
 
     @trio.lowlevel.enable_ki_protection
@@ -547,5 +547,5 @@ class Supervisor:
 def own_identity(storage: Storage) -> Identity:
     """Return the identity stored in ``storage``. Raises ConfigurationError if there is none."""
     if storage.identity is None:
-        raise ConfigurationError("the storage has no identity: initialize it first, or join a cluster")
+        raise ConfigurationError("the storage has no identity; initialize it first or join a cluster")
     return storage.identity

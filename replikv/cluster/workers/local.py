@@ -68,8 +68,8 @@ def acquire_local_slot(data_dir: Path, node_id: str | None, held: contextlib.Exi
         raise
     except (OSError, ValueError, KeyError) as exc:
         raise StorageError(
-            f"cannot use {path}: {exc}; set REPLIKV_DATA_DIR to a directory that this user may write and that no other"
-            " cluster uses, or stop all processes of this cluster and start them again"
+            f"cannot use {path}: {exc}; set REPLIKV_DATA_DIR to a directory that this user can write to and that no"
+            " other cluster uses, or stop all processes of this cluster and restart them"
         ) from exc
 
 
@@ -91,4 +91,4 @@ def _reserve_range(data_dir: Path, held: contextlib.ExitStack) -> int:
                 socket.create_server((HOST, port)).close()
             held.enter_context(attempt.pop_all())
             return first
-    raise ConfigurationError(f"no {RANGES.step} ports in a row are free on {HOST}: set REPLIKV_ADDRESS")
+    raise ConfigurationError(f"cannot find {RANGES.step} consecutive free ports on {HOST}; set REPLIKV_ADDRESS")

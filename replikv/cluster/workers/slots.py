@@ -84,7 +84,7 @@ class WorkerSlots:
         address = config.address or (config.members or {}).get(config.node_id or "", "")
         if config.node_id is None or config.data_dir is None or not address:
             raise ConfigurationError(
-                "workers=True needs a node_id, an address and a data_dir, which all workers of this machine share"
+                "workers=True needs a node_id, an address and a data_dir, which all workers on this host share"
             )
         parse_address(address)
         self._config = config
@@ -188,8 +188,8 @@ def copy_transport(transport: Transport | None) -> Transport | None:
     """Return a new transport with the same configuration. Raises ConfigurationError."""
     if transport is not None and not hasattr(transport, "__copy__"):
         raise ConfigurationError(
-            f"workers=True needs a second transport for the peer of this machine: give {type(transport).__name__} a"
-            " method __copy__, which returns a new one with the same configuration"
+            f"workers=True needs a second transport for the host's peer; give {type(transport).__name__} a"
+            " __copy__ method that returns a new transport with the same configuration"
         )
     return copy.copy(transport)
 
@@ -200,8 +200,8 @@ def copy_machine(machine: StateMachine | None) -> StateMachine | None:
         return copy.deepcopy(machine)
     except TypeError as exc:
         raise ConfigurationError(
-            f"workers=True needs a second {type(machine).__name__} for the peer of this machine, and copy.deepcopy has"
-            f" failed: {exc}; give the class a method __deepcopy__"
+            f"workers=True needs a second {type(machine).__name__} for the host's peer, but copy.deepcopy"
+            f" failed: {exc}; give the class a __deepcopy__ method"
         ) from exc
 
 

@@ -96,7 +96,7 @@ class WaitingPeer:
             await self._settled.wait()
         if self._waits:
             raise UnavailableError(
-                "; ".join([f"{self._peer.node_id} has found no majority since its start", *self._peer.monitor.doctor()])
+                "; ".join([f"{self._peer.node_id} has had no majority since it started", *self._peer.monitor.doctor()])
                 + "; nothing was changed, so it is safe to try again"
             )
         return await function(*args, **more)
