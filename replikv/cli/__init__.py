@@ -1,10 +1,10 @@
-"""The command ``replikv``.
+"""The ``replikv`` command-line interface.
 
-A command that fails writes one sentence with the reason to standard error, and exits with 1. Invalid arguments exit
-with 2, as argparse does.
+A command that fails writes a one-sentence reason to standard error and exits with code 1. Invalid arguments exit with
+code 2, as in argparse.
 
-The commands of the shell, which talk to a running peer, are in ``cli/client/``. They need the extra ``cli``, and have
-more exit codes. They are run in loops and by cron, so they import no more than they need.
+The client commands, which talk to a running peer, are in ``cli/client/``. They require the ``cli`` extra and have
+additional exit codes. Because they are run in loops and from cron, they keep their imports to a minimum.
 """
 
 from __future__ import annotations
@@ -20,24 +20,24 @@ __all__ = ["main"]
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run one command. Returns the exit code of the process."""
+    """Run one command and return the process exit code."""
     if arguments is None:
         _reexec_in_utf8_mode()
-    if sys.stdout is None:  # it was closed, as by ">&-" in a shell
-        sys.stdout = open(os.devnull, "w", encoding="utf-8")  # noqa: SIM115 - until the end of the process
+    if sys.stdout is None:  # stdout was closed, for example with ">&-" in a shell
+        sys.stdout = open(os.devnull, "w", encoding="utf-8")  # noqa: SIM115 - stays open until the process exits
     escape_unknown_characters()
     try:
         code = _run(list(sys.argv[1:] if arguments is None else arguments))
         sys.stdout.flush()
-    except BrokenPipeError:  # the reader has ended, as ``head`` does
+    except BrokenPipeError:  # the reader closed the pipe, as ``head`` does
         discard_output()
         return 1
-    except OSError as exc:  # of standard output, or of a file of another user
+    except OSError as exc:  # for example, stdout is unwritable or a file belongs to another user
         discard_output()
         about = f"{exc.filename}: " if exc.filename else ""
         print(f"replikv: {about}{exc.strerror or exc}", file=sys.stderr)
         return 1
-    except UnicodeEncodeError as exc:  # of a name that the locale does not have, or bytes that are no text in it
+    except UnicodeEncodeError as exc:  # a name or raw bytes that the locale's encoding cannot represent
         print(
             f"replikv: {exc.object!a:.200} is no text in {exc.encoding}: use a locale that fits it (LC_ALL)",
             file=sys.stderr,
@@ -47,24 +47,24 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _reexec_in_utf8_mode() -> None:
-    """In an ASCII locale, begin again in Python's UTF-8 mode, as Python itself does in the locale C by default.
+    """Re-execute Python in UTF-8 mode if the locale is ASCII, which matches Python's default for the C locale.
 
-    Otherwise a word such as "Zoë" is either a valid key or a valid file name, and never both. The mode can be chosen
-    only at the start of Python. The environment stays as it is, for the programs that a command runs.
+    Otherwise an argument such as "Zoë" is either a valid key or a valid file name, but never both. UTF-8 mode can only
+    be enabled at interpreter startup. The environment is left unchanged so that child processes are not affected.
     """
     if sys.getfilesystemencoding() == "ascii" and sys.executable and sys.orig_argv[1:2] != ["-Xutf8"]:
-        os.execv(sys.executable, [sys.executable, "-Xutf8", *sys.orig_argv[1:]])  # noqa: S606 - this very command
+        os.execv(sys.executable, [sys.executable, "-Xutf8", *sys.orig_argv[1:]])  # noqa: S606 - the same command line
 
 
 def _run(args: list[str]) -> int:
-    # An alias may begin with the directory.
+    # Accept --data-dir before the command name, so that a shell alias can supply it.
     before = 2 if args[:1] == ["--data-dir"] else int(args[:1] != [] and args[0].startswith("--data-dir="))
     args = [*args[before : before + 1], *args[:before], *args[before + 1 :]]
     if args[:1] == ["help"]:
         args = [*args[1:], "--help"]
     if args and args[0] in CLIENT_COMMANDS and not suggestion(args, CLIENT_COMMANDS):
         return _run_client_command(args)
-    from replikv.cli.parser import run_command  # noqa: PLC0415 - it needs most of the package
+    from replikv.cli.parser import run_command  # noqa: PLC0415 - imports most of the package
 
     return run_command(args)
 

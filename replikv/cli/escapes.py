@@ -1,4 +1,4 @@
-"""What all commands need to write to a terminal, a file or a pipe."""
+"""Output handling shared by all commands, for terminals, files and pipes."""
 
 from __future__ import annotations
 
@@ -10,23 +10,23 @@ __all__ = ["discard_output", "escape_unknown_characters", "printable"]
 
 
 def discard_output() -> None:
-    """Drop what is not yet written to standard output, and all that follows. Its reader has ended, or its disk is full.
+    """Discard all buffered and future standard output, after a broken pipe or a full disk.
 
-    Python would try to write it again at the end of the process, and report another error.
+    Otherwise Python would try to flush the buffer again at exit and report a second error.
     """
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
 def escape_unknown_characters() -> None:
-    """Let standard output write escapes for the characters that its encoding does not have, as standard error does."""
+    """Make standard output escape characters that its encoding cannot represent, as standard error does."""
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")
 
 
 def printable(text: str, keep: str = "") -> str:
-    """The text on one line, with escapes for control characters and other invisible ones, except those in ``keep``.
+    """Return the text as a single line, escaping all non-printable characters except those in ``keep``.
 
-    Keys and values may contain anything, also characters that control a terminal.
+    Keys and values can contain anything, including terminal control characters.
     """
     if text.isprintable():
         return text

@@ -1,4 +1,4 @@
-"""``replikv export`` writes the map as lines of JSON."""
+"""The ``replikv export`` command, which writes the map as JSON Lines."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ __all__ = ["add_export"]
 
 
 def add_export(commands: Commands) -> None:
-    """Add the command to the parser."""
+    """Register the ``export`` subcommand."""
     parser = commands.add_parser(
         "export",
         help="write the map as lines of JSON",
@@ -28,7 +28,7 @@ def add_export(commands: Commands) -> None:
 
 
 def run_export(options: argparse.Namespace) -> int:
-    """Export. Returns the exit code. Raises ReplikvError."""
+    """Run the export and return the exit code. Raise ReplikvError on failure."""
     lines = export_map(options.source)
     for line in lines:
         sys.stdout.buffer.write(line.encode())

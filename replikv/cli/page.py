@@ -1,4 +1,4 @@
-"""``replikv page`` serves the status page of a running peer to browsers on this machine."""
+"""The ``replikv page`` command, which serves a running peer's dashboard to browsers on this host."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ To see the page of another machine, forward the port: ssh -L 7080:127.0.0.1:7080
 
 
 def add_page(commands: Commands) -> None:
-    """Add the command to the parser."""
+    """Register the ``page`` subcommand."""
     parser = commands.add_parser(
         "page",
         help="show the cluster in a browser",
@@ -59,7 +59,7 @@ def add_page(commands: Commands) -> None:
 
 
 def _serve(options: argparse.Namespace) -> int:
-    """Serve the page until a signal ends it. Raises ReplikvError."""
+    """Serve the dashboard until stopped by a signal. Raise ReplikvError on failure."""
     if options.data_dir is None:
         raise ConfigurationError("name the data_dir of the running peer: --data-dir DIR, or REPLIKV_DATA_DIR")
     try:
@@ -75,7 +75,7 @@ def _serve(options: argparse.Namespace) -> int:
     with _listen(options.port) as listener:
         address = f"http://{HOST}:{listener.getsockname()[1]}/"
         print(f"The page is at {address}{f'#token={token}' if token else ''}", flush=True)
-        # Uvicorn ends at a signal, and sends it again to the handler that was there before.
+        # Uvicorn shuts down on these signals and then re-raises them to the previous handler.
         for number in (signal.SIGINT, signal.SIGTERM):
             signal.signal(number, lambda *_: None)
         config = uvicorn.Config(page, log_level="warning", lifespan="off", timeout_graceful_shutdown=1)

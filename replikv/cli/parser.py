@@ -1,4 +1,4 @@
-"""The parser of the commands that are not in ``cli/client/``. Each of them has its own module."""
+"""The argument parser for the commands outside ``cli/client/``, each of which has its own module."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ __all__ = ["run_command"]
 
 
 def run_command(args: Sequence[str]) -> int:
-    """Run the command that the first word names. Returns the exit code. Explains a command that is not there."""
+    """Run the command named by the first argument and return its exit code, or report an unknown command."""
     parser = argparse.ArgumentParser(
         prog="replikv",
         description="A replicated map inside your own processes.",

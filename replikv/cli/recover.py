@@ -1,4 +1,4 @@
-"""``replikv recover`` shows the operator what may be lost, and then makes the data of one survivor a new cluster."""
+"""The ``replikv recover`` command, which shows what may be lost and then builds a new cluster from one survivor."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ without a terminal (</dev/null).
 
 
 def add_recover(commands: Commands) -> None:
-    """Add the command to the parser."""
+    """Register the ``recover`` subcommand."""
     parser = commands.add_parser(
         "recover",
         help="make one survivor's data a new cluster, when a majority is lost for good",
@@ -54,7 +54,10 @@ def add_recover(commands: Commands) -> None:
 
 
 def run_recover(options: argparse.Namespace) -> int:
-    """Recover. Returns the exit code: 0, or 1 if the answer was no, or 2 without a terminal. Raises ReplikvError."""
+    """Run the recovery and return the exit code. Raise ReplikvError on failure.
+
+    The exit code is 0 on success, 1 if the user declined, and 2 if there is no terminal to ask for confirmation.
+    """
     with Recovery(options.directory, parse_members(options.members)) as recovery:
         print(_format_plan(recovery.survivor, recovery.members))
         if not options.yes:
@@ -70,7 +73,7 @@ def run_recover(options: argparse.Namespace) -> int:
 
 
 def parse_members(args: Iterable[str]) -> dict[str, str | None]:
-    """Node id -> address, or None without one. Raises ConfigurationError."""
+    """Parse ``--members`` into a mapping of node ids to addresses (None if omitted), or raise ConfigurationError."""
     members: dict[str, str | None] = {}
     for member in ",".join(args).split(","):
         node_id, equals, address = member.partition("=")
@@ -89,7 +92,7 @@ def _confirmed() -> bool:
 
 
 def _format_plan(survivor: Survivor, members: Membership) -> str:
-    """The data in the directory, the result of the recovery, and the possible losses."""
+    """Describe the directory's contents, the effect of the recovery, and what may be lost."""
     node_id, old, others = survivor.node_id, survivor.members, sorted(members.learners)
     address = members.members[node_id].address or _NO_ADDRESS
     effects = [
@@ -125,7 +128,7 @@ WHAT MAY BE LOST
 
 
 def _report(recovered: Recovered) -> str:
-    """The new cluster, and the next steps."""
+    """Describe the new cluster and the next steps."""
     directory, node_id = recovered.survivor.directory, recovered.survivor.node_id
     others = _names(recovered.members.learners)
     steps = [f"Start {node_id!r} with Cluster(data_dir={str(directory)!r}); without members= of the old cluster."]
@@ -159,7 +162,7 @@ def _names(node_ids: Iterable[str]) -> str:
 
 
 def bullet_list(items: Iterable[str]) -> str:
-    """A list with one item per sentence, wrapped. Paths and addresses are never broken, so that they can be copied."""
+    """Format the items as a wrapped bullet list. Paths and addresses are never split, so they can be copied."""
     return "\n".join(
         textwrap.fill(
             item,

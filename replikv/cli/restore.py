@@ -1,4 +1,4 @@
-"""``replikv restore`` makes a new cluster that begins with the state in a backup."""
+"""The ``replikv restore`` command, which creates a new cluster from a backup."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ several, restore the same backup on each of their machines, with the same --memb
 
 
 def add_restore(commands: Commands) -> None:
-    """Add the command to the parser."""
+    """Register the ``restore`` subcommand."""
     parser = commands.add_parser(
         "restore",
         help="make a new cluster from a backup",
@@ -57,7 +57,7 @@ def add_restore(commands: Commands) -> None:
 
 
 def add_directory(parser: argparse.ArgumentParser, *, required: bool) -> None:
-    """Add the arguments for the new data directory and its peer."""
+    """Add the arguments that describe the new data directory and its peer."""
     parser.add_argument(
         "--data-dir", type=Path, required=required, metavar="DIR", help="the new data directory: missing or empty"
     )
@@ -67,7 +67,7 @@ def add_directory(parser: argparse.ArgumentParser, *, required: bool) -> None:
 
 
 def run_restore(options: argparse.Namespace) -> int:
-    """Restore. Returns the exit code. Raises ReplikvError."""
+    """Run the restore and return the exit code. Raise ReplikvError on failure."""
     if options.check:
         print(_format_backup(options.backup, check_backup(options.backup)))
         return 0
@@ -87,12 +87,12 @@ def run_restore(options: argparse.Namespace) -> int:
 
 
 def checked_address(address: str | None, *, listening: bool = False) -> str:
-    """The checked address, or an empty string without one. Raises ConfigurationError."""
+    """Return the validated address, or an empty string if none was given. Raise ConfigurationError if it is invalid."""
     return str(parse_address(address, listening=listening)) if address else ""
 
 
 def _members(node_id: str, address: str, args: Sequence[str]) -> dict[str, str]:
-    """Node id -> address of the first voters, this peer included."""
+    """Return a mapping of node ids to addresses for the initial voters, including this peer."""
     members = {name: given or "" for name, given in parse_members(args).items()} if args else {node_id: address}
     for name in (node_id, *members):
         check_node_id(name)
@@ -114,13 +114,13 @@ def _format_backup(path: Path, backup: Backup) -> str:
 
 
 def leased_keys_note(keys: int) -> str:
-    """The sentence about keys with a lease after an export or an import."""
+    """Return the note about leased keys that were omitted from an export or import."""
     what = "1 key with a lease was" if keys == 1 else f"{keys} keys with a lease were"
     return f"{what} left out (locks, leaderships, services ...): such a key exists only while its process runs"
 
 
 def report(what: str, restored: Restored) -> str:
-    """The new cluster, and the next steps."""
+    """Describe the new cluster and the next steps."""
     node_id, members = restored.node_id, restored.members.members
     leased = restored.leased_keys_left_out
     others = ", ".join(sorted(members.keys() - {node_id}))

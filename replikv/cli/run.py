@@ -1,4 +1,4 @@
-"""``replikv run`` runs a peer that belongs to no application, and serves etcd's clients."""
+"""The ``replikv run`` command, which runs a standalone peer and can serve etcd clients."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 __all__ = ["add_run"]
 
 FIRST_NODE_ID: Final = "a"
-"""The node id of a cluster's only member, unless the command names another one."""
+"""The default node id in a single-member cluster."""
 
 DESCRIPTION: Final = """\
 Run a peer until SIGTERM or Ctrl-C. With --etcd, it serves etcd's clients.
@@ -52,7 +52,7 @@ Only the file has users. With them, etcd's clients need a name and a password:
 
 
 def add_run(commands: Commands) -> None:
-    """Add the command to the parser."""
+    """Register the ``run`` subcommand."""
     parser = commands.add_parser(
         "run",
         help="run a peer that serves etcd's clients",
@@ -102,7 +102,7 @@ def add_run(commands: Commands) -> None:
 
 
 def _run_configured(parser: argparse.ArgumentParser, options: argparse.Namespace) -> int:
-    """Run the peer, with the arguments of the file that the command line does not have."""
+    """Run the peer, reading any arguments missing from the command line from the config file."""
     if options.config is not None:
         known = sorted(vars(options).keys() - {"command", "config", "run"})
         config = _read(options.config)
@@ -121,12 +121,12 @@ def _read(file: Path) -> dict[str, Any]:
         return tomllib.loads(file.read_text("utf-8-sig"))
     except OSError as exc:
         raise ConfigurationError(f"cannot read {file}: {exc.strerror}") from exc
-    except ValueError as exc:  # no UTF-8, or no TOML
+    except ValueError as exc:  # invalid UTF-8 or invalid TOML
         raise ConfigurationError(f"{file} is not TOML: {exc}") from exc
 
 
 def _config_args(file: Path, config: Mapping[str, Any], known: Sequence[str]) -> list[str]:
-    """The arguments in a file, as they would be on the command line. Raises ConfigurationError."""
+    """Convert a config file's entries to command-line arguments. Raise ConfigurationError for an unknown entry."""
     args = []
     for name, value in config.items():
         if name.replace("-", "_") not in known:
@@ -143,7 +143,7 @@ def _text(value: object) -> str:
 
 
 def run_peer(options: argparse.Namespace) -> int:
-    """Run the peer until a signal ends it. Returns the exit code. Raises ReplikvError."""
+    """Run the peer until it is stopped by a signal, and return the exit code. Raise ReplikvError on failure."""
     node_id = options.node_id
     alone = not options.members and not options.join
     if node_id is None and alone and not (options.data_dir / META_NAME).exists():
@@ -164,7 +164,7 @@ def run_peer(options: argparse.Namespace) -> int:
 async def _run(cluster: Cluster, gateway: EtcdGateway | None) -> None:
     with stop_on_signal():
         async with cluster, gateway or contextlib.nullcontext():
-            await cluster.wait_leader()  # the log says what it waits for
+            await cluster.wait_leader()  # the peer logs what it is waiting for
             serves = f"serves etcd's clients at {gateway.address}" if gateway else "runs"
             print(f"{cluster.status().node_id} {serves}", flush=True)
             await trio.sleep_forever()
@@ -217,7 +217,7 @@ def _tls(certificate: Path | None, key: Path | None, authority: Path | None) -> 
         return None
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     try:
-        context.load_cert_chain(certificate, key, password="")  # never asks at the terminal
+        context.load_cert_chain(certificate, key, password="")  # never prompt for a password
     except OSError as exc:
         raise ConfigurationError(
             f"cannot load the certificate {certificate} with the key {key or certificate}: {exc}"

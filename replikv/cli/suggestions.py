@@ -1,4 +1,4 @@
-"""The names and first lines of the shell's commands, and what to suggest where a name is not there."""
+"""The names and summaries of the client commands, and suggestions for unknown commands and options."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ CLIENT_COMMANDS: Final = {
     "snapshot": "take a snapshot now, and shorten the log",
     "backup": "write a backup to a file",
 }
-"""Command -> its help. These commands talk to a running peer, and need the extra ``cli``."""
+"""Maps each client command to its help text. These commands talk to a running peer and require the ``cli`` extra."""
 
 _FOREIGN_COMMANDS: Final = {
     # consul
@@ -80,7 +80,7 @@ _FOREIGN_COMMANDS: Final = {
     "ping": "status",
     "save": "backup",
     "bgsave": "backup",
-    # elsewhere
+    # other tools
     "cat": "get",
     "read": "get",
     "write": "put",
@@ -102,7 +102,7 @@ _FOREIGN_COMMANDS: Final = {
     "dashboard": "page",
     "version": "--version",
 }
-"""What people type from etcdctl, consul, redis-cli and the shell -> the command here."""
+"""Maps commands familiar from etcdctl, consul, redis-cli and Unix shells to their replikv equivalents."""
 
 
 _FOREIGN_OPTIONS: Final = {
@@ -116,21 +116,21 @@ _FOREIGN_OPTIONS: Final = {
     "--endpoints": "--data-dir",
     "-d": "--data-dir",
 }
-"""The same for options."""
+"""Maps options familiar from other tools to their replikv equivalents."""
 
 SIMILARITY_MIN: Final = 0.8
-"""How similar a misspelt word must be, from 0 to 1. At 0.7, "auth" would be taken for "watch"."""
+"""The minimum similarity, from 0 to 1, for suggesting a correction. At 0.7, "auth" would match "watch"."""
 
 
 def option_suggestion(option: str) -> str | None:
-    """What was probably meant by an option that a command does not have."""
+    """Return the likely replikv equivalent of an unknown option, or None."""
     return _FOREIGN_OPTIONS.get(option)
 
 
 def suggestion(args: Sequence[str], known: Collection[str]) -> str | None:
-    """The command that was probably meant; None if the first word is a command, or without an idea."""
+    """Return the command the user probably meant, or None if the command is valid or nothing similar exists."""
     lowered = [word.lower() for word in args[:3]]
-    for count in (3, 2):  # "snapshot save" is "backup", although there is a command "snapshot"
+    for count in (3, 2):  # "snapshot save" means "backup", even though "snapshot" is also a command
         if found := _FOREIGN_COMMANDS.get(" ".join(lowered[:count])):
             return found
     if args[0] in known:

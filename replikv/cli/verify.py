@@ -1,4 +1,4 @@
-"""``replikv verify`` reads and checks a data directory, and explains damage."""
+"""The ``replikv verify`` command, which checks a data directory and explains any corruption."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ When a majority is lost for good: `replikv recover` on a survivor that is sound,
 
 
 def add_verify(commands: Commands) -> None:
-    """Add the command to the parser."""
+    """Register the ``verify`` subcommand."""
     parser = commands.add_parser(
         "verify",
         help="check a data directory, and explain damage",
@@ -65,7 +65,7 @@ def add_verify(commands: Commands) -> None:
 
 
 def run_verify(options: argparse.Namespace) -> int:
-    """Verify. Returns the exit code: 0 if sound, 1 if damaged, 2 if unreadable."""
+    """Verify the directory and return the exit code: 0 if it is intact, 1 if damaged, or 2 if unreadable."""
     try:
         result = verify(options.directory)
     except ReplikvError as exc:
@@ -143,7 +143,7 @@ def _snapshot(result: SnapshotReport) -> str:
 
 
 def _damage_location(error: CorruptionError) -> str:
-    """The first sentence of the message: the damage and its place, without the advice."""
+    """Return the error's first sentence, which describes the corruption and its location but omits the advice."""
     return str(error).partition(". ")[0]
 
 

@@ -1,1 +1,1 @@
-"""The control socket: the way into a running peer for the shell and for monitoring on the same machine."""
+"""The control socket, through which the CLI and monitoring tools on the same host access a running peer."""

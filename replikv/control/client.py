@@ -1,4 +1,4 @@
-"""A client of the control socket, for programs that wait for each answer."""
+"""A blocking client for the control socket."""
 
 from __future__ import annotations
 
@@ -18,25 +18,25 @@ from replikv.process.sigpipe import NO_SIGNAL
 __all__ = ["ControlClient", "HeldError", "NoPeerError", "socket_of"]
 
 ANSWER_TIMEOUT_S: Final = 30.0
-"""How long an answer may take. The peer itself answers within ``Settings.request_timeout_s``."""
+"""The timeout for a response. A healthy peer responds within ``Settings.request_timeout_s``."""
 
 GREETING_TIMEOUT_S: Final = 10.0
-"""How long the greeting may take. The peer sends it at once."""
+"""The timeout for the greeting, which the peer sends immediately after accepting a connection."""
 
 
 class NoPeerError(UnavailableError):
-    """No peer listens, or it has ended the connection, or it does not answer.
+    """No peer is listening, or the peer closed the connection or is not responding.
 
-    A change that was under way then may have been applied.
+    A write that was in progress may still have been applied.
     """
 
 
 class HeldError(ReplikvError):
-    """Somebody else holds what the call should not wait for."""
+    """The lock or leadership is held by someone else, and the caller chose not to wait."""
 
 
 class ControlClient:
-    """A connection to the peer that runs in a data directory.
+    """A connection to the peer running in a data directory.
 
     ::
 
@@ -45,7 +45,7 @@ class ControlClient:
             for change in peer.items("watch", prefix="flags/"):
                 ...
 
-    Raises NoPeerError if no peer listens. ``answer_s`` is how long an answer may take.
+    Raises NoPeerError if no peer is listening. ``answer_s`` is the response timeout.
     """
 
     def __init__(self, path: Path, *, answer_s: float = ANSWER_TIMEOUT_S) -> None:
@@ -76,17 +76,17 @@ class ControlClient:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        with contextlib.suppress(OSError):  # the peer has ended the connection
-            self._socket.shutdown(socket.SHUT_RDWR)  # a thread that reads would block close()
+        with contextlib.suppress(OSError):  # the peer has already closed the connection
+            self._socket.shutdown(socket.SHUT_RDWR)  # otherwise a thread blocked in a read would block close()
         self._file.close()
         self._socket.close()
 
     def fileno(self) -> int:
-        """The file descriptor of the connection."""
+        """Return the connection's file descriptor."""
         return self._socket.fileno()
 
     def call(self, name: str, /, **arguments: Any) -> Any:
-        """Run a call, and return its result. Raises the error of the peer, as a class of ``replikv``."""
+        """Make a call and return its result. Errors from the peer are re-raised as ``replikv`` exceptions."""
         items = self.items(name, **arguments)
         self._socket.settimeout(self._answer_s)
         while True:
@@ -96,20 +96,23 @@ class ControlClient:
                 return stop.value
 
     def items(self, name: str, /, **arguments: Any) -> Generator[Any, None, Any]:
-        """Run a call that has several items, and return its result as a generator does.
+        """Make a streaming call, and return a generator that yields its items and returns its result.
 
-        It may last: close the generator or the client to end it.
+        The call may run indefinitely. Close the generator or the client to cancel it.
         """
         self._socket.settimeout(None)
         self._id += 1
         request = {"id": self._id, "call": name, "arguments": arguments}
-        with contextlib.suppress(ConnectionError):  # the peer has ended the connection: the answer says why
+        with contextlib.suppress(ConnectionError):  # the peer closed the connection; its response explains why
             self._send(request)
         return self._answers(self._id)
 
     def end(self) -> None:
-        """End the last call of ``items``, from any thread. Its items end when the peer has ended the call."""
-        with contextlib.suppress(OSError):  # the peer has ended: so has the call
+        """Cancel the most recent ``items`` call. This method is thread-safe.
+
+        The generator finishes once the peer has completed the cancellation.
+        """
+        with contextlib.suppress(OSError):  # if the peer has stopped, the call is already over
             self._cancel(self._id)
 
     def _cancel(self, call_id: int) -> None:
@@ -124,7 +127,7 @@ class ControlClient:
             while True:
                 answer = self._receive()
                 if answer.get("id") not in (call_id, None):
-                    continue  # of a call that was cancelled
+                    continue  # a late response to a cancelled call
                 if "item" in answer:
                     yield answer["item"]
                     continue
@@ -157,14 +160,14 @@ def _error(name: str, message: str, for_cli: str | None) -> Exception:
     kind = getattr(replikv.errors, name, None)
     if kind is None:
         return {"KeyError": KeyError, "WouldBlock": HeldError}.get(name, ReplikvError)(message)
-    error: ReplikvError = kind.__new__(kind, message)  # some classes take more arguments, which only programs need
+    error: ReplikvError = kind.__new__(kind, message)  # skip __init__, whose extra arguments the CLI does not need
     error.args = (message,)
     return with_cli_message(error, for_cli)
 
 
 def socket_of(data_dir: Path) -> Path:
-    """The socket of the peer that runs in a directory. A path that is a socket is returned as it is."""
-    with contextlib.suppress(OSError):  # another user's directory: connecting says so
+    """Return the control socket path for a data directory. If the path is already a socket, return it unchanged."""
+    with contextlib.suppress(OSError):  # the directory belongs to another user; connect() will report that
         if data_dir.is_socket():
             return data_dir
     return data_dir / "control.sock"

@@ -1,6 +1,6 @@
-"""The calls for people who look at the map: search, newest changes, history, and who holds what.
+"""Calls for browsing the map: search, recent changes, key history and lock holders.
 
-A large value is not sent with others: ``get`` has it.
+Large values are omitted from these results and must be fetched with ``get``.
 """
 
 from __future__ import annotations
@@ -24,16 +24,16 @@ __all__ = ["describe_record", "holders", "search"]
 T = TypeVar("T")
 
 INLINE_VALUE_BYTES: Final = 1_000
-"""The largest encoded value that is sent with others."""
+"""The size of the largest encoded value that is included in a listing."""
 
 SLICE_KEYS: Final = 500
-"""Keys that are looked at before other tasks run: less than a millisecond."""
+"""The number of keys scanned before yielding to other tasks, which takes less than a millisecond."""
 
 SEARCH_TIMEOUT_S: Final = 0.1
-"""The time after which a search stops, and says where to go on."""
+"""The time limit for one search call, after which it returns the key to resume from."""
 
 CONTENDERS_MAX: Final = 500
-"""Contenders of each kind that are looked at."""
+"""The maximum number of contenders examined for each kind of lock."""
 
 KINDS: Final = {
     "leadership": LEADING,
@@ -42,11 +42,11 @@ KINDS: Final = {
     "read-write lock": "read-write-locks/",
     "semaphore": "semaphores/",
 }
-"""What can be held -> the prefix of its keys. The next part of a key is the name, and the last one the contender."""
+"""Maps each kind of lock to its key prefix. The rest of the key is the lock's name, followed by the contender."""
 
 
 def describe_record(key: str, record: Record) -> dict[str, Any]:
-    """A record for people: without its value if that is large."""
+    """Describe a record for display, omitting its value if it is large."""
     value, created, modified, version, lease = unpack_record(record)
     if value is None:
         gone = {"key": key, "kind": "expire" if lease else "delete", "revision": modified}
@@ -57,7 +57,7 @@ def describe_record(key: str, record: Record) -> dict[str, Any]:
 
 
 async def search(store: Store, text: str, start: str, limit: int) -> dict[str, Any]:
-    """The keys that contain the text, in any case, from the key ``start`` on."""
+    """Return the keys that contain the text, ignoring case, starting at the key ``start``."""
     check_count("limit", limit, 1)
     wanted, until = check_text("text", text).lower(), time.perf_counter() + SEARCH_TIMEOUT_S
     found: list[dict[str, Any]] = []
@@ -74,7 +74,7 @@ async def search(store: Store, text: str, start: str, limit: int) -> dict[str, A
 
 
 async def holders(store: Store) -> list[dict[str, Any]]:
-    """Each lock, leadership and so on that is held: its holders, and how many wait."""
+    """Return every lock, leadership or similar primitive that is held, with its holders and number of waiters."""
     found = []
     for kind, prefix in KINDS.items():
         queues: dict[str, list[tuple[int, str, Any]]] = {}
@@ -104,7 +104,10 @@ def _first(items: Iterator[T], count: int) -> Iterator[T]:
 
 
 def _count_holders(kind: str, contenders: list[str]) -> int:
-    """How many of the contenders, in order, hold it. Only the holders of a semaphore know its limit: all count."""
+    """Return how many contenders at the front of the queue hold the lock.
+
+    A semaphore's limit is known only to its holders, so all of its contenders are counted.
+    """
     if kind == "semaphore":
         return len(contenders)
     writers = (number for number, contender in enumerate(contenders) if not contender.startswith("read-"))

@@ -1,4 +1,4 @@
-"""Shows and controls scheduled jobs, by their keys in the map. ``recipes/job_state.py`` describes these."""
+"""Listing and controlling scheduled jobs through their keys in the map, which ``recipes/job_state.py`` describes."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def _names(store: Store) -> list[str]:
 
 
 async def describe_jobs(store: Store) -> list[dict[str, Any]]:
-    """Each job, as this replica knows it."""
+    """Describe each job, based on the local replica."""
     found = []
     for name in _names(store):
         await trio.lowlevel.checkpoint()
@@ -58,7 +58,10 @@ def _described(store: Store, name: str, state: dict[str, Any]) -> dict[str, Any]
 
 
 async def steer_job(store: Store, name: str, action: str) -> None:
-    """Have a job "run" now, "pause" or "resume". Raises ConfigurationError, and as ``store.transact``."""
+    """Apply the action "run", "pause" or "resume" to a job.
+
+    Raise ConfigurationError for an unknown job or action. Errors from ``store.transact`` propagate.
+    """
     if str(action) not in _ACTIONS:
         raise ConfigurationError(f"a job can run, pause or resume, not {action!r:.100}")
     key = f"{PREFIX}{name}/state"

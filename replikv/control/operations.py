@@ -1,7 +1,7 @@
-"""What clients of the control socket can do: each public method of :class:`Operations` is a call.
+"""The control socket's API. Each public method of :class:`Operations` is a call that clients can make.
 
-Values are JSON, as in an export (``machine/jsonlines.py``): what JSON lacks, such as bytes, is an object with one name
-that begins with a dollar sign.
+Values are encoded as JSON in the same way as in an export (``machine/jsonlines.py``). Types that JSON lacks, such as
+bytes, are represented as an object with a single key that starts with a dollar sign.
 """
 
 from __future__ import annotations
@@ -43,14 +43,14 @@ from replikv.store.leadership import candidates
 __all__ = ["Operations", "call"]
 
 PAGE_S: Final = 0.001
-"""How long keys are collected for one answer. Then other tasks run."""
+"""How long to collect keys for one page of results before yielding to other tasks."""
 
 PROGRESS_INTERVAL_S: Final = 0.2
-"""How often a backup tells its size."""
+"""The interval at which a backup reports its current size."""
 
 
 class Operations:
-    """The calls of one request. ``send`` answers with one of several items."""
+    """The calls available to a request. Streaming calls use ``send`` to emit each item."""
 
     def __init__(self, cluster: ServedCluster, send: Callable[[object], Awaitable[None]]) -> None:
         self._cluster = cluster
@@ -59,13 +59,13 @@ class Operations:
     # -- the map -------------------------------------------------------------------------------------------------------
 
     async def get(self, key: str, revision: int | None = None, local: bool = False) -> dict[str, Any] | None:
-        """The entry of a key, by a linearizable read or as of a past revision; None if it is absent.
+        """Return a key's entry, or None if it does not exist. The read is linearizable unless ``revision`` is given.
 
-        With ``local``: as this peer knows it, also without a leader.
+        With ``local``, read from this peer's replica, which works even without a leader.
         """
         store = self._cluster.store
         if revision is not None:
-            await store.get(key, revision=revision)  # waits for the revision, and checks it
+            await store.get(key, revision=revision)  # waits for the revision and validates it
         elif not local:
             await store.barrier()
         found = store.entries(key, stop=key + "\0", limit=1, revision=revision)
@@ -79,10 +79,10 @@ class Operations:
         ttl_s: float | None = None,
         if_revision: int | None = None,
     ) -> int | None:
-        """Put a value, and return the revision.
+        """Store a value and return the new revision.
 
-        With ``ttl_s`` the key has a lease of its own, which nobody keeps alive. With ``if_revision`` the key is put
-        only if its ``mod_revision`` is that, 0 for an absent key; otherwise the result is None.
+        With ``ttl_s``, the key is attached to a new lease that is never renewed. With ``if_revision``, the value is
+        stored only if the key's ``mod_revision`` matches (0 for a missing key); otherwise None is returned.
         """
         store = self._cluster.store
         if ttl_s is not None:
@@ -97,11 +97,11 @@ class Operations:
         return None
 
     async def update(self, values: dict[str, Any]) -> int:
-        """Put many keys at one revision, and return it."""
+        """Store several keys atomically and return the new revision."""
         return await self._cluster.store.update({key: from_json(value) for key, value in values.items()})
 
     async def delete(self, key: str | None = None, prefix: str | None = None) -> int:
-        """Delete a key, or all keys with a prefix, and return how many there were."""
+        """Delete a key, or all keys with a prefix, and return the number of keys deleted."""
         if (key is None) is (prefix is None):
             raise ConfigurationError("name either a key or a prefix")
         store = self._cluster.store
@@ -118,9 +118,9 @@ class Operations:
         values: bool = True,
         local: bool = False,
     ) -> int:
-        """The entries of a range in order, as lists, after a barrier. The result is the revision of the map.
+        """Stream the entries in a range as ordered pages, after a read barrier, and return the map's revision.
 
-        With ``local`` there is no barrier, so it works also without a leader.
+        With ``local``, the barrier is skipped, so the call works even without a leader.
         """
         store = self._cluster.store
         if not local:
@@ -147,54 +147,55 @@ class Operations:
         since: int | None = None,
         snapshot: bool = False,
     ) -> None:
-        """Each change, until the call is cancelled."""
+        """Stream changes until the call is cancelled."""
         watching = self._cluster.store.watch(prefix, key=key, kinds=kinds, since=since, snapshot=snapshot)
         async with watching as changes:
-            await self._send(None)  # no later change is missed
+            await self._send(None)  # signals that the watch has started, so no later change is missed
             async for change in changes:
                 await self._send(self._masked(_change(change)))
 
-    # -- the map, for people who look at it ----------------------------------------------------------------------------
+    # -- browsing the map ----------------------------------------------------------------------------------------------
 
     async def search(self, text: str = "", start: str = "", limit: int = 50) -> dict[str, Any]:
-        """The keys that contain a text, in any case, from the key ``start`` on, as this peer knows them.
+        """Search the local replica for keys that contain the text, ignoring case, starting at the key ``start``.
 
-        The result has the keys as ``found``, and the ``start`` of the next call as ``next``, which is null at the end.
-        There may be more although fewer than ``limit`` were found: a search of a large map takes several calls.
+        In the result, ``found`` lists the matches, and ``next`` is the ``start`` for the next call, or null when the
+        search is complete. Searching a large map takes several calls, so there may be more matches even if fewer than
+        ``limit`` were returned.
         """
         result = await search(self._cluster.store, text, start, limit)
         return result | {"found": [self._masked(each) for each in result["found"]]}
 
     async def changes(self, limit: int = 50) -> Sequence[dict[str, Any]]:
-        """The newest changes, the newest first, as far as this peer retains them."""
+        """Return the most recent changes that this peer retains, newest first."""
         return [
             self._masked(describe_record(key, record)) for key, record in newest_changes(self._cluster.store, limit)
         ]
 
     async def history(self, key: str, limit: int = 50) -> Sequence[dict[str, Any]]:
-        """The newest changes of one key, the newest first, as far as this peer retains them."""
+        """Return the most recent changes to one key that this peer retains, newest first."""
         return [self._masked(describe_record(key, record)) for record in versions(self._cluster.store, key, limit)]
 
     async def holders(self) -> Sequence[dict[str, Any]]:
-        """The leaderships, elections, locks and semaphores that are held, with their holders, as this peer knows them.
+        """Return the held leaderships, elections, locks and semaphores with their holders, from the local replica.
 
-        Those in a scope of the store (``store.scoped``) are not among them.
+        Those created in a scoped store (``store.scoped``) are not included.
         """
         return await holders(self._cluster.store)
 
     # -- bound settings ------------------------------------------------------------------------------------------------
 
     async def bindings(self) -> Sequence[dict[str, Any]]:
-        """The settings objects of this process: prefix, keys, the keys of secrets, and other spellings of keys."""
+        """Describe this process's bound settings objects: their prefixes, keys, secret keys and key aliases."""
         return self._cluster._bindings.describe()
 
     async def check(self, values: dict[str, Any]) -> None:
-        """Raise the SchemaError that an ``update`` of bound settings would raise. Changes nothing."""
+        """Validate values against the bound settings without writing them. Raise SchemaError as ``update`` would."""
         store = self._cluster.store
         self._cluster._bindings.check({key: store._value(key, from_json(value)) for key, value in values.items()})
 
     def _masked(self, found: dict[str, Any]) -> dict[str, Any]:
-        """An entry or a change, without its values and their size if they are secrets."""
+        """Redact the values and size of an entry or change if its key holds a secret."""
         if not self._cluster._bindings.hides(found["key"]):
             return found
         if found.get("kind", "put") == "put":
@@ -207,29 +208,30 @@ class Operations:
     # -- jobs ----------------------------------------------------------------------------------------------------------
 
     async def jobs(self) -> Sequence[dict[str, Any]]:
-        """The scheduled jobs with their last and next runs, as this peer knows them."""
+        """Return the scheduled jobs with their last and next runs, from the local replica."""
         return await describe_jobs(self._cluster.store)
 
     async def steer_job(self, name: str, action: str) -> None:
-        """Have a job "run" now, "pause" or "resume"."""
+        """Apply the action "run", "pause" or "resume" to a job."""
         await steer_job(self._cluster.store, name, action)
 
-    # -- holding -------------------------------------------------------------------------------------------------------
+    # -- locks and leaderships -----------------------------------------------------------------------------------------
 
     async def lock(
         self, name: str, ttl_s: float = 10.0, owner: Any = None, wait: bool = True, heartbeat_s: float | None = None
     ) -> None:
-        """Hold the lock of ``replikv.recipes.Lock`` with this name until the call is cancelled.
+        """Acquire the ``replikv.recipes.Lock`` with this name and hold it until the call is cancelled.
 
-        With ``heartbeat_s`` an item says so often for how long the lock is surely held. A client that misses them knows
-        that this peer does not answer, and when another one may get the lock.
+        With ``heartbeat_s``, an item is sent at that interval, stating how much longer the lock is guaranteed to be
+        held. If the heartbeats stop, the client can tell that this peer is unresponsive, and when another process might
+        acquire the lock.
         """
         if not name or "/" in name:
             raise ConfigurationError(f"a lock has a name that is not empty and has no '/', not {name!r:.100}")
         await self._hold(name, f"locks/{name}/", ttl_s, from_json(owner), wait, heartbeat_s)
 
     async def lead(self, name: str, ttl_s: float = 10.0, wait: bool = True, heartbeat_s: float | None = None) -> None:
-        """As ``lock``, with the leadership of ``cluster.leading`` that has this name."""
+        """Like ``lock``, but hold the ``cluster.leading`` leadership with this name."""
         await self._hold(name, candidates(name), ttl_s, self._cluster.status().node_id, wait, heartbeat_s)
 
     async def _hold(
@@ -251,12 +253,12 @@ class Operations:
             except (LeaseExpiredError, UnavailableError, OutcomeUnknownError):
                 if held or not wait:
                     raise
-                # The place in line is lost: the cluster could not be reached. Become the last in line.
+                # The cluster was unreachable, so our queue position is lost. Rejoin at the back of the queue.
 
     # -- the cluster ---------------------------------------------------------------------------------------------------
 
     async def status(self) -> dict[str, Any]:
-        """What the peer knows about itself and the cluster, and the number of its keys."""
+        """Return the peer's status, its view of the cluster, and the number of keys in its replica."""
         status = self._cluster.status()
         found = {field.name: getattr(status, field.name) for field in dataclasses.fields(status)}
         found["members"] = {name: dataclasses.asdict(member) for name, member in status.members.items()}
@@ -264,7 +266,7 @@ class Operations:
         return found | {"revision": self._cluster.store.revision, "keys": len(self._cluster.store)}
 
     async def metrics(self) -> dict[str, Any]:
-        """What the peer has counted and measured: the fields of ``replikv.Metrics``."""
+        """Return the peer's metrics, with the same fields as ``replikv.Metrics``."""
         metrics = self._cluster.metrics()
         found = {field.name: getattr(metrics, field.name) for field in dataclasses.fields(metrics)}
         for name in ("commit_latency_s", "sync_s"):
@@ -272,7 +274,7 @@ class Operations:
         return found | {"lags": dict(metrics.lags)}
 
     async def limits(self) -> dict[str, int]:
-        """What fits in a key, a value and an update."""
+        """Return the size limits for keys, values and updates."""
         store = self._cluster.store
         settings = store._settings
         return {
@@ -283,33 +285,33 @@ class Operations:
         }
 
     async def doctor(self) -> Sequence[str]:
-        """The problems that the peer knows, as sentences."""
+        """Return a message for each problem that the peer has detected."""
         return self._cluster.doctor()
 
     async def add_member(self, node_id: str, address: str, learner: bool = False, force: bool = False) -> None:
-        """As ``Cluster.add_member``."""
+        """See ``Cluster.add_member``."""
         await self._cluster.add_member(node_id, address, learner, force=force)
 
     async def remove_member(self, node_id: str, force: bool = False) -> None:
-        """As ``Cluster.remove_member``."""
+        """See ``Cluster.remove_member``."""
         await self._cluster.remove_member(node_id, force=force)
 
     async def promote(self, node_id: str, force: bool = False) -> None:
-        """As ``Cluster.promote``."""
+        """See ``Cluster.promote``."""
         await self._cluster.promote(node_id, force=force)
 
     async def transfer_leadership(self, to: str | None = None) -> None:
-        """As ``Cluster.transfer_leadership``."""
+        """See ``Cluster.transfer_leadership``."""
         await self._cluster.transfer_leadership(to)
 
     async def snapshot(self) -> None:
-        """As ``Cluster.snapshot``."""
+        """See ``Cluster.snapshot``."""
         await self._cluster.snapshot()
 
     async def stranded_state(self) -> dict[str, Any] | None:
-        """For a worker that cannot join: the chunks of a snapshot of this replica, in Base64, and then the status.
+        """Stream a snapshot of this replica, in Base64 chunks, to a worker that cannot join, then return the status.
 
-        None, without items, if this peer has no data, or reaches a majority.
+        Return None without streaming anything if this peer has no data or can reach a quorum.
         """
         status, replica = await self.status(), self._cluster._open_peer().replica
         reached = [member["reachable"] for member in status["members"].values() if member["role"] == "voter"]
@@ -320,9 +322,9 @@ class Operations:
         return status
 
     async def backup(self, path: str, local: bool = False) -> dict[str, Any]:
-        """Write a backup to an absolute path on this machine, and return its description.
+        """Write a backup to an absolute path on this host and return its description.
 
-        Meanwhile, the items are the sizes that it has so far, in bytes. With ``local`` it needs no leader.
+        While the backup is in progress, its current size in bytes is streamed. With ``local``, no leader is required.
         """
         if not os.path.isabs(path):
             raise ConfigurationError(f"the path of a backup must be absolute here, not {path!r:.200}")
@@ -331,7 +333,7 @@ class Operations:
             nursery.start_soon(self._report_size, Path(path))
             try:
                 backup = await self._cluster.backup(path, local=local)
-            except ReplikvError as exc:  # the nursery would wrap it in a group
+            except ReplikvError as exc:  # the nursery would wrap it in an ExceptionGroup
                 failure = exc
             nursery.cancel_scope.cancel()
         if failure is not None:
@@ -339,7 +341,7 @@ class Operations:
         return dataclasses.asdict(backup) | {"created": backup.created.isoformat()}
 
     async def _report_size(self, path: Path) -> None:
-        """Tell the size of the temporary file, which is beside the path."""
+        """Periodically send the size of the backup's temporary file, which is next to ``path``."""
 
         def size() -> int:
             return sum(
@@ -348,7 +350,7 @@ class Operations:
 
         while True:
             await trio.sleep(PROGRESS_INTERVAL_S)
-            # The file was renamed just now, or the client has gone: then its whole connection ends.
+            # The file was just renamed, or the client disconnected, in which case its whole connection is shut down.
             with contextlib.suppress(OSError, trio.BrokenResourceError, trio.ClosedResourceError):
                 await self._send(await run_in_thread(size))
 
@@ -356,11 +358,11 @@ class Operations:
 _CALLS: Final = {
     name: inspect.signature(method) for name, method in sorted(vars(Operations).items()) if not name.startswith("_")
 }
-"""The name of each call -> its arguments. To look at them for each request would take longer than most calls."""
+"""Maps each call's name to its signature. Inspecting it on every request would take longer than most calls do."""
 
 
 async def call(operations: Operations, name: object, arguments: object) -> Any:
-    """Run a call, and return its result. Raises ConfigurationError for an unknown call or argument."""
+    """Run a call and return its result. Raise ConfigurationError for an unknown call or argument."""
     if type(name) is not str or name not in _CALLS:
         raise ConfigurationError(f"there is no call {name!r:.100}: choose one of {', '.join(_CALLS)}")
     if type(arguments) is not dict:

@@ -1,13 +1,13 @@
-"""The protocol of the control socket: lines of JSON on a Unix socket. ``docs/control.md`` describes it.
+"""The control socket protocol: JSON lines over a Unix socket, as described in ``docs/control.md``.
 
-The peer begins with a line that has the version of the protocol. Each request is a line with an ``id``, the name of a
-``call`` and its ``arguments``. Each answer has the id of its request, and one of
+The peer first sends a line with the protocol version. Each request is a line with an ``id``, the name of a ``call`` and
+its ``arguments``. Each response carries its request's ``id`` and one of the following:
 
-- ``item``: one of several results; more follow,
-- ``result``: the call has ended,
-- ``error``: the call has failed: the name of the error's class, and its ``message``.
+- ``item``: one result of a streaming call; more responses follow.
+- ``result``: the call completed.
+- ``error``: the call failed. This is the exception's class name, and ``message`` is its text.
 
-A line with ``id`` and ``"cancel": true`` ends a call that lasts, such as a watch or a held lock.
+A line with an ``id`` and ``"cancel": true`` cancels a long-running call, such as a watch or a held lock.
 """
 
 from __future__ import annotations
@@ -24,20 +24,25 @@ __all__ = ["LINE_BYTES_MAX", "LOCAL_NODE_DIR", "STATE_DIR", "VERSION", "control_
 VERSION: Final = 1
 
 LINE_BYTES_MAX: Final = 8 * 1024 * 1024
-"""The longest line. A value of 1 MiB takes up to 6 MiB in JSON."""
+"""The maximum line length. A 1 MiB value can take up to 6 MiB as JSON."""
 
 PATH_BYTES_MAX: Final = 107
-"""Of the address of a Unix socket. Linux: 108 with the zero at its end. macOS has 104."""
+"""The maximum length of a Unix socket path. Linux allows 108 bytes including the trailing null, and macOS 104."""
 
 STATE_DIR: Final = ".replikv"
 LOCAL_NODE_DIR: Final = "local"
-"""The default ``data_dir`` of ``Cluster.from_env()`` is in STATE: the node id, or LOCAL without any address."""
+"""The default ``data_dir`` of ``Cluster.from_env()`` is a subdirectory of ``STATE_DIR``.
+
+The subdirectory is named after the node id, or is ``LOCAL_NODE_DIR`` if no address is configured.
+"""
 
 
 def default_data_dir() -> Path | None:
-    """Where commands find the peer: REPLIKV_DATA_DIR, else the default of ``from_env`` in this directory or above it.
+    """Return the data directory that CLI commands use by default.
 
-    Above it, only directories with the same owner count: anybody may put one into /tmp.
+    This is REPLIKV_DATA_DIR if set. Otherwise, look for the default directory of ``from_env`` in the current directory
+    and its parents. One found in a parent must have the same owner as the current directory, because anyone can create
+    one in /tmp.
     """
     if named := os.environ.get("REPLIKV_DATA_DIR"):
         return Path(os.path.expanduser(named))
@@ -59,9 +64,9 @@ def _started_at(data_dir: Path) -> float:
 
 @contextmanager
 def short_path(path: Path) -> Iterator[str]:
-    """A path of the socket that the system accepts, also if the directory has a long name.
+    """Yield a path to the socket that fits the system's length limit, even if the directory's path is long.
 
-    Raises OSError if there is none.
+    Raise OSError if no such path is available.
     """
     if len(os.fsencode(path)) <= PATH_BYTES_MAX - 4:
         yield str(path)
@@ -74,7 +79,7 @@ def short_path(path: Path) -> Iterator[str]:
 
 
 def control_path(data_dir: Path | None, setting: str) -> Path | None:
-    """The path of the socket by ``Settings.control_socket``; None without one, and on systems without Unix sockets."""
+    """Resolve ``Settings.control_socket`` to a path. Return None if there is none or Unix sockets are unsupported."""
     if not setting or not hasattr(socket, "AF_UNIX"):
         return None
     path = Path(setting) if data_dir is None else data_dir.absolute() / setting

@@ -1,4 +1,4 @@
-"""What the control socket needs from the cluster that it serves."""
+"""The interface that the control socket requires of the cluster it serves."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Serves the control socket of a running peer.
+"""The server for a running peer's control socket.
 
-Only the user who runs the peer can connect: the socket has mode 0600. Every client has limits, so that a slow or broken
-one costs the peer nothing.
+The socket has mode 0600, so only the user who runs the peer can connect. Per-client limits keep a slow or broken client
+from affecting the peer.
 """
 
 from __future__ import annotations
@@ -31,30 +31,30 @@ __all__ = ["serve_control"]
 CLIENTS_MAX: Final = 64
 
 CALLS_MAX: Final = 32
-"""Calls of one client at a time. It waits before its next one."""
+"""The maximum number of concurrent calls per client. Further calls wait."""
 
 ACCEPT_RETRY_S: Final = 1.0
-"""The pause after the system has refused a connection."""
+"""The delay before retrying after ``accept()`` fails."""
 
 SEND_TIMEOUT_S: Final = 10.0
-"""How long a client may take to read an answer. Then its connection is closed."""
+"""How long a client may take to read a response before its connection is closed."""
 
 LARGE_LINE_BYTES: Final = 64 * 1024
-"""Longer lines are parsed in a thread: they would take the event loop more than a millisecond."""
+"""Lines longer than this are parsed in a thread, because they would block the event loop for over a millisecond."""
 
 RECEIVE_BYTES: Final = 64 * 1024
 
 DISCONNECT_ERRORS: Final = (trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError)
-"""The errors of a connection whose client has ended, or does not read."""
+"""The errors that indicate that a client has disconnected or stopped reading."""
 
 
 @trio.lowlevel.enable_ki_protection
 async def serve_control(
     cluster: ServedCluster, path: Path, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
 ) -> None:
-    """Serve clients until cancelled. It has started when they can connect.
+    """Serve clients until cancelled. ``task_status.started()`` is called once clients can connect.
 
-    If nobody can connect, this is logged, and the peer runs on.
+    If the socket cannot be created, log a warning and let the peer run without it.
     """
     log = get_logger("control")
     try:
@@ -90,10 +90,10 @@ async def serve_control(
 
 
 def _listen(path: Path) -> socket.socket:
-    """A listening socket that only the owner can use. It replaces that of an earlier process.
+    """Create a listening socket that only its owner can use, replacing any left by an earlier process.
 
-    No other running process has one there: the data directory is locked. The socket gets its name when it listens, so a
-    client that finds it can connect.
+    The data directory is locked, so no other running process can be using the path. The socket is renamed into place
+    only once it is listening, so a client that finds it can connect.
     """
     temporary = path.with_name(path.name + TEMPORARY_SUFFIX)
     with contextlib.suppress(FileNotFoundError):
@@ -101,7 +101,7 @@ def _listen(path: Path) -> socket.socket:
     listener = socket.socket(socket.AF_UNIX)
     try:
         listener.setblocking(False)
-        os.fchmod(listener.fileno(), 0o600)  # on Linux, the file has this mode from its beginning
+        os.fchmod(listener.fileno(), 0o600)  # on Linux, bind() then creates the file with this mode
         with short_path(temporary) as address:
             listener.bind(address)
         temporary.chmod(0o600)
@@ -114,27 +114,27 @@ def _listen(path: Path) -> socket.socket:
 
 
 class _Sockets:
-    """The open sockets, which a forked child closes: clients would wait for it otherwise."""
+    """The open sockets. A forked child closes its copies, because clients would otherwise hang waiting for it."""
 
     def __init__(self, listening: trio.socket.SocketType) -> None:
         self.open = {listening}
         register_at_fork(self)
 
     def _after_fork_in_child(self) -> None:
-        """This process is a forked child."""
+        """Close the inherited sockets in a forked child."""
         for each in self.open:
             close_inherited(each)
 
 
 class _LineReader:
-    """The lines that a client sends."""
+    """A reader that splits a client's stream into lines."""
 
     def __init__(self, stream: trio.SocketStream) -> None:
         self._stream = stream
         self._buffer = bytearray()
 
     async def next(self) -> bytes | None:
-        """The next line; None at the end. Raises ConfigurationError for one that is too long."""
+        """Return the next line, or None at EOF. Raise ConfigurationError if the line is too long."""
         buffer = self._buffer
         searched = 0
         while (end := buffer.find(b"\n", searched)) < 0:
@@ -151,7 +151,7 @@ class _LineReader:
 
 
 class ClientConnection:
-    """One connection: reads requests, and runs each of them in a task."""
+    """A client connection that reads requests and runs each one in its own task."""
 
     def __init__(self, cluster: ServedCluster, stream: trio.SocketStream) -> None:
         self._cluster = cluster
@@ -159,11 +159,11 @@ class ClientConnection:
         self._requests = _LineReader(stream)
         self._sending = trio.Lock()
         self._call_limit = trio.Semaphore(CALLS_MAX)
-        # Id -> the scope of the call.
+        # Maps each call id to the call's cancel scope.
         self._calls: dict[int, trio.CancelScope] = {}
 
     async def serve(self, *, refused: bool) -> None:
-        """Serve the client until it ends the connection, or breaks a rule."""
+        """Serve the client until it disconnects or violates the protocol."""
         async with self._stream, trio.open_nursery() as nursery:
             with contextlib.suppress(*DISCONNECT_ERRORS):
                 try:
@@ -172,7 +172,7 @@ class ClientConnection:
                         raise ConfigurationError(f"this peer has {CLIENTS_MAX} clients already: end one of them")
                     while (line := await self._requests.next()) is not None:
                         await self._start(line, nursery)
-                except (ValueError, RecursionError) as exc:  # a ConfigurationError, or no JSON
+                except (ValueError, RecursionError) as exc:  # a ConfigurationError, or invalid JSON
                     reason = "the request is too deep" if isinstance(exc, RecursionError) else str(exc)
                     await self._send({"id": None, "error": "ConfigurationError", "message": reason})
             nursery.cancel_scope.cancel()
@@ -194,7 +194,7 @@ class ClientConnection:
 
     @trio.lowlevel.enable_ki_protection
     async def _run(self, call_id: int, request: dict[str, Any], connection: trio.CancelScope) -> None:
-        """Run a call and answer it. A client that does not read its answers loses its connection."""
+        """Run a call and send its response. A client that does not read its responses is disconnected."""
 
         async def send(item: object) -> None:
             await self._send({"id": call_id, "item": item})

@@ -1,4 +1,4 @@
-"""What the services of a gateway share: the map, what clients see of it, and headers, entries and errors for etcd."""
+"""State shared by a gateway's services: the map, key visibility, and conversion to etcd headers, entries and errors."""
 
 from __future__ import annotations
 
@@ -47,27 +47,30 @@ from replikv.etcd.values import ValueCodec
 __all__ = ["COMPACTED", "FIRST_REVISION_KEY", "FUTURE_REVISION", "NO_LEADER", "NO_LEASE", "Backend", "etcd_id"]
 
 TERM_MAX_AGE_S: Final = 0.1
-"""How old the term in a header may be. ``cluster.status()`` takes 20 µs, as much as a small response."""
+"""How long the term in response headers is cached. ``cluster.status()`` takes 20 µs, as long as a small response."""
 
 OPERATIONS_PER_SLICE: Final = 200
-"""A generous estimate of a turn with the calls that it begins, in operations of the peer (``peer/placement.py``)."""
+"""A generous estimate of the peer operations (``peer/placement.py``) in one time slice and the calls it starts."""
 
 SLICE_KEYS: Final = 256
-"""Keys that are read in one turn: less than a millisecond."""
+"""The number of keys read per time slice, which takes less than a millisecond."""
 
 FIRST_REVISION_KEY: Final = RESERVED_PREFIX + "first-change"
-"""A key that brings a new map to revision 1, where etcd begins: to clients, 0 means no revision. To delete it would
-take another revision, so it goes with the first put of a client."""
+"""A placeholder key that advances a new map to revision 1, where etcd starts.
+
+Clients treat revision 0 as "no revision". Deleting the key separately would consume another revision, so it is deleted
+together with the first put from a client.
+"""
 
 NO_LEADER_TIMEOUT_S: Final = 3.0
-"""A stream whose client requires a leader ends after this time without a leader. etcd: three election timeouts."""
+"""How long a stream that requires a leader may go without one before it fails. etcd uses three election timeouts."""
 
 COMPACTED: Final = "etcdserver: mvcc: required revision has been compacted"
 FUTURE_REVISION: Final = "etcdserver: mvcc: required revision is a future revision"
 NO_LEASE: Final = "etcdserver: requested lease not found"
 NO_LEADER: Final = "etcdserver: no leader"
 
-# Clients identify errors by text (Go) or by code (Python, Java), so both are those of etcd. The first match counts.
+# Clients identify errors by message (Go) or by code (Python, Java), so both match etcd's. The first match wins.
 _ERRORS: Final[tuple[tuple[type[ReplikvError], Status, str], ...]] = (
     (LeaseExpiredError, Status.NOT_FOUND, NO_LEASE),
     (FutureRevisionError, Status.OUT_OF_RANGE, FUTURE_REVISION),
@@ -87,12 +90,12 @@ T = TypeVar("T")
 
 
 def etcd_id(name: str) -> int:
-    """The id, never 0, that a cluster or a member has for etcd's clients: the same on every peer."""
+    """Return the nonzero ID that etcd clients see for a cluster or member. It is the same on every peer."""
     return int.from_bytes(hashlib.sha256(name.encode()).digest()[:8]) or 1
 
 
 class Backend:
-    """One peer, as etcd's services see it."""
+    """The interface through which the etcd services access the local peer."""
 
     def __init__(
         self,
@@ -106,16 +109,16 @@ class Backend:
     ) -> None:
         self.cluster = cluster
         self.peer = cluster._open_peer()
-        """For what applications have no use for: announcements, negative ids of leases, the bounds of history."""
+        """The internal peer, for features outside the public API: announcements, negative lease IDs, history bounds."""
         self.nursery = nursery
-        """For tasks that several calls share."""
+        """The nursery for tasks that are shared between calls."""
         self.users = users
         self.store = cluster.store.scoped(prefix)
         self.prefix = prefix
         self.read_only = read_only
         self.values = ValueCodec(self.store, json)
         self.time_slice = TimeSlice(self.count_work)
-        """Held for each slice of a large read: see :meth:`slices`."""
+        """Held during each slice of a large read. See :meth:`slices`."""
         status = cluster.status()
         self.member_id = etcd_id(status.node_id)
         self._cluster_id = etcd_id(status.cluster_id)
@@ -123,13 +126,16 @@ class Backend:
         self._term_expires = 0.0
 
     def count_work(self) -> None:
-        """Count a turn as the peer's own work. As work of the application, it would make a leader hand over."""
+        """Count a time slice as the peer's own work.
+
+        If it counted as application work, it would cause a leader to transfer leadership.
+        """
         self.peer.supervisor.driver.placement.operations += OPERATIONS_PER_SLICE
 
     # -- responses -----------------------------------------------------------------------------------------------------
 
     def header(self, revision: int | None = None) -> ResponseHeader:
-        """The header of a response. Without a revision, it has the newest one that this replica has applied."""
+        """Build a response header. The revision defaults to the latest one that this replica has applied."""
         now = trio.current_time()
         if now >= self._term_expires:
             self._term, self._term_expires = self.cluster.status().term, now + TERM_MAX_AGE_S
@@ -139,7 +145,7 @@ class Backend:
         )
 
     def key_value(self, entry: Entry, *, keys_only: bool = False) -> KeyValue:
-        """An entry of the map."""
+        """Convert a map entry to an etcd ``KeyValue``."""
         return KeyValue(
             key=encode_key(entry.key),
             create_revision=entry.create_revision,
@@ -150,29 +156,30 @@ class Backend:
         )
 
     async def slices(self, entries: Iterable[T]) -> AsyncGenerator[list[T]]:
-        """The entries in parts. Many clients read one part at a time, and all other tasks run between two."""
+        """Yield the entries in batches. Clients read one batch at a time, and other tasks run between batches."""
         left = iter(entries)
         is_complete = False
         while not is_complete:
             async with self.time_slice:
                 part = list(itertools.islice(left, SLICE_KEYS))
             is_complete = len(part) < SLICE_KEYS
-            yield part  # the caller's work belongs to the turn: no other task runs before it
+            yield part  # no other task runs before the caller handles the batch, so that is part of the slice
 
     @property
     def compacted(self) -> int:
-        """The revision of the last compaction, as etcd counts; 0 without one.
+        """The revision of the last compaction by etcd's definition, or 0 if there has been none.
 
-        etcd can be read at that revision, and watched from it. Such a watch begins with the changes of the revision
-        itself. So the history of the map begins one revision earlier.
+        etcd allows reads at that revision and watches that start from it. Such a watch includes the changes made at
+        that revision, so the map's history must start one revision earlier.
         """
         floor = self.peer.replica.keyspace.floor
         return floor + 1 if floor else 0
 
     def check_retained(self, revision: int) -> None:
-        """Raise GrpcError for the revision before a compaction, which the map can read, and etcd cannot.
+        """Raise GrpcError for the revision just before a compaction, which the map can still read but etcd cannot.
 
-        Gateways without announcements compact the map to the revision that the client names, which must stay readable.
+        The check is skipped unless all members support announcements. Gateways from earlier releases compact the map to
+        exactly the revision the client requested, and that revision must stay readable.
         """
         if 0 < revision < min(self.compacted, self.store.revision) and self.peer.announcements.supported_by_all():
             raise GrpcError(Status.OUT_OF_RANGE, COMPACTED)
@@ -185,7 +192,7 @@ class Backend:
             raise GrpcError(Status.PERMISSION_DENIED, "replikv: this gateway is read-only")
 
     def check_writable(self, key: str) -> None:
-        """Raise GrpcError if clients may not change this key."""
+        """Raise GrpcError if clients are not allowed to modify this key."""
         self.check_writes()
         if self.hides(key):
             raise GrpcError(
@@ -193,11 +200,11 @@ class Backend:
             )
 
     def hides(self, key: str) -> bool:
-        """Whether clients neither see nor change this key."""
+        """Return whether this key is hidden from clients, which can neither read nor modify it."""
         return key.startswith(RESERVED_PREFIX)
 
     def visible_ranges(self, keys: KeyRange) -> list[KeyRange]:
-        """The ranges that are left of these keys without the hidden ones: two at most."""
+        """Return the subranges (at most two) that remain after excluding the hidden keys."""
         if keys.start >= RESERVED_END or (keys.stop is not None and keys.stop <= RESERVED_PREFIX):
             return [keys]
         if keys.is_single:
@@ -214,7 +221,7 @@ class Backend:
         response: type[Response],
         handler: Callable[[Request], Awaitable[Response | EncodedChunks]],
     ) -> Method:
-        """A method with one request and one response, whose errors are etcd's."""
+        """Create a unary method whose errors are translated to etcd errors."""
 
         async def handle(message: Request, context: Context) -> Response | EncodedChunks:
             return await self._call(context, handler, message)
@@ -227,7 +234,7 @@ class Backend:
         response: type[Response],
         handler: Callable[[Request, Send[Response]], Awaitable[None]],
     ) -> Method:
-        """A method with one request and many responses, likewise."""
+        """Create a server-streaming method whose errors are translated to etcd errors."""
 
         async def handle(message: Request, send: Send[Response], context: Context) -> None:
             await self._stream(context, handler, message, send)
@@ -240,7 +247,10 @@ class Backend:
         response: type[Response],
         handler: Callable[[AsyncIterator[Request], Send[Response], Context], Awaitable[None]],
     ) -> Method:
-        """A method with many requests and responses, likewise. Its handler checks what the user may do."""
+        """Create a bidirectional method whose errors are translated to etcd errors.
+
+        The handler is responsible for checking the user's permissions.
+        """
 
         async def handle(requests: AsyncIterator[Request], send: Send[Response], context: Context) -> None:
             await self._stream(context, handler, requests, send, context)
@@ -248,7 +258,7 @@ class Backend:
         return bidirectional(request, response, handle)
 
     async def _stream(self, context: Context, handler: Callable[..., Awaitable[None]], *arguments: Any) -> None:
-        """As :meth:`_call`. If the client requires a leader, the call ends when that is lost."""
+        """Like :meth:`_call`, but fail the call if the client requires a leader and the cluster loses its leader."""
         async with trio.open_nursery() as nursery:
             if requires_leader(context):
                 nursery.start_soon(self._require_leader)
@@ -267,7 +277,10 @@ class Backend:
                 raise GrpcError(Status.UNAVAILABLE, NO_LEADER)
 
     def _has_leader(self) -> bool:
-        """False also on a leader without a connection to any other voter, which is about to step down."""
+        """Return whether there is a leader. A leader that cannot reach any other voter does not count.
+
+        Such a leader is about to step down.
+        """
         status = self.cluster.status()
         others = [
             node_id
@@ -279,7 +292,7 @@ class Backend:
         )
 
     async def _call(self, context: Context, handler: Callable[..., Awaitable[T]], request: Any, *arguments: Any) -> T:
-        """Call the handler, if the user may. An error of replikv becomes one of etcd's."""
+        """Check the user's permissions and call the handler, translating replikv errors to etcd errors."""
         try:
             if requires_leader(context) and not self._has_leader():
                 raise GrpcError(Status.UNAVAILABLE, NO_LEADER)
@@ -299,22 +312,22 @@ class Backend:
             raise
 
     async def _ensure_first_revision(self, request: object) -> None:
-        """Bring a new map to revision 1."""
+        """Advance a new map to revision 1."""
         is_local = isinstance(request, StatusRequest | MemberListRequest) or getattr(request, "serializable", False)
         if is_local and self.cluster.status().leader is None:
-            return  # these are answered without a quorum
+            return  # these requests are served without a quorum
         await self.store.barrier()
         if not self.store.revision:
             await self.store.setdefault(FIRST_REVISION_KEY, None)
 
 
 def requires_leader(context: Context) -> bool:
-    """Whether the client asked for an error when there is no leader (``clientv3.WithRequireLeader``)."""
+    """Return whether the client wants an error when there is no leader (``clientv3.WithRequireLeader``)."""
     return context.metadata.get("hasleader") == "true"
 
 
 def translate(error: ReplikvError) -> Exception:
-    """The error of etcd for this case. Without such a case, the error itself."""
+    """Return the equivalent etcd error, or the original error if there is no equivalent."""
     for kind, status, text in _ERRORS:
         if isinstance(error, kind):
             return GrpcError(status, text)

@@ -1,4 +1,4 @@
-"""etcd's services Cluster, Maintenance and Auth, as far as they make sense for peers inside applications."""
+"""etcd's Cluster, Maintenance and Auth services, to the extent that they apply to embedded peers."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from replikv.etcd.urls import urls_of
 __all__ = ["HEALTH", "VERSION", "AuthService", "ClusterService", "MaintenanceService"]
 
 VERSION: Final = "3.4.0"
-"""The version of etcd whose API this is. Clients parse it."""
+"""The etcd version whose API the gateway implements. Clients parse this string."""
 
 
 USER_METHODS: Final = (
@@ -46,7 +46,7 @@ USER_METHODS: Final = (
 
 
 def _unimplemented(advice: str) -> Method:
-    """A method that is left out, and says what to do instead."""
+    """Create a method that fails with UNIMPLEMENTED and explains what to do instead."""
 
     async def refuse(_request: Unread, _context: Context) -> NoReturn:
         raise GrpcError(Status.UNIMPLEMENTED, f"replikv: {advice}")
@@ -61,17 +61,17 @@ async def _check_health(request: HealthCheckRequest, _context: Context) -> Healt
 
 
 HEALTH: Final = {"Check": unary(HealthCheckRequest, HealthCheckResponse, _check_health)}
-"""The service ``grpc.health.v1.Health``, for probes. As etcd's, it only tells that the server runs."""
+"""The ``grpc.health.v1.Health`` service, for probes. As in etcd, it only reports that the server is running."""
 
 
 class ClusterService:
-    """The service ``etcdserverpb.Cluster``."""
+    """The ``etcdserverpb.Cluster`` service."""
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
 
     def methods(self) -> Mapping[str, Method]:
-        """Name -> method."""
+        """Return the service's methods by name."""
         unimplemented = _unimplemented(
             "members are processes of the application: start one with join=, and remove one with"
             " cluster.remove_member()"
@@ -98,13 +98,13 @@ class ClusterService:
 
 
 class AuthService:
-    """The service ``etcdserverpb.AuthService``."""
+    """The ``etcdserverpb.Auth`` service."""
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
 
     def methods(self) -> Mapping[str, Method]:
-        """Name -> method."""
+        """Return the service's methods by name."""
         unimplemented = _unimplemented(
             "users are set by the application: give EtcdGateway users=, or replikv run a --config file"
         )
@@ -123,14 +123,14 @@ class AuthService:
 
 
 class MaintenanceService:
-    """The service ``etcdserverpb.MaintenanceService``."""
+    """The ``etcdserverpb.Maintenance`` service."""
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
         self._store = backend.store
 
     def methods(self) -> Mapping[str, Method]:
-        """Name -> method."""
+        """Return the service's methods by name."""
         unary = self._backend.unary
         return {
             "Status": unary(StatusRequest, StatusResponse, self._status),
@@ -162,11 +162,11 @@ class MaintenanceService:
         )
 
     async def _alarm(self, _: AlarmRequest) -> AlarmResponse:
-        """There are no alarms: what a limit of the map forbids is refused where it is put."""
+        """Report no alarms, because a write that would exceed one of the map's limits is simply rejected."""
         return AlarmResponse(header=self._backend.header())
 
     async def _defragment(self, _: DefragmentRequest) -> DefragmentResponse:
-        """There is nothing to do: no file holds the map as etcd's does."""
+        """Do nothing, because unlike etcd, replikv has no database file to defragment."""
         return DefragmentResponse(header=self._backend.header())
 
     async def _hash(self, _: HashRequest) -> HashResponse:
@@ -174,7 +174,7 @@ class MaintenanceService:
         return HashResponse(header=found.header, hash=found.hash)
 
     async def _hash_kv(self, request: HashKVRequest) -> HashKVResponse:
-        """A checksum of the keys and values at a revision: equal on all peers, or one of them is damaged."""
+        """Return a checksum of the keys and values at a revision. A mismatch between peers indicates corruption."""
         backend = self._backend
         revision = request.revision or self._store.revision
         backend.check_retained(revision)

@@ -1,7 +1,7 @@
-"""The services Lock and Election, for clients that have no such recipes of their own.
+"""etcd's Lock and Election services, for clients that do not implement these recipes themselves.
 
-Contenders are keys below one prefix, each with the lease of its client, in the order of their create revisions. It is
-the same in etcdctl and in ``replikv.recipes``: the lock ``locks/reports`` is that of ``Lock(store, "reports")``.
+Contenders are keys under a common prefix, each attached to its client's lease and ordered by create revision. etcdctl
+and ``replikv.recipes`` use the same layout, so ``locks/reports`` is the same lock as ``Lock(store, "reports")``.
 """
 
 from __future__ import annotations
@@ -35,20 +35,20 @@ from replikv.etcd.rpc import (
 __all__ = ["ElectionService", "LockService"]
 
 ORPHAN_TTL_S: Final = 60.0
-"""Time to live of the lease of a contender that came without one. Nobody keeps it alive. etcd: 60."""
+"""The TTL of the lease granted to a contender that did not supply one. It is never renewed. etcd also uses 60 s."""
 
 CLEANUP_TIMEOUT_S: Final = 2.0
-"""To delete the key of a client that no longer waits. After that, the key goes with its lease."""
+"""The timeout for deleting the key of a client that stopped waiting. After that, the key expires with its lease."""
 
 
 class LockService:
-    """The service ``v3lockpb.Lock``."""
+    """The ``v3lockpb.Lock`` service."""
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
 
     def methods(self) -> Mapping[str, Method]:
-        """Name -> method."""
+        """Return the service's methods by name."""
         unary = self._backend.unary
         return {
             "Lock": unary(LockRequest, LockResponse, self._lock),
@@ -67,14 +67,14 @@ class LockService:
 
 
 class ElectionService:
-    """The service ``v3electionpb.Election``."""
+    """The ``v3electionpb.Election`` service."""
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
         self._store = backend.store
 
     def methods(self) -> Mapping[str, Method]:
-        """Name -> method."""
+        """Return the service's methods by name."""
         unary = self._backend.unary
         return {
             "Campaign": unary(CampaignRequest, CampaignResponse, self._campaign),
@@ -90,7 +90,7 @@ class ElectionService:
         leader = LeaderKey(
             name=request.name, key=encode_key(entry.key), rev=entry.create_revision, lease=encode_lease(entry.lease)
         )
-        if self._backend.values.read(entry) != request.value:  # the client has campaigned before, with another value
+        if self._backend.values.read(entry) != request.value:  # the client campaigned earlier with a different value
             await self._proclaim(ProclaimRequest(leader=leader, value=request.value))
         return CampaignResponse(header=self._backend.header(), leader=leader)
 
@@ -123,7 +123,7 @@ class ElectionService:
         return LeaderResponse(header=self._backend.header(), kv=self._backend.key_value(leader))
 
     async def _observe(self, request: LeaderRequest, send: Send[LeaderResponse]) -> None:
-        """Send each leader and what it proclaims. A slow client gets the newest."""
+        """Stream each new leader and the values it proclaims. A slow client receives only the latest."""
         queue = _WaitQueue(self._backend, request.name)
         sent: Entry | None = None
         while True:
@@ -152,11 +152,11 @@ class _WaitQueue:
         self._contenders = Contenders(self._store, self.prefix, ORPHAN_TTL_S)
 
     def first(self) -> Entry | None:
-        """The contender whose turn it is, on this replica."""
+        """Return the contender at the front of the queue, according to the local replica."""
         return next(iter(self._contenders.all()), None)
 
     async def join(self, lease: int, value: bytes | None = None) -> Entry:
-        """Wait until it is the turn of the client with this lease. Its key is deleted if it stops waiting."""
+        """Join the queue with this lease and wait to reach the front. The key is deleted if the wait is abandoned."""
         self._backend.check_writable(self.prefix)
         if not lease:
             lease = await self._store.grant_lease(ORPHAN_TTL_S)
@@ -171,7 +171,7 @@ class _WaitQueue:
                 if key not in self._store or self._store.entry(key).create_revision != entry.create_revision:
                     raise LeaseExpiredError(f"the key {key!r} is gone, and with it the place in the line")
         except BaseException:
-            if joined:  # not where another call of the client waits, too
+            if joined:  # otherwise the key belongs to another pending call from the same client
                 await self._leave(entry)
             raise
         return entry

@@ -1,4 +1,4 @@
-"""The changes of the map as encoded events. Watches of the same keys share a *feed*, which encodes each event once."""
+"""Changes to the map, encoded as etcd events. Watches on the same keys share a *feed* that encodes each event once."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ __all__ = ["Batch", "BatchReader", "Feed", "Feeds", "WatchFilter"]
 
 BATCH_CHANGES: Final = 128
 BATCH_BYTES: Final = 128 * 1024
-"""A batch ends with the revision that reaches one of these: about a millisecond."""
+"""A batch ends with the revision that reaches either limit, which is about a millisecond of work."""
 
 SUBSCRIBERS_PER_SLICE: Final = 1000
-"""Watches that get a batch before other tasks run."""
+"""The number of watches that receive a batch before other tasks get to run."""
 
 
 class WatchFilter(NamedTuple):
-    """All that the events of a watch depend on."""
+    """The parameters that determine which events a watch receives."""
 
     keys: KeyRange
     previous: bool
@@ -36,35 +36,35 @@ class WatchFilter(NamedTuple):
 
 @dataclasses.dataclass(slots=True)
 class Batch:
-    """All events since the batch before, up to a revision. There may be none."""
+    """The events, possibly none, between the previous batch and a given revision."""
 
     revision: int = 0
     events: EncodedChunks = dataclasses.field(default_factory=list)
-    """Parts of a WatchResponse."""
+    """The events, each encoded as a partial WatchResponse."""
     revisions: list[int] = dataclasses.field(default_factory=list)
-    """That of each event."""
+    """The revision of each event."""
     size: int = 0
 
 
 class BatchReader:
-    """Reads batches: from the history, and then as they come."""
+    """A reader that produces batches of events, first from the history and then live."""
 
     def __init__(self, backend: Backend, watch_filter: WatchFilter, revision: int) -> None:
         self.revision = revision
-        """That of the last batch."""
+        """The revision of the most recent batch."""
         self._backend = backend
         self._filter = watch_filter
         self._changes: Watch | None = None
 
     def request_progress(self) -> None:
-        """Have a batch follow that reaches the newest revision."""
+        """Request a batch that reaches the latest revision."""
         if self._changes is not None:
             self._changes.request_progress()
 
     async def read(self, on_batch: Callable[[Batch], Awaitable[bool]]) -> None:
-        """Call ``on_batch`` with each batch, until it returns False.
+        """Call ``on_batch`` with each batch until it returns False.
 
-        Raises the errors of a watch, except LaggedError.
+        Errors from the underlying watch propagate, except for LaggedError.
         """
         keys, previous, store = self._filter.keys, self._filter.previous, self._backend.store
         key, start, stop = (keys.start, None, None) if keys.is_single else (None, keys.start, keys.stop)
@@ -74,7 +74,7 @@ class BatchReader:
                     key=key, start=start, stop=stop, since=self.revision, previous=previous
                 ) as changes:
                     self._changes = changes
-                    changes.request_progress()  # for those who asked while no watch was open
+                    changes.request_progress()  # covers progress requests made while no watch was open
                     try:
                         async for change in changes:
                             async with self._backend.time_slice:
@@ -86,7 +86,7 @@ class BatchReader:
                         self._changes = None
 
     def _collect_batch(self, change: Change, changes: Watch) -> Batch:
-        """This change, and those that wait behind it. Changes wait in whole revisions."""
+        """Build a batch from this change and those queued behind it. The queue always holds whole revisions."""
         batch = Batch()
         count = 0
         with contextlib.suppress(trio.WouldBlock):
@@ -118,25 +118,25 @@ class BatchReader:
 
 
 class Subscriber(Protocol):
-    """A watch, as a feed sees it."""
+    """The interface through which a feed delivers events to a watch."""
 
     def on_batch(self, batch: Batch) -> bool:
-        """Take a batch, and return whether there is room for another one."""
+        """Accept a batch and return whether there is room for another."""
 
 
 class Feed(BatchReader):
-    """Gives each batch to its followers, and waits for none of them."""
+    """A reader that broadcasts each batch to its subscribers without waiting for any of them."""
 
     def __init__(self, backend: Backend, watch_filter: WatchFilter) -> None:
         super().__init__(backend, watch_filter, backend.store.revision)
         self.ref_count = 0
         self.scope = trio.CancelScope()
         self.error: ReplikvError | None = None
-        """What has ended the feed."""
+        """The error that stopped the feed, if any."""
         self._subscribers: dict[Subscriber, trio.Event] = {}
 
     async def subscribe(self, subscriber: Subscriber) -> None:
-        """Give it the batches after ``revision``, until it has no room. Raises what ends the feed."""
+        """Deliver the batches after ``revision`` until the subscriber is full. If the feed fails, raise its error."""
         if self.error is None:
             dropped = self._subscribers[subscriber] = trio.Event()
             try:
@@ -147,7 +147,7 @@ class Feed(BatchReader):
             raise self.error
 
     async def run(self) -> None:
-        """Read until the scope is cancelled."""
+        """Read and broadcast batches until ``scope`` is cancelled."""
         with self.scope:
             try:
                 await self.read(self._broadcast)
@@ -166,17 +166,17 @@ class Feed(BatchReader):
 
 
 class Feeds:
-    """The feeds of one gateway. Each runs while it is used."""
+    """A gateway's feeds. Each feed runs for as long as a watch is using it."""
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
         self._feeds: dict[WatchFilter, Feed] = {}
         self.ref_count = 0
-        """Of all feeds."""
+        """The total reference count of all feeds."""
 
     @contextlib.contextmanager
     def using(self, watch_filter: WatchFilter) -> Iterator[Feed]:
-        """The feed of a selection."""
+        """Yield the feed for this filter, starting it if necessary."""
         feed = self._feeds.get(watch_filter)
         if feed is None or feed.error is not None:
             feed = self._feeds[watch_filter] = Feed(self._backend, watch_filter)

@@ -1,12 +1,12 @@
-"""gRPC for a server: methods with typed messages, on HTTP/2.
+"""A gRPC server with typed methods, built on HTTP/2.
 
 ::
 
     services = {"etcdserverpb.KV": {"Range": unary(RangeRequest, RangeResponse, handle_range)}}
     await serve_grpc(services, await trio.open_tcp_listeners(2379, host="127.0.0.1"))
 
-A handler ends a call with an error by raising :class:`GrpcError`. It is cancelled when the client cancels the call, and
-at the call's deadline.
+A handler fails a call by raising :class:`GrpcError`. The handler is cancelled when the client cancels the call or the
+call's deadline expires.
 
 The protocol is described in https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md.
 """
@@ -45,19 +45,19 @@ __all__ = [
 ]
 
 MESSAGE_BYTES_MAX: Final = 2 * 1024 * 1024
-"""etcd's limit for a message: a request of 1.5 MiB, and 512 KiB for what surrounds it."""
+"""etcd's message size limit: 1.5 MiB for the request plus 512 KiB of overhead."""
 
 PREFIX_BYTES: Final = 5
-"""Before each message: whether it is compressed, and its length."""
+"""The size of the prefix before each message, which holds the compression flag and the message length."""
 
 INLINE_DECODE_BYTES: Final = 16 * 1024
-"""A request of this size is decoded at once, in at most half a millisecond."""
+"""Requests up to this size are decoded inline, which takes at most half a millisecond."""
 
 TIMEOUT_UNITS_S: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 
 
 class Status(IntEnum):
-    """How a call ends."""
+    """A gRPC status code."""
 
     OK = 0
     CANCELLED = 1
@@ -79,7 +79,7 @@ class Status(IntEnum):
 
 
 class GrpcError(Exception):
-    """Ends a call with this status and message."""
+    """Raised by a handler to fail the call with the given status and message."""
 
     def __init__(self, status: Status, message: str) -> None:
         super().__init__(status, message)
@@ -89,14 +89,14 @@ class GrpcError(Exception):
 
 @dataclass(slots=True, frozen=True)
 class Context:
-    """What a handler knows of a call besides the request."""
+    """Information about a call that is passed to the handler along with the request."""
 
     metadata: Mapping[str, str]
-    """Names are in lower case."""
+    """The call's metadata, with lowercase names."""
     deadline: float
-    """On trio's clock; infinite where the client has set none."""
+    """The deadline on trio's clock, or infinity if the client did not set one."""
     peer: str
-    """The client's address, for the log."""
+    """The client's address, for logging."""
 
 
 Request = TypeVar("Request", bound=Message)
@@ -104,20 +104,24 @@ Response = TypeVar("Response", bound=Message)
 Sent_contra = TypeVar("Sent_contra", bound=Message, contravariant=True)
 
 EncodedChunks: TypeAlias = list[bytes]
-"""A response that is encoded already. Each part is a message of the same type, with some of its fields or some items of
-a repeated field; joined, they are the whole. So a large response is encoded in turns, and responses share parts."""
+"""A pre-encoded response, split into chunks.
+
+Each chunk is a message of the response type that holds some of the fields, or some items of a repeated field.
+Concatenated, the chunks form the full response. This allows a large response to be encoded over several time slices,
+and allows responses to share chunks.
+"""
 
 
 class Send(Protocol[Sent_contra]):
-    """Sends responses, and waits while the client does not read."""
+    """A callable that sends responses, blocking while the client is not reading."""
 
     async def __call__(self, *responses: Sent_contra | EncodedChunks) -> None:
-        """A cancelled call may have sent a part of them."""
+        """Send the responses. If cancelled, they may have been partially sent."""
 
 
 @dataclass(slots=True, frozen=True)
 class Method:
-    """A method of a service. :func:`unary`, :func:`server_streaming` and :func:`bidirectional` make one."""
+    """A service method, created with :func:`unary`, :func:`server_streaming` or :func:`bidirectional`."""
 
     request: type[Message]
     response: type[Message]
@@ -131,7 +135,7 @@ def unary(
     response: type[Response],
     handler: Callable[[Request, Context], Awaitable[Response | EncodedChunks]],
 ) -> Method:
-    """A method with one request and one response: ``async def handler(request, context) -> response``."""
+    """Create a method with one request and one response: ``async def handler(request, context) -> response``."""
 
     async def handle(requests: AsyncIterator[Request], send: Send[Response], context: Context) -> None:
         await send(await handler(await _only(requests), context))
@@ -144,9 +148,9 @@ def server_streaming(
     response: type[Response],
     handler: Callable[[Request, Send[Response], Context], Awaitable[None]],
 ) -> Method:
-    """A method with one request and many responses: ``async def handler(request, send, context)``.
+    """Create a method with one request and a stream of responses: ``async def handler(request, send, context)``.
 
-    ``await send(response)`` waits while the client does not read. The call ends when the handler returns.
+    ``await send(response)`` blocks while the client is not reading. The call completes when the handler returns.
     """
 
     async def handle(requests: AsyncIterator[Request], send: Send[Response], context: Context) -> None:
@@ -160,10 +164,10 @@ def bidirectional(
     response: type[Response],
     handler: Callable[[AsyncIterator[Request], Send[Response], Context], Awaitable[None]],
 ) -> Method:
-    """A method with many requests and responses: ``async def handler(requests, send, context)``.
+    """Create a method that streams both requests and responses: ``async def handler(requests, send, context)``.
 
-    ``async for request in requests`` ends when the client has sent its last one.
-    The client still receives then. Several tasks may send at once. The call ends when the handler returns.
+    ``async for request in requests`` finishes after the client's last request, but the client can still receive
+    responses. Several tasks may send concurrently. The call completes when the handler returns.
     """
     return Method(request, response, handler, streams_requests=True, streams_responses=True)
 
@@ -183,11 +187,11 @@ async def serve_grpc(
     fallback: Callable[[Exchange], Awaitable[None]] | None = None,
     task_status: trio.TaskStatus[Any] = trio.TASK_STATUS_IGNORED,
 ) -> None:
-    """Serve until cancelled. Calls that are open then end with UNAVAILABLE, and the listeners are closed.
+    """Serve until cancelled, then fail any open calls with UNAVAILABLE and close the listeners.
 
-    ``services``: full name of a service -> name of a method -> method. ``tls``: a context for servers; with
-    ``verify_mode = ssl.CERT_REQUIRED``, clients need a certificate. ``fallback`` handles the requests that are not
-    gRPC, of HTTP/2 and of HTTP/1.1.
+    ``services`` maps each fully qualified service name to its methods by name. ``tls`` is a server-side SSL context;
+    set ``verify_mode = ssl.CERT_REQUIRED`` to require client certificates. ``fallback`` handles non-gRPC requests over
+    both HTTP/2 and HTTP/1.1.
     """
     if tls is not None:
         tls.set_alpn_protocols(["h2", "http/1.1"])
@@ -197,7 +201,7 @@ async def serve_grpc(
 
 
 class _Dispatcher:
-    """Finds the method of a call, and ends the call with its status."""
+    """Routes each call to its method and sends the call's final status."""
 
     def __init__(
         self, services: Mapping[str, Mapping[str, Method]], fallback: Callable[[Exchange], Awaitable[None]] | None
@@ -234,7 +238,7 @@ class _Dispatcher:
 async def run_call(
     method: Method, requests: AsyncIterator[Any], send: Send[Any], metadata: Mapping[str, str], peer: str
 ) -> None:
-    """Run the handler until the deadline. Raises GrpcError, and no other error."""
+    """Run the handler, enforcing the call's deadline. All failures are raised as GrpcError."""
     context = Context(metadata, _deadline(metadata.get("grpc-timeout")), peer)
     try:
         if context.deadline == math.inf:
@@ -251,14 +255,14 @@ async def run_call(
 
 
 def _grpc_error(exc: Exception) -> GrpcError | None:
-    """The error that a handler has raised, also from a nursery; None where there are others as well."""
+    """Return the GrpcError that a handler raised, unwrapping exception groups, or None if there are other errors."""
     while isinstance(exc, ExceptionGroup) and len(exc.exceptions) == 1:
         exc = exc.exceptions[0]
     return exc if isinstance(exc, GrpcError) else None
 
 
 def _deadline(timeout: str | None) -> float:
-    """When a call with this ``grpc-timeout`` ends."""
+    """Convert a ``grpc-timeout`` header to a deadline."""
     if timeout is None:
         return math.inf
     number, unit = timeout[:-1], timeout[-1:]
@@ -268,7 +272,7 @@ def _deadline(timeout: str | None) -> float:
 
 
 class _GrpcCall:
-    """The response of a call."""
+    """The response side of a gRPC call."""
 
     HEADERS: Final = ((":status", "200"), ("content-type", "application/grpc"))
 
@@ -277,7 +281,7 @@ class _GrpcCall:
         self._has_headers = False
 
     async def send(self, *responses: Message | EncodedChunks) -> None:
-        """As :class:`Send`."""
+        """Implement :class:`Send`."""
         data: list[bytes] = []
         for response in responses:
             chunks = response if isinstance(response, list) else [response.SerializeToString()]
@@ -289,7 +293,7 @@ class _GrpcCall:
         await self._stream.send(*data)
 
     def end(self, status: Status, message: str = "") -> None:
-        """End the call."""
+        """Finish the call by sending its status in the trailers."""
         trailers = [] if self._has_headers else list(self.HEADERS)
         trailers.append(("grpc-status", str(int(status))))
         if message:
@@ -298,7 +302,7 @@ class _GrpcCall:
 
 
 class _GrpcRequests:
-    """The messages of a client, until it has sent its last one."""
+    """An async iterator over the request messages of a call."""
 
     def __init__(self, stream: Http2Stream, kind: type[Message]) -> None:
         self._stream = stream
@@ -310,7 +314,7 @@ class _GrpcRequests:
 
     async def __anext__(self) -> Any:
         if self._has_begun:
-            await trio.lowlevel.checkpoint()  # many may have arrived at once
+            await trio.lowlevel.checkpoint()  # yield to other tasks, since many messages may already be buffered
         self._has_begun = True
         prefix = await self._stream.receive_exactly(PREFIX_BYTES)
         if not prefix:

@@ -1,7 +1,7 @@
-"""The headers of most calls are those of the call before, so their compression (HPACK) is remembered.
+"""Caches for HPACK header compression, since most calls have the same headers as the previous call.
 
-A block with one byte for each header has only references into the table of the connection. It does not change the
-table, and means the same until another kind of block does.
+A header block with one byte per header consists solely of references to the connection's header table. Such a block
+does not modify the table, so its meaning stays the same until a different kind of block modifies it.
 """
 
 from __future__ import annotations
@@ -9,23 +9,23 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, Final
 
-import hpack  # deptry: ignore[DEP003]  # a part of h2
+import hpack  # deptry: ignore[DEP003]  # a dependency of h2
 
 __all__ = ["Decoder", "Encoder"]
 
 BLOCKS_MAX: Final = 16
-"""Those that are remembered: a client calls few methods."""
+"""The maximum number of cached header blocks. A client typically calls only a few methods."""
 
 
 class Encoder(hpack.Encoder):
-    """Encodes repeated headers once."""
+    """An HPACK encoder that caches the encoding of repeated headers."""
 
     def __init__(self) -> None:
         super().__init__()
         self._blocks: dict[tuple[Any, ...], bytes] = {}
 
     def encode(self, headers: Iterable[Any], huffman: bool = True) -> bytes:
-        """The block of these pairs."""
+        """Encode name-value pairs as a header block."""
         headers = tuple(headers)
         block = self._blocks.get(headers)
         if block is None or self.header_table.resized:
@@ -38,14 +38,14 @@ class Encoder(hpack.Encoder):
 
 
 class Decoder(hpack.Decoder):
-    """Decodes a repeated block once."""
+    """An HPACK decoder that caches the decoding of repeated header blocks."""
 
     def __init__(self, max_header_list_size: int) -> None:
         super().__init__(max_header_list_size)
         self._headers: dict[tuple[bytes, bool], list[Any]] = {}
 
     def decode(self, data: bytes, raw: bool = False) -> list[Any]:
-        """The pairs of this block."""
+        """Decode a header block into name-value pairs."""
         block = bytes(data), raw
         headers = self._headers.get(block)
         if headers is None:

@@ -1,7 +1,7 @@
-"""HTTP/1.1 for a server on trio streams. The h11 package has the protocol; here are its tasks and limits.
+"""An HTTP/1.1 server on trio streams. h11 implements the protocol, and this module adds the tasks and limits.
 
-A request has the interface of one of HTTP/2, so one handler serves both. The handler is cancelled when the client
-closes the connection: a watch ends then, and a wait for a lock.
+Requests have the same interface as HTTP/2 requests, so one handler serves both. The handler is cancelled when the
+client closes the connection, which stops any watch or pending lock acquisition.
 """
 
 from __future__ import annotations
@@ -28,47 +28,50 @@ RECEIVE_BYTES_MAX: Final = 16 * 1024
 SEND_BYTES_MAX: Final = 256 * 1024
 
 HEADERS_TIMEOUT_S: Final = 10.0
-"""From the first byte of a request to the end of its headers."""
+"""The timeout from the first byte of a request to the end of its headers."""
 
 IDLE_TIMEOUT_S: Final = 120.0
-"""Between two requests, and while a client reads nothing of its response. Go's clients close a connection after 90."""
+"""The timeout between requests, and for a client that stops reading its response.
+
+Go clients close idle connections after 90 s.
+"""
 
 LINGER_S: Final = 1.0
-"""To read the rest of a request that was refused: closing with unread data would discard the response."""
+"""How long to drain the rest of a rejected request. Closing a socket with unread data would discard the response."""
 
 KEEPALIVE: Final = {"TCP_KEEPIDLE": 60, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 4}
-"""HTTP/1.1 has no pings, so TCP finds the clients that have vanished, in the same 80 s."""
+"""HTTP/1.1 has no pings, so TCP keepalive is used to detect dead clients. This takes 80 s, the same as for HTTP/2."""
 
 
 class Limits(Protocol):
-    """What all connections of a server share."""
+    """The resource limits shared by all of a server's connections."""
 
     time_slice: TimeSlice
     buffered_bytes: int
 
     def exceeds_buffer_limit(self, size: int) -> bool:
-        """Whether a request or response of this size is refused for lack of memory."""
+        """Return whether a request or response of this size must be rejected because the buffers are full."""
 
 
 class Exchange(Protocol):
-    """One request and its response, in either version of HTTP."""
+    """A request and its response, over either HTTP version."""
 
     headers: dict[str, str]
-    """Names are in lower case, and include ``:method`` and ``:path``."""
+    """The request headers, with lowercase names, including ``:method`` and ``:path``."""
     peer: str
 
     @property
     def limits(self) -> Limits:
-        """Those of the server."""
+        """The server's resource limits."""
 
     async def receive_some(self) -> bytes:
-        """The next bytes of the body; none at its end."""
+        """Return the next chunk of the request body, or empty bytes at the end."""
 
     def send_headers(self, headers: Sequence[tuple[str, str]]) -> None:
-        """Begin the response. The first header is ``:status``."""
+        """Start the response. The first header must be ``:status``."""
 
     async def send(self, data: bytes) -> None:
-        """Send a chunk of the response, as fast as the client reads."""
+        """Send a chunk of the response, blocking while the client is not reading."""
 
     def end(self) -> None:
         """Complete the response."""
@@ -77,7 +80,7 @@ class Exchange(Protocol):
 async def serve_http1(
     limits: Limits, handle: Callable[[Exchange], Awaitable[None]], stream: trio.abc.Stream, peer: str, first: bytes
 ) -> None:
-    """Serve a connection, whose first bytes were read. Raises the errors of the stream, and trio.TooSlowError."""
+    """Serve a connection whose first bytes have already been read. Stream errors and trio.TooSlowError propagate."""
     _keep_alive(stream)
     protocol = h11.Connection(h11.SERVER, max_incomplete_event_size=HEADERS_BYTES_MAX)
     protocol.receive_data(first)
@@ -106,7 +109,7 @@ def _keep_alive(stream: trio.abc.Stream) -> None:
 
 
 class _Http1Exchange:
-    """As :class:`Exchange`."""
+    """The HTTP/1.1 implementation of :class:`Exchange`."""
 
     def __init__(self, limits: Limits, protocol: h11.Connection, stream: trio.abc.Stream, peer: str) -> None:
         self.headers: dict[str, str] = {}
@@ -117,10 +120,10 @@ class _Http1Exchange:
         self._body_sender, self._body = trio.open_memory_channel[bytes](1)
         self._outbox = b""
         self._is_aborted = False
-        """Whether a write was interrupted: nothing may follow it."""
+        """Whether a write was interrupted, after which nothing more may be sent."""
 
     async def run(self, handle: Callable[[Exchange], Awaitable[None]]) -> None:
-        """Read a request, and have it answered."""
+        """Read a request and call the handler to answer it."""
         try:
             with trio.fail_after(HEADERS_TIMEOUT_S):
                 request = await self._next_event()
@@ -144,16 +147,16 @@ class _Http1Exchange:
             await handle(self)
             nursery.cancel_scope.cancel()
         await self._flush()
-        with trio.move_on_after(LINGER_S):  # the handler has not needed the body, and the next request comes behind it
+        with trio.move_on_after(LINGER_S):  # drain any body that the handler did not read, to reach the next request
             while self._protocol.their_state is h11.SEND_BODY:
                 await self._next_event()
 
     async def _read(self, handling: trio.CancelScope) -> None:
-        """Pass the body on. Then cancel the handler if the client goes."""
+        """Forward the request body to the handler, then cancel the handler if the client disconnects."""
         while isinstance(event := await self._next_event(), h11.Data):
             await self._body_sender.send(bytes(event.data))
         self._body_sender.close()
-        while len(self._protocol.trailing_data[0]) < HEADERS_BYTES_MAX:  # further requests wait
+        while len(self._protocol.trailing_data[0]) < HEADERS_BYTES_MAX:  # buffer pipelined requests
             data = await self._stream.receive_some(RECEIVE_BYTES_MAX)
             self._protocol.receive_data(bytes(data))
             if not data:

@@ -1,11 +1,12 @@
-"""HTTP/2 for a server on trio streams. The h2 package has the protocol; here are its streams, flow control and limits.
+"""An HTTP/2 server on trio streams. h2 implements the protocol; this module adds streams, flow control and limits.
 
-One task reads a connection, one writes, and each request has a task of its own. No client may delay the others or the
-cluster:
+Each connection has a reader task and a writer task, and each request runs in its own task. No client may delay other
+clients or the cluster:
 
-- Work is done in turns of about a millisecond, one turn at a time for all clients. Between two, every other task runs.
-- What is sent waits while the client does not read, and so does what is read from that client.
-- Each client has an allowance of frames that serve no call, such as pings and resets.
+- Work is done in time slices of about a millisecond, one slice at a time across all clients. All other tasks get to run
+  between slices.
+- When a client stops reading, the server stops both sending to it and reading from it.
+- Each client has a budget for overhead frames that do not advance any call, such as pings and resets.
 """
 
 from __future__ import annotations
@@ -39,61 +40,66 @@ __all__ = ["Http2Server", "Http2Stream"]
 
 CONNECTIONS_MAX: Final = 256
 STREAMS_MAX: Final = 1000
-"""Of one connection. A client that waits for locks has a stream for each, and needs another one to unlock."""
+"""The maximum number of streams per connection. A client needs one for each lock it waits for, plus one to unlock."""
 
 STREAMS_PER_COUNT: Final = 100
-"""Requests between two counts of the open streams."""
+"""The number of requests between exact counts of the open streams."""
 
 HEADERS_BYTES_MAX: Final = 16 * 1024
-"""The headers of one request, before and after decompression. gRPC's libraries accept 8 KiB to 16 KiB."""
+"""The size limit for a request's headers, compressed or not. gRPC libraries accept between 8 KiB and 16 KiB."""
 
 FRAME_BYTES_MAX: Final = 16 * 1024
-"""The least that HTTP/2 allows."""
+"""The maximum frame size, set to the lowest value that HTTP/2 allows."""
 
 STREAM_WINDOW_BYTES: Final = 256 * 1024
 CONNECTION_WINDOW_BYTES: Final = 1024 * 1024
-"""What a client may send before the server has processed any of it."""
+"""The flow-control windows, which limit how much a client may send before the server has processed any of it."""
 
 BUFFERED_BYTES_MAX: Final = 256 * 1024 * 1024
-"""Requests and responses of all connections that are in transit. Above it, large ones are refused."""
+"""The limit on buffered requests and responses across all connections. Above it, large messages are rejected."""
 
 LARGE_BYTES: Final = 256 * 1024
 
 RECEIVE_BYTES_MAX: Final = 64 * 1024
 
 OUTBOX_BYTES_MAX: Final = 128 * 1024
-"""Bytes that wait to be sent, before a stream waits with its data."""
+"""The outbox size at which streams must wait before sending more data."""
 
 UNREAD_BYTES_MAX: Final = 2 * OUTBOX_BYTES_MAX
-"""Bytes that wait to be sent, before the server stops reading: then they are answers to pings and the like."""
+"""The outbox size at which the server stops reading. Only replies to pings and similar frames can fill it this far."""
 
 FRAMES_PER_SLICE: Final = 48
-"""Frames that are handled before other tasks run. A request has two, and costs up to 0.1 ms. The requests of a turn
-share a round of consensus."""
+"""The number of frames handled before other tasks get to run.
+
+A request consists of two frames and costs up to 0.1 ms. Requests in the same time slice share one consensus round.
+"""
 
 BUDGET_FRAMES: Final = 1000
 BUDGET_FRAMES_PER_S: Final = 100
-"""Frames that serve no call: pings, settings, resets, priorities, window updates, empty data. Each frame of data that
-is sent permits ``BUDGET_PER_SENT`` more, since clients answer those with pings and window updates."""
+"""The budget for overhead frames: pings, settings, resets, priorities, window updates and empty data frames.
+
+Each data frame that the server sends adds ``BUDGET_PER_SENT`` to the budget, because clients respond to data with pings
+and window updates.
+"""
 
 BUDGET_PER_SENT: Final = 4
 
 HANDSHAKE_TIMEOUT_S: Final = 10.0
-"""For TLS, and again for the first frames."""
+"""The timeout for the TLS handshake, which applies again to the first frames."""
 
 PING_AFTER_S: Final = 60.0
-"""Silence after which the server pings the client."""
+"""How long a connection may be idle before the server pings the client."""
 
 PING_TIMEOUT_S: Final = 20.0
-"""As etcd's ``--grpc-keepalive-timeout``."""
+"""The timeout for a ping response, equivalent to etcd's ``--grpc-keepalive-timeout``."""
 
 GOAWAY_TIMEOUT_S: Final = 0.5
-"""To tell a client that the server stops."""
+"""The timeout for notifying a client that the server is shutting down."""
 
 TLS_HANDSHAKE: Final = b"\x16\x03"
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 SNIFF_BYTES: Final = 3
-"""The first bytes of a connection, which tell its protocol."""
+"""The number of initial bytes used to detect a connection's protocol."""
 FRAME_HEADER_BYTES: Final = 9
 GOAWAY_FRAME: Final = 7
 CONTINUATION_FRAME: Final = 9
@@ -112,19 +118,19 @@ class Http2Server:
         tls: ssl.SSLContext | None = None,
         time_slice: TimeSlice | None = None,
     ) -> None:
-        """``http1`` handles the requests of clients that speak HTTP/1.1."""
+        """Create a server. ``http1`` handles requests from HTTP/1.1 clients."""
         self.handle = handle
         self._http1 = http1
         self.time_slice = time_slice or TimeSlice()
-        """Held for each turn of work."""
+        """The lock held during each time slice of work."""
         self.buffered_bytes = 0
-        """Received and not yet taken by a handler, or sent by a handler and not yet taken by the client."""
+        """Bytes received but not yet read by a handler, plus bytes sent by a handler but not yet read by a client."""
         self._tls = tls
         self._connections = 0
         self.log = get_logger("etcd")
 
     def exceeds_buffer_limit(self, size: int) -> bool:
-        """Whether a request or response of this size is refused for lack of memory."""
+        """Return whether a request or response of this size must be rejected because the buffers are full."""
         return size > LARGE_BYTES and self.buffered_bytes > BUFFERED_BYTES_MAX
 
     async def serve(
@@ -133,11 +139,11 @@ class Http2Server:
         *,
         task_status: trio.TaskStatus[Any] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Serve until cancelled; then tell the clients, and close the listeners."""
+        """Serve until cancelled, then notify the clients and close the listeners."""
         await trio.serve_listeners(self._accept, listeners, task_status=task_status)
 
     async def _accept(self, stream: trio.abc.Stream) -> None:
-        """Serve one connection. Its failure does not reach the caller."""
+        """Serve one connection. Errors are logged instead of propagated."""
         if self._connections >= CONNECTIONS_MAX:
             self.log.warning("connection refused: too many clients", connections=self._connections)
             await trio.aclose_forcefully(stream)
@@ -174,7 +180,7 @@ async def _first_bytes(stream: trio.abc.Stream) -> bytes:
 
 
 async def _tls_handshake(stream: trio.abc.Stream, tls: ssl.SSLContext) -> trio.SSLStream[trio.abc.Stream]:
-    """Shake hands. Raises ssl.SSLError when the two sides do not agree."""
+    """Perform the TLS handshake. Raise ssl.SSLError if negotiation fails."""
     encrypted = trio.SSLStream(stream, tls, server_side=True, https_compatible=True)
     try:
         with trio.fail_after(HANDSHAKE_TIMEOUT_S):
@@ -187,12 +193,12 @@ async def _tls_handshake(stream: trio.abc.Stream, tls: ssl.SSLContext) -> trio.S
 
 
 def _host(address: str) -> str:
-    """Without the port, so that equal lines of the log are equal."""
+    """Strip the port from an address, so that repeated log lines about the same client are identical."""
     return address.rpartition(":")[0]
 
 
 def _address(stream: trio.abc.Stream) -> str:
-    """The client's address as text; empty where the stream is no socket."""
+    """Return the client's address, or an empty string if the stream is not a socket."""
     if not isinstance(stream, trio.SocketStream):
         return ""
     try:
@@ -203,9 +209,9 @@ def _address(stream: trio.abc.Stream) -> str:
 
 
 class Http2Stream:
-    """One request and its response.
+    """An HTTP/2 request and its response.
 
-    When the client cancels the request, the handler is cancelled. What is sent after that is dropped.
+    When the client cancels the request, the handler is cancelled, and anything sent afterwards is discarded.
     """
 
     def __init__(self, connection: _Http2Connection, stream_id: int, headers: Iterable[tuple[Any, ...]]) -> None:
@@ -220,12 +226,12 @@ class Http2Stream:
         self._received_all = False
         self._arrived = trio.lowlevel.ParkingLot()
         self._sending: trio.Lock | None = None
-        """Made when data first has to wait."""
+        """The send lock, created the first time a send has to wait."""
         self._sent_all = False
         self._scope = trio.CancelScope()
 
     async def receive_some(self) -> bytes:
-        """The next bytes; none where the request ends."""
+        """Return the next chunk of the request body, or empty bytes at the end."""
         return await self.receive_exactly(1) + await self.receive_exactly(min(len(self._received), FRAME_BYTES_MAX))
 
     def end(self) -> None:
@@ -233,7 +239,7 @@ class Http2Stream:
         self.send_headers((), end=True)
 
     async def receive_exactly(self, size: int) -> bytes:
-        """The next ``size`` bytes; fewer where the request ends."""
+        """Return the next ``size`` bytes, or fewer if the request body ends first."""
         while len(self._received) < size and not self._received_all:
             self._acknowledge()  # the client may have used up its window
             await self._arrived.park()
@@ -245,7 +251,7 @@ class Http2Stream:
         return data
 
     def send_headers(self, headers: Sequence[tuple[str, str]], *, end: bool = False) -> None:
-        """Send headers, or trailers after data. ``end`` completes the response."""
+        """Send headers, or trailers if data has already been sent. If ``end`` is true, this completes the response."""
         if self._sent_all:
             return
         self._sent_all = end
@@ -254,9 +260,10 @@ class Http2Stream:
             self._connection.reset(self._id, h2.errors.ErrorCodes.NO_ERROR)
 
     async def send(self, *chunks: bytes) -> None:
-        """Send data, as fast as the client reads. Data of concurrent calls is not mixed. No checkpoint if it fits.
+        """Send data, blocking while the client is not reading. Concurrent sends are not interleaved.
 
-        The parts are joined frame by frame: to join megabytes at once would block the event loop.
+        This is not a checkpoint if the data can be sent immediately. Chunks are joined one frame at a time, because
+        joining megabytes in one step would block the event loop.
         """
         server, connection, size = self._connection.server, self._connection, sum(map(len, chunks))
         if self._sending is None or not self._sending.locked():
@@ -282,7 +289,7 @@ class Http2Stream:
         finally:
             server.buffered_bytes -= size
 
-    # -- for the connection --
+    # -- called by the connection --
 
     async def run(self) -> None:
         """Call the handler."""
@@ -299,7 +306,7 @@ class Http2Stream:
             self._connection.forget(self._id)
 
     def data_received(self, data: bytes, flow_controlled_bytes: int) -> None:
-        """Keep data for the handler."""
+        """Buffer received data for the handler."""
         server = self._connection.server
         self._received += data
         self._unacknowledged_bytes += flow_controlled_bytes
@@ -310,18 +317,18 @@ class Http2Stream:
             self._arrived.unpark_all()
 
     def end_received(self) -> None:
-        """The request is complete. The client still receives."""
+        """Mark the request as complete. The client can still receive the response."""
         self._received_all = True
         if self._arrived:
             self._arrived.unpark_all()
 
     def cancel(self) -> None:
-        """End the handler. The stream is closed."""
+        """Cancel the handler because the stream has been closed."""
         self._sent_all = True
         self._scope.cancel()
 
     def _refuse(self) -> None:
-        """End the call for lack of memory. gRPC's libraries report RESOURCE_EXHAUSTED."""
+        """Abort the call because the buffers are full. gRPC libraries report this as RESOURCE_EXHAUSTED."""
         if not self._sent_all:
             self._connection.reset(self._id, h2.errors.ErrorCodes.ENHANCE_YOUR_CALM)
             self.cancel()
@@ -333,26 +340,26 @@ class Http2Stream:
 
 
 class _Http2Connection:
-    """One client."""
+    """An HTTP/2 connection to a client."""
 
     def __init__(self, server: Http2Server, stream: trio.abc.Stream, peer: str) -> None:
         self.server = server
         self.peer = peer
         self.progress = trio.lowlevel.ParkingLot()
-        """Wakes the tasks that wait to send: the client has read something, or has granted a larger window."""
+        """Wakes tasks that are waiting to send, when the client reads data or enlarges its flow-control window."""
         self._stream = stream
         self._streams: dict[int, Http2Stream] = {}
         self._outbox = bytearray()
         self._queued = trio.lowlevel.ParkingLot()
         self._writing = trio.CancelScope(shield=True)
         self._is_closed = False
-        """Whether the connection has ended for h2: what is sent on its streams is dropped."""
+        """Whether h2 considers the connection closed. Anything sent on its streams is then discarded."""
         self._last_received_at = self._budget_refilled_at = trio.current_time()
         self._budget = float(BUDGET_FRAMES)
         self._h2 = _H2State()
 
     async def run(self, first: bytes) -> None:
-        """Serve the client, from its first bytes until one of the two sides ends the connection."""
+        """Serve the client, starting with the bytes already read, until either side closes the connection."""
         self._h2.initiate_connection()
         self._h2.increment_flow_control_window(CONNECTION_WINDOW_BYTES - self._h2.inbound_flow_control_window)
         self._flush()
@@ -372,17 +379,17 @@ class _Http2Connection:
                 contextlib.suppress(*_DISCONNECT_ERRORS),
             ):
                 while await self._stream.receive_some(RECEIVE_BYTES_MAX):
-                    pass  # closing with unread data would discard what was sent
+                    pass  # closing with unread data would discard data that we have sent
 
     # -- receiving --
 
     async def _read(self, calls: trio.Nursery, first: bytes) -> None:
-        """Handle what arrives, until the client ends the connection or breaks a rule."""
+        """Handle incoming frames until the client disconnects or violates the protocol or a limit."""
         try:
             await self._handle_frames(calls, first)
             self._is_closed = True
         except h2.exceptions.ProtocolError as exc:
-            self._flush()  # h2 has ended the connection
+            self._flush()  # h2 has closed the connection
             self._is_closed = True
             self._log_fault(f"not valid HTTP/2: {exc}")
         except _PolicyError as exc:
@@ -407,7 +414,7 @@ class _Http2Connection:
                 data = await self._stream.receive_some(RECEIVE_BYTES_MAX)
 
     def _handle(self, events: Iterable[h2.events.Event], frames: int, calls: trio.Nursery) -> None:
-        """Pass on what ``frames`` frames have brought. Raises _RuleError."""
+        """Dispatch the events produced by a batch of frames. Raise _PolicyError if the client exceeds its budget."""
         useful = 0
         for event in events:
             match event:
@@ -432,7 +439,7 @@ class _Http2Connection:
         self._flush()
 
     def _charge(self, frames: int) -> None:
-        """Take frames that served no call from the client's allowance. Raises _RuleError."""
+        """Charge overhead frames to the client's budget. Raise _PolicyError if the budget is exhausted."""
         self._budget -= frames
         if self._budget < 0:
             now = trio.current_time()
@@ -443,7 +450,7 @@ class _Http2Connection:
                 raise _PolicyError("too many pings, resets or other frames that serve no call")
 
     async def _keepalive(self, scope: trio.CancelScope) -> None:
-        """End the connection to a client that has vanished, or that does not read."""
+        """Close the connection if the client has disappeared or stopped reading."""
         while True:
             await trio.sleep_until(self._last_received_at + PING_AFTER_S)
             pinged_at = trio.current_time()
@@ -460,7 +467,7 @@ class _Http2Connection:
     # -- sending --
 
     async def _write(self) -> None:
-        """Send what h2 makes, to the end: a server that is cancelled still tells its clients."""
+        """Write h2's output to the stream. This is shielded so that a cancelled server still notifies its clients."""
         with self._writing:
             while self._outbox or not self._is_closed:
                 if not self._outbox:
@@ -471,7 +478,7 @@ class _Http2Connection:
                 self.progress.unpark_all()
 
     def _end(self, error: h2.errors.ErrorCodes = h2.errors.ErrorCodes.NO_ERROR) -> None:
-        """Tell the client that no further request is served."""
+        """Send GOAWAY to notify the client that no further requests will be served."""
         if not self._is_closed:
             self._h2.close_connection(error)
             self._flush()
@@ -480,16 +487,16 @@ class _Http2Connection:
         self._queued.unpark_all()
 
     def _flush(self) -> None:
-        """Hand to the writer what h2 has made."""
+        """Move h2's pending output to the writer's outbox."""
         if data := self._h2.data_to_send():
             if not self._outbox:
                 self._queued.unpark_all()
             self._outbox += data
 
-    # -- for the streams --
+    # -- called by the streams --
 
     def send_capacity(self, stream_id: int) -> int:
-        """How many bytes of data can be sent now. Not positive: wait for ``progress``."""
+        """Return how many data bytes can be sent now. If the result is not positive, wait on ``progress``."""
         return min(
             self._h2.local_flow_control_window(stream_id),
             self._h2.max_outbound_frame_size,
@@ -497,14 +504,14 @@ class _Http2Connection:
         )
 
     def send_data(self, stream_id: int, data: bytes) -> None:
-        """Send one frame of data, for which there is room."""
+        """Send one data frame, which must fit within the send capacity."""
         if not self._is_closed:
             self._h2.send_data(stream_id, data)
             self._budget = min(self._budget + BUDGET_PER_SENT, BUDGET_FRAMES)
             self._flush()
 
     def send_headers(self, stream_id: int, headers: Sequence[tuple[str, str]], *, end: bool) -> None:
-        """Send headers; with ``end``, the response is complete."""
+        """Send headers. If ``end`` is true, this completes the response."""
         if not self._is_closed:
             if headers:
                 self._h2.send_headers(stream_id, headers, end_stream=end)
@@ -519,24 +526,24 @@ class _Http2Connection:
             self._flush()
 
     def acknowledge(self, stream_id: int, size: int) -> None:
-        """Let the client send as much again."""
+        """Acknowledge ``size`` bytes, which reopens the client's flow-control window by that amount."""
         if not self._is_closed and size:
             self._h2.acknowledge_received_data(size, stream_id)
             self._flush()
 
     def forget(self, stream_id: int) -> None:
-        """The handler of a stream has ended."""
+        """Remove a stream whose handler has finished."""
         del self._streams[stream_id]
 
 
 class _H2State(h2.connection.H2Connection):
-    """The state of one connection, with our limits in force from the start."""
+    """The h2 state of one connection, with our limits in effect from the start."""
 
     def __init__(self) -> None:
         super().__init__(
             h2.config.H2Configuration(
                 client_side=False,
-                validate_inbound_headers=False,  # a tenth of the cost of a call
+                validate_inbound_headers=False,  # validation accounts for a tenth of the cost of a call
                 normalize_inbound_headers=False,
                 validate_outbound_headers=False,
                 normalize_outbound_headers=False,
@@ -555,9 +562,10 @@ class _H2State(h2.connection.H2Connection):
 
     @property
     def open_inbound_streams(self) -> int:
-        """The number of open streams, or slightly more.
+        """The number of open streams, possibly a slight overestimate.
 
-        h2 asks for it at each request, and goes through all streams to count them and to forget the closed ones.
+        h2 reads this property on every request, and its own implementation iterates over all streams to count them and
+        discard the closed ones.
         """
         if len(self.streams) < min(self._counted_streams + STREAMS_PER_COUNT, STREAMS_MAX):
             return len(self.streams)
@@ -566,7 +574,7 @@ class _H2State(h2.connection.H2Connection):
 
 
 class _FrameSplitter:
-    """Cuts what arrives into turns of a few whole frames."""
+    """Splits incoming data into batches of a few whole frames, one batch per time slice."""
 
     def __init__(self) -> None:
         self._buffer = bytearray()
@@ -574,7 +582,7 @@ class _FrameSplitter:
         self._headers_bytes = 0
 
     def split(self, data: bytes | bytearray) -> Iterator[tuple[bytes, int]]:
-        """Each turn, and the number of its frames. Raises _RuleError."""
+        """Yield each batch with its frame count. Raise _PolicyError if the client violates a limit."""
         buffer = self._buffer
         buffer += data
         if self._preface_bytes_left:
@@ -592,7 +600,7 @@ class _FrameSplitter:
             end = at + FRAME_HEADER_BYTES + size
             if end > len(buffer):
                 break
-            if kind == GOAWAY_FRAME:  # h2 would not let the client's last calls end
+            if kind == GOAWAY_FRAME:  # drop it, or h2 would not let the client's remaining calls finish
                 del buffer[at:end]
                 continue
             self._headers_bytes = size + (self._headers_bytes if kind == CONTINUATION_FRAME else 0)
@@ -609,4 +617,4 @@ class _FrameSplitter:
 
 
 class _PolicyError(Exception):
-    """The client has broken a rule of this server. Its connection ends."""
+    """Raised when a client violates one of this server's limits. Its connection is then closed."""

@@ -1,7 +1,8 @@
-"""etcd's JSON API: the methods of gRPC, with a path for each, and ``/version`` and ``/health``.
+"""etcd's JSON API, which exposes each gRPC method at its own path, plus ``/version`` and ``/health``.
 
-A page in a browser can send a POST to any address, and can read the response if it makes its own name point to that
-address. The first has a foreign ``Origin``, the second a foreign ``Host``. Both are refused.
+A web page can send a POST to any address, and can also read the response by pointing its own host name at that address
+(DNS rebinding). The first kind of request has a foreign ``Origin`` and the second a foreign ``Host``. Both are
+rejected.
 """
 
 from __future__ import annotations
@@ -24,10 +25,10 @@ from replikv.etcd.messages import Message
 __all__ = ["JsonApi"]
 
 HEALTH_TIMEOUT_S: Final = 1.0
-"""For the read that ``/health`` makes. etcd: 1."""
+"""The timeout for the read that ``/health`` performs. etcd also uses 1 s."""
 
 ROOTS: Final = ("/v3/", "/v3beta/", "/v3alpha/")
-"""Clients that were written for etcd 3.2 and 3.3 use the last two."""
+"""The API path prefixes. Clients written for etcd 3.2 and 3.3 use the beta and alpha prefixes."""
 
 PATHS: Final = {
     "Compact": "kv/compaction",
@@ -39,7 +40,7 @@ PATHS: Final = {
     "RoleGrantPermission": "auth/role/grant",
     "RoleRevokePermission": "auth/role/revoke",
 }
-"""The paths that do not follow from the names of service and method."""
+"""The paths that cannot be derived from the service and method names."""
 
 HTTP_STATUS: Final = {
     Status.INVALID_ARGUMENT: (400, "Bad Request"),
@@ -58,12 +59,12 @@ JSON: Final = ("content-type", "application/json")
 
 
 class JsonApi:
-    """Answers the requests that are not gRPC."""
+    """The handler for non-gRPC requests."""
 
     def __init__(
         self, backend: Backend, services: Mapping[str, Mapping[str, Method]], allowed_hosts: Iterable[str] | None
     ) -> None:
-        """``allowed_hosts`` are the host names of this server; None for any."""
+        """Create the handler. ``allowed_hosts`` lists this server's host names, or is None to accept any name."""
         self._backend = backend
         self._allowed_hosts = (
             None if allowed_hosts is None else {"localhost", *(name.lower() for name in allowed_hosts)}
@@ -99,7 +100,7 @@ class JsonApi:
             await _respond(exchange, 503, dump({"health": "false"}))
 
     def _rejection_reason(self, headers: Mapping[str, str]) -> str | None:
-        """Why the request may be from a page in a browser; None if it is not."""
+        """Return a reason to reject the request if it may come from a web page, or None otherwise."""
         host = headers.get(":authority", headers.get("host", "localhost")).lower()
         is_cross_origin = "origin" in headers and headers["origin"].lower() not in (f"http://{host}", f"https://{host}")
         if is_cross_origin or headers.get("sec-fetch-site") in ("cross-site", "same-site"):
@@ -126,7 +127,7 @@ class JsonApi:
 
 
 def _paths(service: str, method: str) -> list[str]:
-    """As in ``lease/grant`` for LeaseGrant, and ``cluster/member/list`` for MemberList."""
+    """Return a method's paths, such as ``lease/grant`` for LeaseGrant or ``cluster/member/list`` for MemberList."""
     name = re.sub("^(Member|User|Role)", r"\1/", re.sub(f"^{service}(?=[A-Z])", "", method))
     path = PATHS.get(method, f"{service}/{name}".lower())
     return [path, f"kv/{path}"] if service == "Lease" else [path]
@@ -145,13 +146,17 @@ async def _respond(exchange: Exchange, status: int, text: str, *headers: tuple[s
 
 
 class _JsonCall:
-    """The call of a method. Each response of a stream is a line, and a chunk of its own: clients rely on either."""
+    """A method call made through the JSON API.
+
+    Each streamed response is sent as one line in its own HTTP chunk, because some clients split on lines and others on
+    chunks.
+    """
 
     def __init__(self, exchange: Exchange, method: Method) -> None:
         self._exchange = exchange
         self._method = method
         self._text = ""
-        """The response of a method that has one."""
+        """The response body of a unary method."""
         self._has_headers = False
 
     async def run(self) -> None:

@@ -1,4 +1,4 @@
-"""Messages as JSON: protobuf's mapping, with etcd's names of fields, and the limits of gRPC."""
+"""JSON encoding of messages, using protobuf's JSON mapping with etcd's field names and gRPC's size limits."""
 
 from __future__ import annotations
 
@@ -18,28 +18,31 @@ from replikv.etcd.time_slices import TimeSlice
 __all__ = ["JsonRequests", "dump", "to_text"]
 
 TEXT_BYTES_MAX: Final = MESSAGE_BYTES_MAX * 3 // 2
-"""Of one request. Base64 adds a third."""
+"""The maximum size of a JSON request. Base64 encoding adds a third to the message size."""
 
 VALUES_MAX: Final = 5000
-"""In one request. Each takes some microseconds. The largest flat transaction that etcd accepts has about 2,000."""
+"""The maximum number of JSON values in a request.
+
+Each value takes a few microseconds to parse. The largest flat transaction that etcd accepts has about 2,000.
+"""
 
 READ_TIMEOUT_S: Final = 60.0
-"""Silence within a request."""
+"""How long a client may stall in the middle of a request."""
 
 BYTES_PER_SLICE: Final = 2048
-"""Encoded bytes that are written as JSON in one turn, unless they are a single part: up to 100 events."""
+"""The number of encoded bytes converted to JSON per time slice (up to 100 events). A single chunk is never split."""
 
 _BASE64: Final = re.compile(r"[A-Za-z0-9+/_\r\n-]*+[=\r\n]*")
 _TOKENS: Final = re.compile(rb'\\.?|["{}\[,]', re.DOTALL)
 
 
 def dump(value: object) -> str:
-    """JSON without spaces."""
+    """Serialize a value as compact JSON."""
     return json.dumps(value, separators=(",", ":"))
 
 
 async def to_text(kind: type[Message], response: Message | EncodedChunks, time_slice: TimeSlice) -> str:
-    """A response as JSON. A large one takes many turns."""
+    """Convert a response to JSON. A large response is spread over many time slices."""
     chunks = response if isinstance(response, list) else [response.SerializeToString()]
     single: dict[str, str] = {}
     repeated: dict[str, list[str]] = {}
@@ -60,7 +63,10 @@ async def to_text(kind: type[Message], response: Message | EncodedChunks, time_s
 
 
 class JsonRequests:
-    """The messages in a body: one object after the other. For a method with one request, no object is an empty one."""
+    """An async iterator over the messages in a request body, which is a sequence of JSON objects.
+
+    For a method that takes a single request, an empty body is treated as an empty message.
+    """
 
     def __init__(self, exchange: Exchange, method: Method) -> None:
         self._exchange = exchange
@@ -80,13 +86,13 @@ class JsonRequests:
             return _parse(self._method.request, text)
 
     async def _next_object(self) -> bytes:
-        """The text up to the brace that closes the first one, or to the end of the body."""
+        """Return the text of the next JSON object, up to its closing brace or the end of the body."""
         text = self._text
         at = depth = values = 0
         in_string = False
         while True:
             token = _TOKENS.search(text, at)
-            if token is None or token[0] == b"\\":  # an escape lacks its second character
+            if token is None or token[0] == b"\\":  # the buffer may end in the middle of an escape sequence
                 at = len(text) - (token is not None)
                 if await self._receive():
                     continue
@@ -107,7 +113,7 @@ class JsonRequests:
         return found
 
     async def _receive(self) -> bool:
-        """Add to the text. Returns False at the end of the body."""
+        """Read more of the body into the buffer. Return False at the end of the body."""
         limits, size = self._exchange.limits, len(self._text)
         if size > TEXT_BYTES_MAX or limits.exceeds_buffer_limit(size):
             raise _too_large(size)
@@ -116,7 +122,7 @@ class JsonRequests:
         try:
             with trio.CancelScope() if may_pause else trio.move_on_after(READ_TIMEOUT_S):
                 data = await self._exchange.receive_some()
-                async with limits.time_slice:  # the search belongs to the turn: no other task runs before it
+                async with limits.time_slice:  # also covers the caller's scan, as no other task runs before it
                     self._text += data
                     return bool(data)
         finally:
@@ -135,10 +141,11 @@ def _parse(kind: type[Message], text: bytes) -> Message:
 
 
 def _known_fields(descriptor: Any, given: object) -> dict[str, Any]:
-    """The fields that a message has, under our names. etcd ignores others.
+    """Keep only the fields that the message defines, renamed to our field names. etcd also ignores unknown fields.
 
-    protobuf could ignore them, but would then take a wrong name of an enum's value for the default. It also skips what
-    is not Base64, and would write to a key that the client has not meant.
+    protobuf has an option to ignore unknown fields, but it also turns an invalid enum name into the default value. In
+    addition, protobuf skips invalid Base64 characters, which could result in a write to a key the client did not
+    intend.
     """
     if not isinstance(given, dict):
         raise TypeError(f"{descriptor.name} must be an object")
@@ -166,7 +173,7 @@ def _is_base64(value: object) -> bool:
 
 @functools.cache
 def _fields(descriptor: Any) -> dict[str, Any]:
-    """Name -> field, as in ``range_end`` and in ``rangeEnd``."""
+    """Return a message's fields by name, under both spellings, such as ``range_end`` and ``rangeEnd``."""
     return {
         name: field
         for field in descriptor.fields

@@ -1,11 +1,12 @@
-"""Keys and ids of leases: bytes and signed numbers for etcd, str and positive numbers for replikv.
+"""Conversion of keys and lease IDs between etcd (bytes, signed integers) and replikv (str, positive integers).
 
-A key that is UTF-8 is its text. The order of code points is that of their UTF-8, so ranges are the same on both sides.
+A key that is valid UTF-8 is simply decoded. UTF-8 preserves code point order, so ranges are the same on both sides.
 
-Any other key is *escaped*, as a str that has the same place in that order. It begins with the text before the first
-wrong byte. Then come the greatest character that is below the remaining bytes, ``ESCAPE``, which sorts behind all real
-text, a ``AFTER_MARKER``, and the remaining bytes as Latin-1. Where that character would be ``MAX_CODE_POINT``, it is
-left out, and the mark is ``TOP_MARKER``. A key that contains ``ESCAPE`` itself is escaped in this way, too.
+Any other key is *escaped* to a str that sorts in the same position. The escaped key consists of the text before the
+first invalid byte, the greatest character that sorts below the remaining bytes, ``ESCAPE`` (which sorts after all real
+text), ``AFTER_MARKER``, and the remaining bytes decoded as Latin-1. If that greatest character would be
+``MAX_CODE_POINT``, it is omitted and the marker is ``TOP_MARKER``. A key that contains ``ESCAPE`` itself is escaped in
+the same way.
 """
 
 from __future__ import annotations
@@ -29,41 +30,41 @@ __all__ = [
 ]
 
 RESERVED_PREFIX: Final = "_replikv/"
-"""What the keys of replikv itself begin with, such as those of ``cluster.leading``. Clients do not see them."""
+"""The prefix of replikv's internal keys, such as those used by ``cluster.leading``. These are hidden from clients."""
 
 RESERVED_END: Final = "_replikv0"
-"""The first key behind them: "0" follows "/"."""
+"""The first key after the reserved range, since "0" follows "/" in ASCII."""
 
 GATEWAYS_PREFIX: Final = RESERVED_PREFIX + "gateways/"
-"""What the keys begin with that hold the URLs of gateways, while a member does not read announcements."""
+"""The prefix of the keys that store gateway URLs while any member does not support announcements."""
 
 MAX_CODE_POINT: Final = "\U0010ffff"
-"""The greatest code point, which Unicode never assigns."""
+"""The highest code point, which Unicode will never assign."""
 
 ESCAPE: Final = MAX_CODE_POINT * 4
 TOP_MARKER: Final = "0"
 AFTER_MARKER: Final = "1"
 
 SURROGATES: Final = range(0xD800, 0xE000)
-"""Code points that no text has: they stand for halves of others in UTF-16."""
+"""The UTF-16 surrogate code points, which never occur in valid text."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class KeyRange:
-    """One key, or those from ``start`` on and below ``stop``."""
+    """A single key, or the half-open range of keys from ``start`` to ``stop``."""
 
     start: str
     stop: str | None
-    """None: there is no end."""
+    """The exclusive upper bound, or None if the range is unbounded."""
     is_single: bool
-    """Whether it is one key, and not a range that may have others."""
+    """Whether this denotes a single key rather than a range."""
 
     def __contains__(self, key: str) -> bool:
         return self.start <= key and (self.stop is None or key < self.stop)
 
 
 def decode_key(key: bytes) -> str:
-    """One key. Raises GrpcError."""
+    """Convert an etcd key to a map key. Raise GrpcError if it is empty."""
     if not key:
         raise GrpcError(Status.INVALID_ARGUMENT, "etcdserver: key is not provided")
     try:
@@ -74,7 +75,7 @@ def decode_key(key: bytes) -> str:
 
 
 def _escape(key: bytes, text: str) -> str:
-    """The key in the map for bytes that begin with this text."""
+    """Return the escaped map key for ``key``, whose valid UTF-8 prefix is ``text``."""
     text = text.partition(ESCAPE)[0]
     rest = key[len(text.encode()) :]
     if rest > MAX_CODE_POINT.encode():
@@ -94,27 +95,27 @@ def _escape(key: bytes, text: str) -> str:
 
 
 def encode_key(key: str) -> bytes:
-    """The reverse of :func:`decode_key`."""
+    """Convert a map key to an etcd key. This is the inverse of :func:`decode_key`."""
     if ESCAPE not in key:
         return key.encode()
     text, _, rest = key.partition(ESCAPE)
     data = (text[:-1] if rest[:1] == AFTER_MARKER else text).encode() + rest[1:].encode("latin-1", "replace")
-    return data if data and decode_key(data) == key else key.encode()  # Python may have put any str
+    return data if data and decode_key(data) == key else key.encode()  # Python code may have stored any str as a key
 
 
 def decode_keys(key: bytes, range_end: bytes) -> KeyRange:
-    """What the two fields of a request name: a key, or a range. A null byte as the end stands for none."""
+    """Convert a request's ``key`` and ``range_end`` to a KeyRange. A null byte as the end means no upper bound."""
     start = decode_key(key)
     if not range_end:
-        return KeyRange(start, start + "\0", is_single=True)  # no str is between the two
+        return KeyRange(start, start + "\0", is_single=True)  # no str sorts between these two
     return KeyRange(start, None if range_end == b"\0" else max(start, decode_key(range_end)), is_single=False)
 
 
 def decode_lease(lease: int) -> int:
-    """The id in the map: the same 64 bits. 0 stands for no lease."""
+    """Convert an etcd lease ID to the map's unsigned ID with the same 64 bits. 0 means no lease."""
     return lease % (1 << 64)
 
 
 def encode_lease(lease: int | None) -> int:
-    """The reverse of :func:`decode_lease`."""
+    """Convert a map lease ID to an etcd lease ID. This is the inverse of :func:`decode_lease`."""
     return 0 if lease is None else lease - (1 << 64) if lease >> 63 else lease

@@ -1,4 +1,4 @@
-"""etcd's service KV: ranges, puts, deletes, transactions and compaction."""
+"""etcd's KV service: ranges, puts, deletes, transactions and compaction."""
 
 from __future__ import annotations
 
@@ -30,18 +30,18 @@ from replikv.etcd.transactions import run_transaction
 __all__ = ["KVService"]
 
 DELETE_BATCH_KEYS: Final = 512
-"""Keys that are deleted at once, where all of them are too many: half of what a transaction may delete by default."""
+"""The batch size for a range that is too large to delete in one transaction. This is half the default limit."""
 
 
 class KVService:
-    """The service ``etcdserverpb.KVService``."""
+    """The ``etcdserverpb.KV`` service."""
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
         self._store = backend.store
 
     def methods(self) -> Mapping[str, Method]:
-        """Name -> method."""
+        """Return the service's methods by name."""
         unary = self._backend.unary
         return {
             "Range": unary(RangeRequest, RangeResponse, self._range),
@@ -57,7 +57,7 @@ class KVService:
             await self._store.barrier()
         if keys.is_single and request.revision <= 0 and is_key_ordered(request) and not request.count_only:
             return self._get(keys.start, keys_only=request.keys_only)
-        # No checkpoint until the entries are pinned: a watch from the header's revision on must miss nothing.
+        # Avoid checkpoints until the entries are pinned, so that a watch from the header's revision misses nothing.
         response = RangeResponse(header=self._backend.header(), count=count_entries(self._backend, keys, request))
         if request.count_only:
             return response
@@ -74,7 +74,7 @@ class KVService:
         return [response.SerializeToString(), *parts]
 
     def _get(self, key: str, *, keys_only: bool) -> RangeResponse:
-        """The response for one key as it is now, which needs no scan."""
+        """Build the response for the current value of a single key, which requires no scan."""
         backend = self._backend
         if key not in self._store or backend.hides(key):
             return RangeResponse(header=backend.header())
@@ -92,11 +92,11 @@ class KVService:
         return done.response_put
 
     async def _delete_range(self, request: DeleteRangeRequest) -> EncodedChunks:
-        """Delete at one revision, as etcd does; or in steps where that is too much for a transaction."""
+        """Delete a range atomically, as etcd does, or in batches if it is too large for one transaction."""
         keys = decode_keys(request.key, request.range_end)
         deleted = 0
         previous: EncodedChunks = []
-        step = 0  # keys at once; 0 for all
+        step = 0  # keys per batch, or 0 for the whole range
         while True:
             page = list(self._store.keys(start=keys.start, stop=keys.stop, limit=step + 1)) if step else []
             stop = encode_key(page[step]) if len(page) > step > 0 else request.range_end
@@ -119,7 +119,7 @@ class KVService:
             keys = dataclasses.replace(keys, start=decode_key(stop))
 
     async def _run(self, operation: RequestOp) -> ResponseOp:
-        """Run one operation as a transaction. The response has a full header, unlike one within a transaction."""
+        """Run one operation as a transaction, and give its response the full header that nested responses lack."""
         response = await run_transaction(self._backend, TxnRequest(success=[operation]))
         (done,) = response.responses
         inner = done.response_put if done.HasField("response_put") else done.response_delete_range

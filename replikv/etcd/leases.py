@@ -1,4 +1,4 @@
-"""etcd's service Lease."""
+"""etcd's Lease service."""
 
 from __future__ import annotations
 
@@ -28,24 +28,24 @@ from replikv.peer.cluster_settings import NEEDS_COMMANDS
 __all__ = ["LeaseService"]
 
 NEGATIVE_IDS_VERSION: Final = 3
-"""The version of the commands that has such ids."""
+"""The command format version that introduced negative lease IDs."""
 
 TTL_MIN_S: Final = 2
-"""A shorter time to live is raised to this one. etcd: 2, with its default election timeout."""
+"""The minimum TTL, to which shorter TTLs are rounded up. etcd also uses 2 s with its default election timeout."""
 
 TTL_MAX_S: Final = 4_294_967
-"""The longest that the map grants, 49 days. etcd: 9,000,000,000."""
+"""The longest TTL that the map supports, which is 49 days. etcd allows 9,000,000,000 s."""
 
 
 class LeaseService:
-    """The service ``etcdserverpb.Lease``."""
+    """The ``etcdserverpb.Lease`` service."""
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
         self._store = backend.store
 
     def methods(self) -> Mapping[str, Method]:
-        """Name -> method."""
+        """Return the service's methods by name."""
         unary = self._backend.unary
         return {
             "LeaseGrant": unary(LeaseGrantRequest, LeaseGrantResponse, self._grant),
@@ -72,7 +72,7 @@ class LeaseService:
         return LeaseGrantResponse(header=self._backend.header(), id=lease, ttl=ttl_s)
 
     async def _grant_negative(self, lease: int, ttl_s: int) -> int:
-        """As ``store.grant_lease``. The first such lease of a cluster brings a version of the commands into effect."""
+        """Grant a lease with a negative ID. The first such lease upgrades the cluster's command format version."""
         peer = self._backend.peer
         if not peer.announcements.supported_by_all():
             raise GrpcError(
@@ -103,7 +103,8 @@ class LeaseService:
     async def _keep_alive(
         self, requests: AsyncIterator[LeaseKeepAliveRequest], send: Send[LeaseKeepAliveResponse], context: Context
     ) -> None:
-        # etcd 3.4 checks no token here. So Patroni 3.0 does not log in again for this call, and would demote itself.
+        # Accept expired tokens. etcd 3.4 does not check the token here, so Patroni 3.0 does not reauthenticate for this
+        # call and would demote itself if the call failed.
         self._backend.users.identify(context, may_be_expired=True).check_writer()
         self._backend.check_writes()
         async for request in requests:

@@ -1,4 +1,4 @@
-"""The entries that a RangeRequest selects, in its order, up to its limit."""
+"""Selection, sorting and limiting of the entries for a RangeRequest."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _STRING_STARTS: Final = {
     for major in (2, 3)
     for info in range(28)
 }
-"""The first byte of bytes or text in CBOR (RFC 8949, 3.1) -> where the content begins in a record."""
+"""Maps the first byte of a CBOR byte or text string (RFC 8949, 3.1) to the offset of its content in a record."""
 
 _ORDERS: Final[dict[int, Callable[[Entry], Any]]] = {
     SortTarget.KEY: lambda entry: entry.key,
@@ -31,7 +31,7 @@ _ORDERS: Final[dict[int, Callable[[Entry], Any]]] = {
 
 
 def count_entries(backend: Backend, keys: KeyRange, request: RangeRequest) -> int:
-    """How many keys there are, whatever the limit and the filters of the request."""
+    """Return the number of keys in the range, ignoring the request's limit and filters."""
     backend.check_retained(request.revision)
     return sum(
         backend.store.count(start=part.start, stop=part.stop, revision=_revision_of(request))
@@ -40,25 +40,26 @@ def count_entries(backend: Backend, keys: KeyRange, request: RangeRequest) -> in
 
 
 def is_key_ordered(request: RangeRequest) -> bool:
-    """Whether the result is the first entries of the range by key, ascending or descending."""
+    """Return whether the request is unfiltered and sorted by key, either ascending or descending."""
     return request.sort_target == SortTarget.KEY and not _has_filters(request)
 
 
 def read_entries(backend: Backend, keys: KeyRange, request: RangeRequest) -> Iterator[Entry]:
-    """The entries as of this call, or of the request's revision. Each is read when its turn comes.
+    """Lazily iterate over the entries as of this call, or as of the request's revision.
 
-    They are the result if that is in order. Otherwise :func:`pick_entries` selects and sorts them.
+    For a key-ordered request, these entries are the final result. Otherwise :func:`pick_entries` filters and sorts
+    them.
     """
     scope = len(backend.prefix)
     return (entry_of(key[scope:], record) for key, record in read_records(backend, keys, request))
 
 
 def read_records(backend: Backend, keys: KeyRange, request: RangeRequest) -> Iterator[tuple[str, Record]]:
-    """As :func:`read_entries`, as they are stored, and with the keys of the whole map."""
+    """Like :func:`read_entries`, but yield raw stored records, with keys that include the gateway's prefix."""
     limit = request.limit if is_key_ordered(request) and request.limit > 0 else None
     reverse = is_key_ordered(request) and request.sort_order == SortOrder.DESCEND
     parts = backend.visible_ranges(keys)
-    entries = [  # all of them begin at the same revision
+    entries = [  # a list, so that all scans start at the same revision
         backend.store._scan("", part.start, part.stop, reverse, None, _revision_of(request))
         for part in (reversed(parts) if reverse else parts)
     ]
@@ -66,7 +67,7 @@ def read_records(backend: Backend, keys: KeyRange, request: RangeRequest) -> Ite
 
 
 def encode_records(backend: Backend, records: Iterable[tuple[str, Record]], *, keys_only: bool) -> bytes:
-    """A part of a RangeResponse. It takes a third of the time of an Entry and a KeyValue for each key."""
+    """Encode records as a partial RangeResponse, three times faster than building an Entry and KeyValue per key."""
     part: Any = RangeResponse()
     add, values, scope, first = part.kvs.add, backend.values, len(backend.prefix), RECORD_HEADER.size
     for name, record in records:
@@ -85,9 +86,9 @@ def encode_records(backend: Backend, records: Iterable[tuple[str, Record]], *, k
 def pick_entries(
     backend: Backend, request: RangeRequest, entries: Iterable[Entry], count: int
 ) -> tuple[list[Entry], bool]:
-    """The result, and whether the limit has cut entries off: filtered first, then sorted, then limited.
+    """Filter, sort and limit the entries, in that order. Return them, and whether the limit truncated the result.
 
-    ``count`` is that of the whole range.
+    ``count`` is the number of keys in the whole range.
     """
     found = [entry for entry in entries if _passes(request, entry)] if _has_filters(request) else list(entries)
     if request.sort_order != SortOrder.NONE or request.sort_target != SortTarget.KEY:

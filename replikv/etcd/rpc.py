@@ -1,7 +1,7 @@
-"""The messages of etcd's v3 API: rpc.proto, kv.proto, v3lock.proto and v3election.proto, as far as they are served.
+"""The supported messages of etcd's v3 API, from rpc.proto, kv.proto, v3lock.proto and v3election.proto.
 
-Names are etcd's in Python's spelling: ``peerURLs`` is ``peer_urls``, ``TTL`` is ``ttl``. The last line replaces each
-declaration by a class of protobuf.
+Field names are etcd's, converted to Python style: ``peerURLs`` becomes ``peer_urls``, and ``TTL`` becomes ``ttl``. The
+last line of this module replaces each declaration with a protobuf class.
 """
 
 from __future__ import annotations
@@ -158,7 +158,7 @@ class AlarmType(IntEnum):
 
 
 class Unread(Message):
-    """The request of a method that is refused."""
+    """A placeholder for the request of an unimplemented method, whose contents are ignored."""
 
 
 class KeyValue(Message):
@@ -181,7 +181,7 @@ class Event(Message):
 
 
 class ResponseHeader(Message):
-    """What each answer begins with."""
+    """The header included in every response."""
 
     cluster_id: Annotated[int, 1, UNSIGNED] = 0
     member_id: Annotated[int, 2, UNSIGNED] = 0
@@ -193,7 +193,7 @@ class ResponseHeader(Message):
 
 
 class RangeRequest(Message):
-    """What ``Range`` is called with."""
+    """The request message for ``Range``."""
 
     key: Annotated[bytes, 1] = b""
     range_end: Annotated[bytes, 2] = b""
@@ -211,7 +211,7 @@ class RangeRequest(Message):
 
 
 class RangeResponse(Message):
-    """What ``Range`` answers."""
+    """The response message for ``Range``."""
 
     header: Annotated[ResponseHeader, 1] = EMPTY
     kvs: Annotated[Sequence[KeyValue], 2] = ()
@@ -220,7 +220,7 @@ class RangeResponse(Message):
 
 
 class PutRequest(Message):
-    """What ``Put`` is called with."""
+    """The request message for ``Put``."""
 
     key: Annotated[bytes, 1] = b""
     value: Annotated[bytes, 2] = b""
@@ -231,14 +231,14 @@ class PutRequest(Message):
 
 
 class PutResponse(Message):
-    """What ``Put`` answers."""
+    """The response message for ``Put``."""
 
     header: Annotated[ResponseHeader, 1] = EMPTY
     prev_kv: Annotated[KeyValue, 2] = EMPTY
 
 
 class DeleteRangeRequest(Message):
-    """What ``DeleteRange`` is called with."""
+    """The request message for ``DeleteRange``."""
 
     key: Annotated[bytes, 1] = b""
     range_end: Annotated[bytes, 2] = b""
@@ -246,7 +246,7 @@ class DeleteRangeRequest(Message):
 
 
 class DeleteRangeResponse(Message):
-    """What ``DeleteRange`` answers."""
+    """The response message for ``DeleteRange``."""
 
     header: Annotated[ResponseHeader, 1] = EMPTY
     deleted: Annotated[int, 2] = 0
@@ -254,7 +254,7 @@ class DeleteRangeResponse(Message):
 
 
 class Compare(Message):
-    """A condition of a transaction. Only the attribute that ``target`` names counts."""
+    """A transaction condition. Only the field selected by ``target`` is compared."""
 
     result: Annotated[int, 1, CompareResult] = 0
     target: Annotated[int, 2, CompareTarget] = 0
@@ -268,7 +268,7 @@ class Compare(Message):
 
 
 class RequestOp(Message):
-    """An operation of a transaction: one of its attributes is set."""
+    """An operation in a transaction. Exactly one of its fields is set."""
 
     request_range: Annotated[RangeRequest, 1, OneOf("request")] = EMPTY
     request_put: Annotated[PutRequest, 2, OneOf("request")] = EMPTY
@@ -277,7 +277,7 @@ class RequestOp(Message):
 
 
 class ResponseOp(Message):
-    """The result of an operation: one of its attributes is set."""
+    """The result of an operation in a transaction. Exactly one of its fields is set."""
 
     response_range: Annotated[RangeResponse, 1, OneOf("response")] = EMPTY
     response_put: Annotated[PutResponse, 2, OneOf("response")] = EMPTY
@@ -286,7 +286,7 @@ class ResponseOp(Message):
 
 
 class TxnRequest(Message):
-    """What ``Txn`` is called with."""
+    """The request message for ``Txn``."""
 
     compare: Annotated[Sequence[Compare], 1] = ()
     success: Annotated[Sequence[RequestOp], 2] = ()
@@ -294,7 +294,7 @@ class TxnRequest(Message):
 
 
 class TxnResponse(Message):
-    """What ``Txn`` answers."""
+    """The response message for ``Txn``."""
 
     header: Annotated[ResponseHeader, 1] = EMPTY
     succeeded: Annotated[bool, 2] = False
@@ -302,14 +302,14 @@ class TxnResponse(Message):
 
 
 class CompactionRequest(Message):
-    """What ``Compaction`` is called with."""
+    """The request message for ``Compact``."""
 
     revision: Annotated[int, 1] = 0
     physical: Annotated[bool, 2] = False
 
 
 class CompactionResponse(Message):
-    """What ``Compaction`` answers."""
+    """The response message for ``Compact``."""
 
     header: Annotated[ResponseHeader, 1] = EMPTY
 
@@ -318,7 +318,7 @@ class CompactionResponse(Message):
 
 
 class WatchCreateRequest(Message):
-    """What ``WatchCreate`` is called with."""
+    """A request to create a watch."""
 
     key: Annotated[bytes, 1] = b""
     range_end: Annotated[bytes, 2] = b""
@@ -331,17 +331,17 @@ class WatchCreateRequest(Message):
 
 
 class WatchCancelRequest(Message):
-    """What ``WatchCancel`` is called with."""
+    """A request to cancel a watch."""
 
     watch_id: Annotated[int, 1] = 0
 
 
 class WatchProgressRequest(Message):
-    """What ``WatchProgress`` is called with."""
+    """A request for a progress notification on a watch stream."""
 
 
 class WatchRequest(Message):
-    """What a client sends on a stream of watches: one of its attributes is set."""
+    """A client message on a watch stream. Exactly one of its fields is set."""
 
     create_request: Annotated[WatchCreateRequest, 1, OneOf("request_union")] = EMPTY
     cancel_request: Annotated[WatchCancelRequest, 2, OneOf("request_union")] = EMPTY
@@ -349,7 +349,7 @@ class WatchRequest(Message):
 
 
 class WatchResponse(Message):
-    """What ``Watch`` answers."""
+    """The response message for ``Watch``."""
 
     header: Annotated[ResponseHeader, 1] = EMPTY
     watch_id: Annotated[int, 2] = 0
@@ -365,14 +365,14 @@ class WatchResponse(Message):
 
 
 class LeaseGrantRequest(Message):
-    """What ``LeaseGrant`` is called with."""
+    """The request message for ``LeaseGrant``."""
 
     ttl: Annotated[int, 1, JsonName("TTL")] = 0
     id: Annotated[int, 2, JsonName("ID")] = 0
 
 
 class LeaseGrantResponse(Message):
-    """What ``LeaseGrant`` answers."""
+    """The response message for ``LeaseGrant``."""
 
     header: Annotated[ResponseHeader, 1] = EMPTY
     id: Annotated[int, 2, JsonName("ID")] = 0
@@ -381,25 +381,25 @@ class LeaseGrantResponse(Message):
 
 
 class LeaseRevokeRequest(Message):
-    """What ``LeaseRevoke`` is called with."""
+    """The request message for ``LeaseRevoke``."""
 
     id: Annotated[int, 1, JsonName("ID")] = 0
 
 
 class LeaseRevokeResponse(Message):
-    """What ``LeaseRevoke`` answers."""
+    """The response message for ``LeaseRevoke``."""
 
     header: Annotated[ResponseHeader, 1] = EMPTY
 
 
 class LeaseKeepAliveRequest(Message):
-    """What ``LeaseKeepAlive`` is called with."""
+    """The request message for ``LeaseKeepAlive``."""
 
     id: Annotated[int, 1, JsonName("ID")] = 0
 
 
 class LeaseKeepAliveResponse(Message):
-    """What ``LeaseKeepAlive`` answers."""
+    """The response message for ``LeaseKeepAlive``."""
 
     header: Annotated[ResponseHeader, 1] = EMPTY
     id: Annotated[int, 2, JsonName("ID")] = 0
@@ -407,14 +407,14 @@ class LeaseKeepAliveResponse(Message):
 
 
 class LeaseTimeToLiveRequest(Message):
-    """What ``LeaseTimeToLive`` is called with."""
+    """The request message for ``LeaseTimeToLive``."""
 
     id: Annotated[int, 1, JsonName("ID")] = 0
     keys: Annotated[bool, 2] = False
 
 
 class LeaseTimeToLiveResponse(Message):
-    """What ``LeaseTimeToLive`` answers."""
+    """The response message for ``LeaseTimeToLive``."""
 
     header: Annotated[ResponseHeader, 1] = EMPTY
     id: Annotated[int, 2, JsonName("ID")] = 0
@@ -424,17 +424,17 @@ class LeaseTimeToLiveResponse(Message):
 
 
 class LeaseLeasesRequest(Message):
-    """What ``LeaseLeases`` is called with."""
+    """The request message for ``LeaseLeases``."""
 
 
 class LeaseStatus(Message):
-    """A lease that exists."""
+    """An active lease."""
 
     id: Annotated[int, 1, JsonName("ID")] = 0
 
 
 class LeaseLeasesResponse(Message):
-    """What ``LeaseLeases`` answers."""
+    """The response message for ``LeaseLeases``."""
 
     header: Annotated[ResponseHeader, 1] = EMPTY
     leases: Annotated[Sequence[LeaseStatus], 2] = ()
@@ -454,13 +454,13 @@ class Member(Message):
 
 
 class MemberListRequest(Message):
-    """What ``MemberList`` is called with."""
+    """The request message for ``MemberList``."""
 
     linearizable: Annotated[bool, 1] = False
 
 
 class MemberListResponse(Message):
-    """What ``MemberList`` answers."""
+    """The response message for ``MemberList``."""
 
     header: Annotated[ResponseHeader, 1] = EMPTY
     members: Annotated[Sequence[Member], 2] = ()
@@ -470,7 +470,7 @@ class MemberListResponse(Message):
 
 
 class AlarmRequest(Message):
-    """What ``Alarm`` is called with."""
+    """The request message for ``Alarm``."""
 
     action: Annotated[int, 1, AlarmAction] = 0
     member_id: Annotated[int, 2, UNSIGNED, JsonName("memberID")] = 0
@@ -478,25 +478,25 @@ class AlarmRequest(Message):
 
 
 class AlarmMember(Message):
-    """An alarm of one member."""
+    """An alarm raised on a member."""
 
     member_id: Annotated[int, 1, UNSIGNED, JsonName("memberID")] = 0
     alarm: Annotated[int, 2, AlarmType] = 0
 
 
 class AlarmResponse(Message):
-    """What ``Alarm`` answers."""
+    """The response message for ``Alarm``."""
 
     header: Annotated[ResponseHeader, 1] = EMPTY
     alarms: Annotated[Sequence[AlarmMember], 2] = ()
 
 
 class StatusRequest(Message):
-    """What ``Status`` is called with."""
+    """The request message for ``Status``."""
 
 
 class StatusResponse(Message):
-    """What ``Status`` answers."""
+    """The response message for ``Status``."""
 
     header: Annotated[ResponseHeader, 1] = EMPTY
     version: Annotated[str, 2] = ""
@@ -513,34 +513,34 @@ class StatusResponse(Message):
 
 
 class DefragmentRequest(Message):
-    """What ``Defragment`` is called with."""
+    """The request message for ``Defragment``."""
 
 
 class DefragmentResponse(Message):
-    """What ``Defragment`` answers."""
+    """The response message for ``Defragment``."""
 
     header: Annotated[ResponseHeader, 1] = EMPTY
 
 
 class HashRequest(Message):
-    """What ``Hash`` is called with."""
+    """The request message for ``Hash``."""
 
 
 class HashResponse(Message):
-    """What ``Hash`` answers."""
+    """The response message for ``Hash``."""
 
     header: Annotated[ResponseHeader, 1] = EMPTY
     hash: Annotated[int, 2, UINT32] = 0
 
 
 class HashKVRequest(Message):
-    """What ``HashKV`` is called with."""
+    """The request message for ``HashKV``."""
 
     revision: Annotated[int, 1] = 0
 
 
 class HashKVResponse(Message):
-    """What ``HashKV`` answers."""
+    """The response message for ``HashKV``."""
 
     header: Annotated[ResponseHeader, 1] = EMPTY
     hash: Annotated[int, 2, UINT32] = 0
@@ -549,13 +549,13 @@ class HashKVResponse(Message):
 
 
 class HealthCheckRequest(Message):
-    """What ``Check`` of gRPC's own service Health is called with."""
+    """The request message for ``Check`` in the standard gRPC Health service."""
 
     service: Annotated[str, 1] = ""
 
 
 class HealthCheckResponse(Message):
-    """What ``Check`` answers."""
+    """The response message for ``Check``."""
 
     status: Annotated[int, 1] = 0
 
@@ -564,25 +564,25 @@ class HealthCheckResponse(Message):
 
 
 class AuthenticateRequest(Message):
-    """What ``Authenticate`` is called with."""
+    """The request message for ``Authenticate``."""
 
     name: Annotated[str, 1] = ""
     password: Annotated[str, 2] = ""
 
 
 class AuthenticateResponse(Message):
-    """What ``Authenticate`` answers."""
+    """The response message for ``Authenticate``."""
 
     header: Annotated[ResponseHeader, 1] = EMPTY
     token: Annotated[str, 2] = ""
 
 
 class AuthStatusRequest(Message):
-    """What ``AuthStatus`` is called with."""
+    """The request message for ``AuthStatus``."""
 
 
 class AuthStatusResponse(Message):
-    """What ``AuthStatus`` answers."""
+    """The response message for ``AuthStatus``."""
 
     header: Annotated[ResponseHeader, 1] = EMPTY
     enabled: Annotated[bool, 2] = False
@@ -592,27 +592,27 @@ class AuthStatusResponse(Message):
 
 
 class LockRequest(Message):
-    """What ``Lock`` is called with."""
+    """The request message for ``Lock``."""
 
     name: Annotated[bytes, 1] = b""
     lease: Annotated[int, 2] = 0
 
 
 class LockResponse(Message):
-    """What ``Lock`` answers."""
+    """The response message for ``Lock``."""
 
     header: Annotated[ResponseHeader, 1] = EMPTY
     key: Annotated[bytes, 2] = b""
 
 
 class UnlockRequest(Message):
-    """What ``Unlock`` is called with."""
+    """The request message for ``Unlock``."""
 
     key: Annotated[bytes, 1] = b""
 
 
 class UnlockResponse(Message):
-    """What ``Unlock`` answers."""
+    """The response message for ``Unlock``."""
 
     header: Annotated[ResponseHeader, 1] = EMPTY
 
@@ -621,7 +621,7 @@ class UnlockResponse(Message):
 
 
 class LeaderKey(Message):
-    """A leadership that a campaign has won."""
+    """The key that identifies the winner of an election campaign."""
 
     name: Annotated[bytes, 1] = b""
     key: Annotated[bytes, 2] = b""
@@ -630,7 +630,7 @@ class LeaderKey(Message):
 
 
 class CampaignRequest(Message):
-    """What ``Campaign`` is called with."""
+    """The request message for ``Campaign``."""
 
     name: Annotated[bytes, 1] = b""
     lease: Annotated[int, 2] = 0
@@ -638,46 +638,46 @@ class CampaignRequest(Message):
 
 
 class CampaignResponse(Message):
-    """What ``Campaign`` answers."""
+    """The response message for ``Campaign``."""
 
     header: Annotated[ResponseHeader, 1] = EMPTY
     leader: Annotated[LeaderKey, 2] = EMPTY
 
 
 class ProclaimRequest(Message):
-    """What ``Proclaim`` is called with."""
+    """The request message for ``Proclaim``."""
 
     leader: Annotated[LeaderKey, 1] = EMPTY
     value: Annotated[bytes, 2] = b""
 
 
 class ProclaimResponse(Message):
-    """What ``Proclaim`` answers."""
+    """The response message for ``Proclaim``."""
 
     header: Annotated[ResponseHeader, 1] = EMPTY
 
 
 class LeaderRequest(Message):
-    """What ``Leader`` is called with."""
+    """The request message for ``Leader``."""
 
     name: Annotated[bytes, 1] = b""
 
 
 class LeaderResponse(Message):
-    """What ``Leader`` answers."""
+    """The response message for ``Leader``."""
 
     header: Annotated[ResponseHeader, 1] = EMPTY
     kv: Annotated[KeyValue, 2] = EMPTY
 
 
 class ResignRequest(Message):
-    """What ``Resign`` is called with."""
+    """The request message for ``Resign``."""
 
     leader: Annotated[LeaderKey, 1] = EMPTY
 
 
 class ResignResponse(Message):
-    """What ``Resign`` answers."""
+    """The response message for ``Resign``."""
 
     header: Annotated[ResponseHeader, 1] = EMPTY
 

@@ -1,4 +1,4 @@
-"""The limits on the size of a transaction. They are checked before anything else goes through its operations."""
+"""Transaction size limits, which are checked before any other code iterates over the operations."""
 
 from __future__ import annotations
 
@@ -11,14 +11,17 @@ from replikv.etcd.rpc import TxnRequest
 __all__ = ["check_size"]
 
 OPERATIONS_MAX: Final = 128
-"""etcd's default: comparisons, or operations of one branch, with those of the transactions around them."""
+"""The limit on comparisons, or operations per branch, including enclosing transactions. This is etcd's default."""
 
 TOTAL_MAX: Final = 4096
-"""Comparisons and operations of all branches. Each takes two bytes, and nested branches multiply."""
+"""The limit on comparisons and operations across all branches.
+
+Each one takes as little as two bytes to encode, and nested branches multiply their number.
+"""
 
 
 def check_size(request: TxnRequest) -> None:
-    """Raise GrpcError for too many operations."""
+    """Raise GrpcError if the transaction has too many operations."""
     total = 0
     unchecked = [(request, OPERATIONS_MAX)]
     while unchecked:

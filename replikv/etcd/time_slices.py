@@ -1,4 +1,4 @@
-"""Work for clients is done in turns, one at a time. Between two, every other task runs."""
+"""Time slicing for client work. Only one slice runs at a time, and all other tasks get to run between slices."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ __all__ = ["TimeSlice"]
 
 
 class TimeSlice:
-    """Hold it for about a millisecond of work that a client can ask for more than once.
+    """A lock to hold for about a millisecond at a time, around work that a client can request repeatedly.
 
-    ``on_acquire`` counts the turns.
+    ``on_acquire`` is called at the start of each time slice, for accounting.
     """
 
     def __init__(self, on_acquire: Callable[[], None] = lambda: None) -> None:

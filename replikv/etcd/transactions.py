@@ -1,9 +1,9 @@
-"""etcd's transactions, made of those of the map.
+"""Translation of etcd transactions into map transactions.
 
-Most parts of a transaction have the same meaning on both sides. The others are evaluated on this replica: comparisons
-of values that Python has put as something else than text, and puts that keep the value of their key. The result is
-valid as long as the keys are unchanged. *Guards* are comparisons that check this when the transaction is applied. If
-one fails, the transaction is translated again.
+Most parts of a transaction have a direct equivalent. The rest are evaluated on this replica: comparisons of values that
+Python code stored as something other than text, and puts that keep the key's current value. The result of that
+evaluation is valid only while the keys are unchanged, so extra comparisons called *guards* check this when the
+transaction is applied. If a guard fails, the transaction is translated again.
 """
 
 from __future__ import annotations
@@ -38,13 +38,14 @@ from replikv.etcd.sizes import check_size
 __all__ = ["run_transaction"]
 
 TEXT_END: Final = "\U0010ffff" * 2
-"""Every realistic text is less than this one. Only a str is less than a str, so the comparison also checks the type."""
+"""An upper bound for any realistic text. Only a str compares less than a str, so the comparison also checks the type.
+"""
 
 BYTES_END: Final = b"\xff" * 16
-"""Likewise for bytes."""
+"""The equivalent of ``TEXT_END`` for bytes."""
 
 LOCAL_KEYS_MAX: Final = 1024
-"""Keys of a range that are read here, in one step."""
+"""The maximum number of keys in a range that a transaction reads from the local replica, in a single step."""
 
 _OPERATORS: Final[dict[int, Operator]] = {
     rpc.CompareResult.EQUAL: "==",
@@ -59,16 +60,16 @@ _HOLDS: Final[dict[Operator, Callable[[Any, Any], bool]]] = {
     "!=": operator.ne,
 }
 _NEVER: Final = [Compare.version("", "<", 0)]
-"""A comparison that never holds."""
+"""A comparison that is always false."""
 
 Operator: TypeAlias = Literal["==", "!=", "<", ">"]
 
 Respond: TypeAlias = Callable[[Iterator[Any], int], rpc.ResponseOp]
-"""Takes the results of an operation's steps, and the revision of the transaction."""
+"""A callback that builds an operation's response from the results of its steps and the transaction's revision."""
 
 
 async def run_transaction(backend: Backend, request: rpc.TxnRequest) -> rpc.TxnResponse:
-    """Run a transaction. Raises GrpcError, and the errors of ``store.txn``."""
+    """Run an etcd transaction. Raise GrpcError if it is invalid. Errors from ``store.txn`` propagate."""
     check_size(request)
     is_fresh = False
     while True:
@@ -87,7 +88,7 @@ async def run_transaction(backend: Backend, request: rpc.TxnRequest) -> rpc.TxnR
             else:
                 guarded = await backend.store.txn(lowering.guards, [txn])
                 if not guarded:
-                    continue  # this replica has applied what came in between
+                    continue  # retry, now that this replica has applied the conflicting changes
                 result = guarded.results[0]
         except LeaseExpiredError:
             if any(key not in backend.store for key in lowering.required_keys):
@@ -99,17 +100,17 @@ async def run_transaction(backend: Backend, request: rpc.TxnRequest) -> rpc.TxnR
 
 
 class _Lowering:
-    """Turns one transaction of etcd into one of the map."""
+    """Translates one etcd transaction into a map transaction."""
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
         self._store = backend.store
         self.guards: list[Compare] = []
         self.required_keys: list[str] = []
-        """Keys that must be there if they are put: their value or their lease is kept."""
+        """Keys that must already exist, because a put keeps their current value or lease."""
 
     def transaction(self, request: rpc.TxnRequest) -> tuple[Txn, Callable[[TxnResult], rpc.TxnResponse]]:
-        """The transaction, and the function that makes the response of its result."""
+        """Return the map transaction, and a function that converts its result to the etcd response."""
         compares = [compare for one in request.compare for compare in self._compare(one)]
         then = [self._operation(one) for one in request.success]
         otherwise = [self._operation(one) for one in request.failure]
@@ -128,7 +129,7 @@ class _Lowering:
     # -- comparisons ---------------------------------------------------------------------------------------------------
 
     def _compare(self, compare: rpc.Compare) -> list[Compare]:
-        """Comparisons that hold together if this one does."""
+        """Translate an etcd comparison into map comparisons that are all true if the original is true."""
         keys = decode_keys(compare.key, compare.range_end)
         try:
             operator = _OPERATORS[compare.result]
@@ -160,10 +161,10 @@ class _Lowering:
     def _compare_value(self, key: str, operator: Operator, operand: bytes) -> list[Compare]:
         if key not in self._store:
             self.guards.append(Compare.version(key, "==", 0))
-            return _NEVER  # not even with !=
+            return _NEVER  # as in etcd, even != is false for a missing key
         entry = self._store.entry(key)
         if not self._backend.values.is_json(key):
-            # The map compares a str with a str, and bytes with bytes, as etcd does. The guard is for the type.
+            # The map compares str with str and bytes with bytes the same way as etcd. The guard checks the type.
             if type(entry.value) is str and entry.value < TEXT_END and (text := _text(operand)) is not None:
                 self.guards.append(Compare.value(key, "<", TEXT_END))
                 return [Compare.value(key, operator, text)]
@@ -176,7 +177,7 @@ class _Lowering:
     def _compare_locally(
         self, keys: KeyRange, holds: Callable[[Entry], bool], holds_without_keys: bool
     ) -> list[Compare]:
-        """Compare each key on this replica. A single one proves that not all hold."""
+        """Evaluate a comparison for each key on this replica. One failing key is enough to make it false."""
         revision = self._store.revision
         parts = self._backend.visible_ranges(keys)
         entries = self._read(keys, rpc.RangeRequest())
@@ -204,7 +205,7 @@ class _Lowering:
     # -- operations ----------------------------------------------------------------------------------------------------
 
     def _operation(self, operation: rpc.RequestOp) -> tuple[Sequence[Operation], Respond]:
-        """The steps of an operation, and the function that makes its response."""
+        """Return an operation's steps, and a function that builds its response."""
         if operation.HasField("request_range"):
             return self._range(operation.request_range)
         if operation.HasField("request_put"):
@@ -214,14 +215,14 @@ class _Lowering:
         if operation.HasField("request_txn"):
             txn, respond = self.transaction(operation.request_txn)
             return [txn], lambda results, _: rpc.ResponseOp(response_txn=respond(next(results)))
-        raise _key_not_found()  # as etcd answers an empty operation
+        raise _key_not_found()  # etcd returns this error for an empty operation
 
     def _range(self, request: rpc.RangeRequest) -> tuple[Sequence[Operation], Respond]:
         keys = decode_keys(request.key, request.range_end)
         past: list[Entry] = []
         count = 0
         steps: list[Operation] = []
-        if request.revision > 0:  # the past does not change: it is read here
+        if request.revision > 0:  # past revisions are immutable, so they can be read locally
             past = self._read(keys, request)
             count = count_entries(self._backend, keys, request)
         else:
@@ -256,7 +257,7 @@ class _Lowering:
             puts = self._backend.values.puts_keeping_value(entry, put)
         else:
             self.guards.append(Compare.version(key, "==", 0))
-            puts = [Put(key, None, KEEP)]  # an error, if it is done at all
+            puts = [Put(key, None, KEEP)]  # fails if this branch is taken
         steps: list[Operation] = [Get(key), *puts] if request.prev_kv else [*puts]
         if FIRST_REVISION_KEY in self._store:
             steps.append(Delete(FIRST_REVISION_KEY))
@@ -305,7 +306,7 @@ def _get(keys: KeyRange) -> Operation:
 
 
 def _entries(result: Entry | list[Entry] | None) -> list[Entry]:
-    """The result of ``Get`` or ``GetRange``."""
+    """Convert the result of ``Get`` or ``GetRange`` to a list of entries."""
     return result if isinstance(result, list) else [] if result is None else [result]
 
 

@@ -1,10 +1,11 @@
-"""The URLs of gateways, for member lists.
+"""Publication of gateway URLs for member lists.
 
-A client may exchange a gateway for another one of the list, so that only has those of one *kind*: they show the same
-keys in the same way. A member announces the URLs of its gateways, which takes no revision and no lease.
+A client may switch to any gateway in the member list, so the list only contains gateways of the same *kind*: those that
+expose the same keys in the same way. Each member publishes its gateways' URLs as announcements, which consume neither a
+revision nor a lease.
 
-Gateways of versions without announcements keep their URLs in the map, and look for the others there. While the cluster
-has such a member, all gateways do that as well.
+Gateways from earlier releases without announcements store their URLs in the map and look up other gateways there. While
+the cluster has such a member, all gateways do the same.
 """
 
 from __future__ import annotations
@@ -21,21 +22,21 @@ from replikv.etcd.keys import GATEWAYS_PREFIX
 __all__ = ["publish_url", "urls_of"]
 
 URL_TTL_S: Final = 30.0
-"""How long the map has the URL of a process that has died."""
+"""How long a URL stays in the map after its process has died."""
 
 POLL_INTERVAL_S: Final = 1.0
-"""Between two looks at the versions of the members."""
+"""The interval between checks of the members' versions."""
 
 
 def urls_of(backend: Backend, node_id: str) -> list[str]:
-    """The URLs of a member's gateways of this kind."""
+    """Return the URLs of a member's gateways that are of the same kind as this gateway."""
     kind = _kind(backend)
     announced = {word.removeprefix(kind) for word in backend.peer.announcements.of(node_id) if word.startswith(kind)}
     return sorted(announced.union(backend.store.values(_prefix(backend, etcd_id(node_id)))))
 
 
 async def publish_url(backend: Backend, url: str, *, task_status: trio.TaskStatus[None]) -> None:
-    """Have the URL in the member lists, until cancelled."""
+    """Publish the URL in member lists until cancelled."""
     announcements = backend.peer.announcements
     with announcements.announcing(_kind(backend) + url), contextlib.suppress(ClusterClosedError):
         task_status.started()
@@ -50,7 +51,7 @@ async def publish_url(backend: Backend, url: str, *, task_status: trio.TaskStatu
 async def _keep_in_map(backend: Backend, url: str) -> None:
     async with backend.store.lease(URL_TTL_S) as lease:
         await backend.store.put(_prefix(backend, backend.member_id) + url, url, lease=lease)
-        while not backend.peer.announcements.supported_by_all():  # noqa: ASYNC110  # there is no event
+        while not backend.peer.announcements.supported_by_all():  # noqa: ASYNC110  # no event to wait on
             await trio.sleep(POLL_INTERVAL_S)
 
 

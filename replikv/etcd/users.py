@@ -1,8 +1,8 @@
-"""Users: their passwords, their tokens, and what each request needs.
+"""Authentication and authorization: passwords, tokens, and the permissions that each request requires.
 
-A token has the name of its user and its time of expiry, signed with a key that is derived from the password. Nothing is
-stored. So every gateway with this user accepts it, as clients with several endpoints expect. A new password ends it.
-As in etcd, each use gives a token its full time again, at the gateway that it is used at.
+A token contains the user name and an expiry time, signed with a key derived from the password. Tokens are not stored,
+so every gateway that has this user accepts them, as clients with several endpoints expect. Changing the password
+invalidates the user's tokens. As in etcd, each use resets a token's TTL, but only on the gateway where it is used.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ from replikv.etcd.sizes import check_size
 __all__ = ["User", "Users", "parse_users"]
 
 KEY_ROUNDS: Final = 10_000
-"""Of PBKDF2: some milliseconds, once for each user. It slows down guessing a password from a token."""
+"""The PBKDF2 iteration count. It costs a few milliseconds once per user, and slows password guessing from a token."""
 
 TRACKED_TOKENS_MAX: Final = 10_000
-"""Tokens whose last use is remembered."""
+"""The maximum number of tokens whose last use is tracked."""
 
 _UNAUTHENTICATED_REQUESTS: Final = (
     rpc.AuthenticateRequest,
@@ -37,11 +37,11 @@ _UNAUTHENTICATED_REQUESTS: Final = (
     rpc.MemberListRequest,
     rpc.StatusRequest,
 )
-"""Requests that need no user, as in etcd: clients look for an endpoint before they log in."""
+"""Requests that need no authentication, as in etcd, because clients look for an endpoint before they log in."""
 
 
 class Prefixes:
-    """The keys that begin with one of some prefixes."""
+    """The set of keys that start with any of the given prefixes."""
 
     def __init__(self, prefixes: Iterable[str]) -> None:
         self._prefixes = tuple(sorted(prefix.encode() for prefix in prefixes))
@@ -49,12 +49,12 @@ class Prefixes:
         self.has_any = bool(self._prefixes)
 
     def check(self, key: bytes, range_end: bytes = b"") -> None:
-        """Raise GrpcError unless the key is one of them, or all keys of the range are."""
+        """Raise GrpcError unless the prefixes cover the key, or every key in the range."""
         if self.has_all:
             return
         for prefix in self._prefixes:
             if key.startswith(prefix) and range_end != b"\0":
-                key = prefix[:-1] + bytes([prefix[-1] + 1])  # the first key behind it; UTF-8 has no byte 255
+                key = prefix[:-1] + bytes([prefix[-1] + 1])  # the first key past the prefix; UTF-8 never uses 255
                 if range_end <= key:
                     return
         raise _denied()
@@ -62,14 +62,14 @@ class Prefixes:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class User:
-    """What a client may do."""
+    """A user's password and permissions."""
 
     password: bytes = dataclasses.field(repr=False)
     reads: Prefixes
     writes: Prefixes
 
     def check_writer(self) -> None:
-        """Raise GrpcError for a user that only reads. It has no use for leases."""
+        """Raise GrpcError if the user is read-only. Such users have no need for leases."""
         if not self.writes.has_any:
             raise _denied()
 
@@ -78,7 +78,7 @@ _ANYONE: Final = User(b"", Prefixes([""]), Prefixes([""]))
 
 
 def parse_users(users: Any) -> dict[str, User]:
-    """The users of a gateway's argument. Raises ConfigurationError, whose text has no password."""
+    """Parse a gateway's ``users`` argument. Raise ConfigurationError if it is invalid, without revealing passwords."""
     form = '{"password": "...", "read": ["prefix/"], "write": ["prefix/"]}'
     if not isinstance(users, Mapping) or not users:
         raise ConfigurationError(f"users must map at least one name to {form}; leave it out to check no passwords")
@@ -99,21 +99,21 @@ def parse_users(users: Any) -> dict[str, User]:
 
 
 class Users:
-    """The users of one gateway. Without any, every client may do everything."""
+    """A gateway's users. If there are none, all clients have full access."""
 
     def __init__(self, users: Mapping[str, User], cluster_id: str, token_ttl_s: float) -> None:
         self.enabled = bool(users)
         self._users = {name.encode().hex(): user for name, user in users.items()}
-        """By their names as tokens have them."""
+        """The users, keyed by hex-encoded name as it appears in tokens."""
         self._cluster_id = cluster_id
         self._token_ttl_s = token_ttl_s
         self._keys: dict[str, bytes] = {}
         self._expiries: OrderedDict[str, float] = OrderedDict()
-        """Token -> when it expires; the one that was used last is at the end."""
+        """Maps each token to its expiry time, with the most recently used token last."""
 
     def authenticate(self, name: str, password: str) -> str:
-        """A token. Raises GrpcError."""
-        if not self.enabled:  # clients go on without a token
+        """Verify the password and return a new token. Raise GrpcError if authentication fails."""
+        if not self.enabled:  # on this error, clients continue without a token
             raise GrpcError(Status.FAILED_PRECONDITION, "etcdserver: authentication is not enabled")
         name = name.encode().hex()
         user = self._users.get(name)
@@ -122,7 +122,7 @@ class Users:
         return self._token(name, str(round(1000 * (time.time() + self._token_ttl_s))))
 
     def identify(self, context: Context, *, may_be_expired: bool = False) -> User:
-        """The user of a call. Raises GrpcError."""
+        """Return the user who made the call. Raise GrpcError if the token is missing or invalid."""
         if not self.enabled:
             return _ANYONE
         token = context.metadata.get("token") or context.metadata.get("authorization", "").removeprefix("Bearer ")
@@ -135,7 +135,7 @@ class Users:
         raise GrpcError(Status.UNAUTHENTICATED, "etcdserver: invalid auth token")
 
     def _renew(self, token: str, first_expiry: float) -> bool:
-        """Give a token its full time again, unless it has expired."""
+        """Reset a token's TTL and return True, or return False if the token has already expired."""
         now = time.time()
         if self._expiries.pop(token, first_expiry) <= now:
             return False
@@ -152,7 +152,7 @@ class Users:
         return f"{name}.{expires_ms}.{signature}"
 
     async def check(self, context: Context, request: object, store: Store) -> None:
-        """Raise GrpcError unless the user of the call may make this request."""
+        """Raise GrpcError unless the calling user is allowed to make this request."""
         if isinstance(request, _UNAUTHENTICATED_REQUESTS):
             return
         user = self.identify(context)
@@ -162,13 +162,13 @@ class Users:
             check_size(request)
         needed = user.reads if isinstance(request, rpc.LeaseTimeToLiveRequest) else user.writes
         for lease in _check_keys(user, request) - {0}:
-            with contextlib.suppress(LeaseExpiredError):  # the handler reports it
+            with contextlib.suppress(LeaseExpiredError):  # the handler reports the missing lease
                 for key in (await store.time_to_live(decode_lease(lease))).keys:
                     needed.check(encode_key(key))
 
 
 def _check_keys(user: User, request: object) -> set[int]:
-    """Check the keys that a request names. Returns the leases whose keys must be checked, too."""
+    """Check access to the keys in a request, and return the leases whose keys must also be checked."""
     match request:
         case rpc.RangeRequest() | rpc.Compare():
             user.reads.check(request.key, request.range_end)
@@ -203,7 +203,7 @@ def _check_keys(user: User, request: object) -> set[int]:
             user.reads.check(b"\0", b"\0")
         case rpc.LeaseLeasesRequest() | rpc.AlarmRequest():
             pass
-        case _:  # concerns the whole map, as a compaction does
+        case _:  # the request affects the whole map, such as a compaction
             raise _denied()
     return set()
 

@@ -1,12 +1,13 @@
-"""Values: bytes for etcd, plain data for replikv.
+"""Conversion of values between etcd (bytes) and replikv (plain Python data).
 
-What etcd's clients put is a str in the map if it is UTF-8, and bytes otherwise. It is never parsed: ``"1"`` stays a
-str. What Python has put as something else is read as JSON.
+A value written by an etcd client is stored as a str if it is valid UTF-8, and as bytes otherwise. It is never parsed,
+so ``"1"`` stays a str. Values of other types written by Python code are returned to clients as JSON.
 
-Under the prefixes that the application names, all values are JSON for clients. The same data can be written in several
-ways, and a client reads what it has written, byte for byte. So where its text is not the one that :func:`to_json`
-makes, the transaction that puts the value also puts the text, under a hidden key. The text belongs to the value of the
-same revision. When the value is changed or deleted, also by Python, the text is *stale*: a gateway deletes it later.
+Under the prefixes that the application configures, clients read and write all values as JSON. The same data can be
+formatted in several ways, but a client must read back exactly the bytes it wrote. If the client's text differs from the
+output of :func:`to_json`, the transaction that stores the value therefore also stores the original text under a hidden
+key. That text applies only to the value with the same revision. Once the value is changed or deleted, including by
+Python code, the text is *stale* and a gateway eventually deletes it.
 """
 
 from __future__ import annotations
@@ -29,17 +30,17 @@ from replikv.etcd.keys import RESERVED_PREFIX
 __all__ = ["ValueCodec", "to_json"]
 
 JSON_TEXT_PREFIX: Final = RESERVED_PREFIX + "json/"
-"""What the keys of texts begin with; the key of the value follows."""
+"""The prefix of the hidden keys that store original JSON texts. It is followed by the value's key."""
 
 STALE_DELETE_BATCH: Final = 100
-"""Stale texts that are deleted by one transaction."""
+"""The number of stale JSON texts deleted per transaction."""
 
 PREVIEW_BYTES: Final = 100
-"""Of a rejected value, in a message."""
+"""The number of bytes of a rejected value to include in the error message."""
 
 
 class ValueCodec:
-    """The values of one gateway. Prefixes and keys are those of the store."""
+    """Converts values for one gateway. Prefixes and keys are relative to the gateway's store."""
 
     def __init__(self, store: Store, json_prefixes: tuple[str, ...] = ()) -> None:
         self._store = store
@@ -47,11 +48,11 @@ class ValueCodec:
         self.has_json = bool(json_prefixes)
 
     def is_json(self, key: str) -> bool:
-        """Whether the values of this key are JSON for clients."""
-        return key.startswith(self._json_prefixes)  # without prefixes: False
+        """Return whether clients read and write this key's values as JSON."""
+        return key.startswith(self._json_prefixes)  # False if there are no prefixes
 
     def read(self, entry: Entry) -> bytes:
-        """The value as a client reads it."""
+        """Return the entry's value as the bytes that a client receives."""
         if self.is_json(entry.key):
             text = self._text_of(entry)
             return (to_json(entry.value) if text is None else text).encode()
@@ -62,7 +63,7 @@ class ValueCodec:
         return to_json(entry.value).encode()
 
     def puts(self, put: Put) -> list[Put]:
-        """What a client's put of bytes is in the map. Raises GrpcError if it must be JSON, and is not."""
+        """Translate a client's put into map puts. Raise GrpcError if the key requires JSON and the value is invalid."""
         if self.is_json(put.key):
             value, text = _parse(put.key, put.value)
             return _with_text(dataclasses.replace(put, value=value), text)
@@ -72,27 +73,27 @@ class ValueCodec:
             return [put]
 
     def puts_keeping_value(self, entry: Entry, put: Put) -> list[Put]:
-        """What a put is that keeps the value of its key."""
+        """Return the map puts for a client's put that keeps the key's current value."""
         text = self._text_of(entry) if self.is_json(entry.key) else None
         return _with_text(dataclasses.replace(put, value=entry.value), text)
 
-    # -- texts ---------------------------------------------------------------------------------------------------------
+    # -- original JSON texts -------------------------------------------------------------------------------------------
 
     def _text_of(self, entry: Entry) -> str | None:
-        """The text that a client has written, unless it is that of :func:`to_json`."""
+        """Return the original JSON text that a client wrote, or None if it matches the output of :func:`to_json`."""
         store, name = self._store, JSON_TEXT_PREFIX + entry.key
         if name in store and (found := store.entry(name)).mod_revision == entry.mod_revision:
             return str(found.value)
         if entry.key in store and store.entry(entry.key).mod_revision == entry.mod_revision:
             return None
-        try:  # the entry is past, and so may be its text
+        try:  # the entry is from a past revision, so its text may be in the history too
             past = list(store.entries(start=name, stop=name + "\0", revision=entry.mod_revision))
         except CompactedError:
             return None
         return str(past[0].value) if past and past[0].mod_revision == entry.mod_revision else None
 
     async def delete_stale_texts(self) -> None:
-        """Delete the texts whose values have changed since, or are gone."""
+        """Delete the stored JSON texts whose values have since been changed or deleted."""
         store = self._store
         stale = []
         for text in store.entries(JSON_TEXT_PREFIX):
@@ -103,7 +104,7 @@ class ValueCodec:
         for start in range(0, len(stale), STALE_DELETE_BATCH):
             batch = stale[start : start + STALE_DELETE_BATCH]
             unchanged = [Compare.mod_revision(text.key, "==", text.mod_revision) for text in batch]
-            await store.txn(unchanged, [Delete(text.key) for text in batch])  # or later, if one is in use again
+            await store.txn(unchanged, [Delete(text.key) for text in batch])  # on a conflict, a later pass retries
 
 
 def _with_text(put: Put, text: str | None) -> list[Put]:
@@ -114,7 +115,7 @@ def _with_text(put: Put, text: str | None) -> list[Put]:
 
 
 def to_json(value: Any) -> str:
-    """Plain data as JSON without spaces. Types that JSON lacks are strings, as in protocol buffers' JSON."""
+    """Serialize plain data as compact JSON. Types that JSON lacks become strings, as in protobuf's JSON mapping."""
     return json.dumps(_plain(value), ensure_ascii=False, separators=(",", ":"), allow_nan=False)
 
 
@@ -130,17 +131,20 @@ def _plain(value: Any) -> Any:
     if isinstance(value, list | tuple):
         return [_plain(item) for item in value]
     if isinstance(value, set | frozenset):
-        return sorted((_plain(item) for item in value), key=to_json)  # the same on every peer
+        return sorted((_plain(item) for item in value), key=to_json)  # sorted so that all peers produce the same text
     if isinstance(value, bytes):
         return base64.b64encode(value).decode()
-    if isinstance(value, datetime.date):  # a datetime is one, too
+    if isinstance(value, datetime.date):  # includes datetime
         return value.isoformat()
     assert isinstance(value, decimal.Decimal | uuid.UUID)
     return str(value)
 
 
 def _parse(key: str, data: bytes) -> tuple[Any, str | None]:
-    """The value of a JSON text, and the text unless it is that of :func:`to_json`. Raises GrpcError."""
+    """Parse JSON, and return the value and the original text. Raise GrpcError if the JSON is invalid.
+
+    The text is None if it matches the output of :func:`to_json`.
+    """
     try:
         text = data.decode()
         value = json.loads(text, parse_constant=_reject_constant)

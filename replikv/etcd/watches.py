@@ -1,9 +1,10 @@
-"""etcd's service Watch: many watches on one stream.
+"""etcd's Watch service, which multiplexes many watches on one stream.
 
-A watch follows the feed of its keys (``events.py``). One that begins in the past, or whose client is slow, reads the
-history by itself, at the pace of its client, until it has caught up with the feed.
+A watch subscribes to the feed for its keys (``events.py``). A watch that starts in the past, or whose client is slow,
+reads the history on its own, at the client's pace, until it catches up with the feed.
 
-One task sends the responses of a stream. The events of a watch that have gathered meanwhile are one response.
+A single task sends all of a stream's responses. Events that accumulate for a watch between sends are combined into one
+response.
 """
 
 from __future__ import annotations
@@ -27,37 +28,37 @@ from replikv.etcd.users import User
 __all__ = ["WatchService"]
 
 FRAGMENT_BYTES: Final = 1536 * 1024
-"""Events in one response, for clients that accept fragments. etcd: 1.5 MiB."""
+"""The maximum size of the events in one response, for clients that accept fragments. etcd also uses 1.5 MiB."""
 
 WAITING_BYTES_MAX: Final = 512 * 1024
-"""Events that wait for the client, before their watch leaves its feed."""
+"""The size of the events that can be queued for a client before its watch unsubscribes from the feed."""
 
 RESPONSES_PER_SLICE: Final = 128
 BYTES_PER_SLICE: Final = 512 * 1024
-"""What a stream sends in one turn."""
+"""The limits on how much a stream sends per time slice."""
 
 FILTERS_MAX: Final = 16
-"""Those that are read. There are two kinds."""
+"""The maximum number of filters read from a request. Only two filter types exist."""
 
 NO_WATCH_ID: Final = -1
-"""The watch id of a response that belongs to no single watch."""
+"""The watch ID of a response that is not tied to a specific watch."""
 
 
 class WatchService:
-    """The service ``etcdserverpb.Watch``."""
+    """The ``etcdserverpb.Watch`` service."""
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
         self._feeds = Feeds(backend)
 
     def methods(self) -> Mapping[str, Method]:
-        """Name -> method."""
+        """Return the service's methods by name."""
         return {"Watch": self._backend.bidirectional(WatchRequest, WatchResponse, self._watch)}
 
     async def _watch(self, requests: AsyncIterator[WatchRequest], send: Send[WatchResponse], context: Context) -> None:
         async with trio.open_nursery() as nursery:
             stream = _WatchStream(self._backend, self._feeds, nursery, context)
-            nursery.start_soon(stream.outbox.run, send)  # also when the client has sent its last request
+            nursery.start_soon(stream.outbox.run, send)  # keeps running after the client's last request
             async for request in requests:
                 stream.handle(request)
                 while stream.outbox.notices > RESPONSES_PER_SLICE:
@@ -66,7 +67,7 @@ class WatchService:
 
 @dataclasses.dataclass(slots=True)
 class _PendingEvents:
-    """A response with events that waits to be sent."""
+    """A queued response that carries events."""
 
     watch: _Watch
     parts: EncodedChunks
@@ -75,27 +76,27 @@ class _PendingEvents:
 
 
 class _Outbox:
-    """The responses of one stream, in order."""
+    """The ordered queue of a stream's responses."""
 
     def __init__(self, backend: Backend) -> None:
         self.notices = 0
-        """The waiting responses without events."""
+        """The number of queued notices, which are responses without events."""
         self.sent = trio.lowlevel.ParkingLot()
         self._backend = backend
         self._waiting: deque[WatchResponse | _PendingEvents] = deque()
         self._appendable: dict[_Watch, _PendingEvents] = {}
-        """The responses that take further events: no notice is behind them."""
+        """The queued responses that can still accept events, because no notice is queued after them."""
         self._added = trio.lowlevel.ParkingLot()
 
     def add_notice(self, response: WatchResponse) -> None:
-        """Send a response without events."""
+        """Queue a response that has no events."""
         self.notices += 1
         self._appendable.clear()
         self._waiting.append(response)
         self._added.unpark_all()
 
     def add_events(self, watch: _Watch, parts: EncodedChunks, revision: int, size: int) -> None:
-        """Send the events of whole revisions."""
+        """Queue the events of one or more complete revisions."""
         events = self._appendable.get(watch)
         if events is None or events.size + size > WAITING_BYTES_MAX:
             if not self._waiting:
@@ -108,7 +109,7 @@ class _Outbox:
         watch.waiting_bytes += size
 
     async def run(self, send: Send[WatchResponse]) -> None:
-        """Send until cancelled."""
+        """Send queued responses until cancelled."""
         while True:
             if not self._waiting:
                 await self._added.park()
@@ -143,23 +144,23 @@ class _Outbox:
 
 
 class _WatchStream:
-    """The watches of one stream."""
+    """A watch stream and its active watches."""
 
     def __init__(self, backend: Backend, feeds: Feeds, nursery: trio.Nursery, context: Context) -> None:
         self.backend = backend
         self.feeds = feeds
         self.outbox = _Outbox(backend)
         self.progress_targets: dict[_Watch, int] = {}
-        """Watch -> the revision that it must reach, before a progress request is answered."""
+        """Maps each watch to the revision it must reach before the pending progress request is answered."""
         self._nursery = nursery
         self._context = context
         self._user: User | None = None
-        """From the first watch on. Clients cannot renew the token of an open stream."""
+        """The user, authenticated once at the first watch, because clients cannot renew an open stream's token."""
         self._watches: dict[int, _Watch] = {}
         self._next_id = 0
 
     def handle(self, request: WatchRequest) -> None:
-        """Create a watch, cancel one, or request the progress of all."""
+        """Handle a request to create a watch, cancel a watch, or report the progress of all watches."""
         match request.WhichOneof("request_union"):
             case "create_request":
                 self._create(request.create_request)
@@ -195,7 +196,7 @@ class _WatchStream:
         try:
             self._user = self._user or self.backend.users.identify(self._context)
             self._user.reads.check(request.key, request.range_end)
-        except GrpcError as exc:  # as Go prints it, which clients compare
+        except GrpcError as exc:  # use Go's error format, because clients match on the text
             return f"rpc error: code = {exc.status.name.title().replace('_', '')} desc = {exc.message}"
         if b"\0" < request.range_end <= request.key:
             return "mvcc: watcher range is empty"
@@ -206,7 +207,7 @@ class _WatchStream:
         return None
 
     def end(self, watch: _Watch, reason: str = "", compact_revision: int = 0) -> None:
-        """Remove a watch, and send its last response."""
+        """Remove a watch and queue its final response."""
         if watch.has_ended:
             return
         watch.has_ended = True
@@ -231,7 +232,7 @@ class _WatchStream:
         self._answer_progress()
 
     def on_progress(self, watch: _Watch) -> None:
-        """A watch has advanced, or ended. The last one completes a progress request."""
+        """Record that a watch advanced or was cancelled, and answer the progress request once no watch is behind."""
         if watch in self.progress_targets and (watch.has_ended or watch.revision >= self.progress_targets[watch]):
             del self.progress_targets[watch]
             self._answer_progress()
@@ -243,7 +244,7 @@ class _WatchStream:
 
 
 class _Watch:
-    """One watch of a stream."""
+    """A single watch on a stream."""
 
     def __init__(self, stream: _WatchStream, watch_id: int, request: WatchCreateRequest, revision: int) -> None:
         self.id = watch_id
@@ -252,7 +253,7 @@ class _Watch:
         self.scope = trio.CancelScope()
         self.has_ended = False
         self.revision = request.start_revision - 1 if request.start_revision > 0 else revision
-        """All events up to it are sent, are in the outbox, or are not wanted."""
+        """The revision up to which all events have been sent, queued or filtered out."""
         self.waiting_bytes = 0
         self._stream = stream
         self._backend = stream.backend
@@ -264,12 +265,12 @@ class _Watch:
         self._progress_notify = request.progress_notify
         self._progress_due = False
         self._had_events = False
-        """Since progress was due last."""
+        """Whether there have been any events since a progress notification was last due."""
         self._reader: BatchReader | None = None
         self._drained = trio.lowlevel.ParkingLot()
 
     def request_progress(self) -> None:
-        """Have ``revision`` reach the newest one."""
+        """Request that ``revision`` be advanced to the latest revision."""
         if self._reader is not None:
             self._reader.request_progress()
 
@@ -304,7 +305,7 @@ class _Watch:
             await self._wait_drained()
 
     def on_batch(self, batch: Batch) -> bool:
-        """Send what is new of a batch, and return whether there is room for another one."""
+        """Queue the batch's new events, and return whether there is room for another batch."""
         if self.has_ended or batch.revision < self.revision:
             return True
         stream, events, size = self._stream, batch.events, batch.size
@@ -323,7 +324,7 @@ class _Watch:
         return self.waiting_bytes < WAITING_BYTES_MAX
 
     def on_dequeued(self, size: int) -> None:
-        """Events have left the outbox."""
+        """Record that ``size`` bytes of events have left the outbox."""
         self.waiting_bytes -= size
         if self._drained:
             self._drained.unpark_all()
@@ -333,7 +334,7 @@ class _Watch:
             await self._drained.park()
 
     async def _notify_progress(self) -> None:
-        """Send the revision at the beginning, and after each interval without events."""
+        """Send a progress notification when the watch starts, and after each interval without events."""
         outbox = self._stream.outbox
         while True:
             while outbox.notices > RESPONSES_PER_SLICE:
@@ -346,7 +347,7 @@ class _Watch:
 
 
 def _fragments(events: EncodedChunks) -> list[EncodedChunks]:
-    """The events in responses of about ``FRAGMENT_BYTES`` at most. All but the last are marked."""
+    """Split events into responses of at most about ``FRAGMENT_BYTES``, marking all but the last as fragments."""
     fragments: list[EncodedChunks] = [[]]
     size = 0
     for event in events:

@@ -1,4 +1,4 @@
-"""The status page: an ASGI application that shows a running cluster, live. It needs the extra ``web``.
+"""The dashboard, an ASGI application that shows a live view of a running cluster. It requires the ``web`` extra.
 
 ::
 
@@ -6,7 +6,8 @@
 
     app.mount("/replikv", status_page("state/a"))  # app is a Starlette or FastAPI application
 
-It talks to the peer through the control socket in its ``data_dir``, so it runs in the peer's process or in another one.
+The dashboard talks to the peer through the control socket in its ``data_dir``, so it can run in the peer's process or
+in a separate one.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""The application: the files of the page, and what they ask for, as JSON.
+"""The dashboard's ASGI application, which serves the static files and the JSON API that they use.
 
-The browser gets values as text, as JSON writes them. Its own numbers would change them: 1.0 is 1 there.
+Values are sent to the browser as JSON-encoded strings, because JavaScript numbers would alter them: 1.0 would become 1.
 """
 
 from __future__ import annotations
@@ -36,15 +36,15 @@ SOCKET_NAME: Final = "control.sock"
 TOKEN_CHARACTERS_MIN: Final = 16
 
 READ_TIMEOUT_S: Final = 5.0
-"""How long the peer may take to answer a read. The page says then that it does not answer."""
+"""The timeout for a read, after which the dashboard reports that the peer is not responding."""
 
 OVERVIEW_CACHE_S: Final = 0.5
-"""How old an overview may be. So the load of the peer does not depend on the number of people who look."""
+"""How long an overview is cached, so that the load on the peer does not depend on the number of viewers."""
 
 CHANGES_MAX: Final = 25
 VERSIONS_MAX: Final = 50
 KEYS_MAX: Final = 500
-"""How many changes, versions of a key, and found keys the page gets at a time."""
+"""The maximum numbers of changes, key versions and search results returned per request."""
 
 PREVIEW_CHARACTERS: Final = 300
 
@@ -57,20 +57,22 @@ def status_page(
     private: bool = False,
     read_only: bool = False,
 ) -> ASGIApp:
-    """The status page of the peer that runs in a directory, as an ASGI application to mount or to serve.
+    """Return an ASGI application that serves the dashboard for the peer running in a data directory.
 
-    The peer need not run yet: the page says so, and shows it when it does. Unless it is ``private``, whoever reaches
-    the page can read the whole map, so an application that others can reach mounts it behind its own login.
+    The peer does not have to be running yet: the dashboard shows a notice until it starts. Unless ``private`` is set,
+    anyone who can reach the dashboard can read the whole map, so mount it behind your application's login if others can
+    reach that application.
 
     Args:
-        data_dir: the ``data_dir`` of the peer, or the path of its control socket.
-        token: a secret of at least 16 characters. With it, the page can put and delete keys, for those who open it with
-            ``#token=...`` at the end of its address. By default, it only reads.
-        hosts: the host names under which browsers reach the page, without ports. Requests to others are refused.
-        private: whether reading needs the token, too.
-        read_only: whether nothing can be changed, not even with the token.
+        data_dir: the peer's ``data_dir``, or the path of its control socket.
+        token: a secret of at least 16 characters. Users who open the dashboard with ``#token=...`` at the end of the
+            URL can put and delete keys. Without a token, the dashboard is read-only.
+        hosts: the host names, without ports, that browsers use to reach the dashboard. Requests for any other host are
+            rejected.
+        private: whether reading also requires the token.
+        read_only: whether to reject all changes, even with the token.
 
-    Raises ConfigurationError if the token is too short, or a private page has none.
+    Raises ConfigurationError if the token is too short, or if ``private`` is set without a token.
     """
     if token is not None and len(token) < TOKEN_CHARACTERS_MIN:
         raise ConfigurationError(f"a token has at least {TOKEN_CHARACTERS_MIN} characters: secrets.token_urlsafe()")
@@ -99,7 +101,7 @@ def status_page(
 
 
 class Endpoints:
-    """What the page asks for. Starlette runs functions that are not async in threads."""
+    """The dashboard's API endpoints. Starlette runs the synchronous ones in a thread pool."""
 
     def __init__(self, data_dir: Path, token: str | None) -> None:
         self._data_dir = data_dir
@@ -113,7 +115,7 @@ class Endpoints:
         return ControlClient(path if path.is_socket() else path / SOCKET_NAME, **options)
 
     def overview(self, request: Request) -> Response:
-        """All that the page shows at first, and again every second. All who look at it share the answers."""
+        """Return the data for the main view, which the page polls every second. All viewers share a cached response."""
         with self._cache_lock:
             if time.monotonic() - self._cached_at >= OVERVIEW_CACHE_S:
                 try:
@@ -128,7 +130,7 @@ class Endpoints:
             metrics = peer.call("metrics")
             try:
                 jobs = peer.call("jobs")
-            except ConfigurationError:  # a peer of a release without this call
+            except ConfigurationError:  # the peer runs an earlier release that lacks this call
                 jobs = []
             return {
                 "at": time.monotonic(),
@@ -146,7 +148,7 @@ class Endpoints:
             }
 
     def keys(self, request: Request) -> Response:
-        """Some of the keys that contain a text."""
+        """Return one page of the keys that contain the search text."""
         params = request.query_params
         limit = params.get("limit", "50")
         with self._connect(answer_s=READ_TIMEOUT_S) as peer:
@@ -159,7 +161,7 @@ class Endpoints:
         return JSONResponse(found | {"found": [_with_preview(each) for each in found["found"]]})
 
     def key(self, request: Request) -> Response:
-        """A key with its whole value, and its history. With a revision, only the value at that time."""
+        """Return a key's full value and its history. If a revision is given, return only the value at that revision."""
         key, revision = request.query_params.get("key", ""), request.query_params.get("revision", "")
         with self._connect(answer_s=READ_TIMEOUT_S) as peer:
             if revision.isdecimal():
@@ -172,7 +174,7 @@ class Endpoints:
         return JSONResponse({"entry": entry, "history": history})
 
     async def put(self, request: Request) -> Response:
-        """Put a value, if the key is at the revision that the user has seen."""
+        """Store a value, provided that the key is still at the revision the user saw."""
 
         def put(peer: ControlClient, key: str, value: str, revision: int) -> bool:
             return peer.call("put", key=key, value=_parsed(value), if_revision=revision) is not None
@@ -188,7 +190,7 @@ class Endpoints:
         return await self._change(request, delete, key=str)
 
     async def job(self, request: Request) -> Response:
-        """Have a job run now, pause or resume."""
+        """Run, pause or resume a job."""
 
         def steer(peer: ControlClient, name: str, action: str) -> bool:
             peer.call("steer_job", name=name, action=action)
@@ -218,13 +220,13 @@ class Endpoints:
 
 
 def _error_response(_: Request, error: Exception) -> Response:
-    """The answer to a request that the peer has refused, or could not answer."""
+    """Build the response for a request that the peer rejected or could not answer."""
     status = 503 if isinstance(error, UnavailableError) else 400
     return JSONResponse({"message": str(error), "peer": not isinstance(error, NoPeerError)}, status)
 
 
 def _with_preview(found: dict[str, Any], name: str = "value") -> dict[str, Any]:
-    """The same with the value as a text, which is cut if it is long."""
+    """Return the item with its value encoded as JSON text, truncated if it is long."""
     if name not in found:
         return found
     text = json.dumps(found[name], ensure_ascii=False)

@@ -1,11 +1,11 @@
-"""Keeps other web sites out: a browser that shows this page may have any site open, too.
+"""Protection against other websites that are open in the same browser as the dashboard.
 
-1. The name in the ``Host`` header must be a known one. A site that lets its own name point to 127.0.0.1 (DNS rebinding)
-   has another one.
-2. Requests that another origin has caused are refused, by ``Origin`` and ``Sec-Fetch-Site``. Another port of the same
-   host is another origin. Links to the page are allowed.
-3. Nothing is changed by GET, and a change needs the token in a header, which no other site can send.
-4. The page loads nothing from elsewhere and runs no inline scripts, and no other page can embed it.
+1. The ``Host`` header must contain an allowed name. This blocks DNS rebinding, in which a site points its own name at
+   127.0.0.1.
+2. Cross-origin requests are rejected based on ``Origin`` and ``Sec-Fetch-Site``. A different port on the same host is a
+   different origin. Following a link to the dashboard is allowed.
+3. GET requests never change anything, and changes require the token in a header, which no other site can send.
+4. The dashboard loads no external resources, runs no inline scripts, and cannot be embedded in another page.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ HEADERS: Final = {
 
 
 class OriginGuard:
-    """Passes requests of the page itself to an application, and refuses all others."""
+    """ASGI middleware that accepts requests from the dashboard's own origin and rejects all others."""
 
     def __init__(self, app: ASGIApp, hosts: Collection[str]) -> None:
         self._app = app
@@ -65,12 +65,12 @@ class OriginGuard:
 
 
 def host_name(host: str) -> str:
-    """The name in a ``Host`` header, without the port."""
+    """Return the host name from a ``Host`` header, without the port."""
     name, colon, port = host.rpartition(":")
     return (name if colon and port.isdigit() else host).lower()
 
 
 def has_token(headers: Headers, token: str) -> bool:
-    """Whether a request has the token, as ``Replikv-Token: TOKEN`` or ``Authorization: Bearer TOKEN``."""
+    """Return whether the request carries the token, as ``Replikv-Token: TOKEN`` or ``Authorization: Bearer TOKEN``."""
     expected = {"replikv-token": token, "authorization": f"Bearer {token}"}
     return any(hmac.compare_digest(headers.get(name, "").encode(), text.encode()) for name, text in expected.items())

@@ -1,4 +1,4 @@
-"""The commands that talk to a running peer through its control socket. They need the extra ``cli``.
+"""Commands that talk to a running peer through its control socket. They require the ``cli`` extra.
 
 ``docs/shell.md`` lists the commands and their exit codes.
 """

@@ -1,4 +1,4 @@
-"""What all commands of the shell have in common: their options, the connection, errors and exit codes."""
+"""Infrastructure shared by all client commands: common options, the connection, error reporting and exit codes."""
 
 from __future__ import annotations
 
@@ -45,11 +45,11 @@ class Exit(enum.IntEnum):
 
 
 Handler: TypeAlias = Callable[..., Exit | int | None]
-"""What a command does: takes the connection to the peer and its options, and returns the exit code."""
+"""A command's implementation, which takes the peer connection and the parsed options and returns the exit code."""
 
 
 def seconds(text: str) -> float:
-    """The type of an option that is a time, as in 10, 10s, 5m, 2h or 7d."""
+    """Convert a duration option such as 10, 10s, 5m, 2h or 7d to seconds."""
     match = re.fullmatch(r"(\d+(?:\.\d+)?)([smhd]?)", text)
     if not match:
         raise click.BadParameter(f"{text!r} is no time: write it as in 10s, 5m, 2h or 7d")
@@ -57,7 +57,10 @@ def seconds(text: str) -> float:
 
 
 def command(name: str, *examples: str, json: bool = True) -> Callable[[Handler], click.Command]:
-    """Make a function a command. It is called with the connection to the peer, and with its options by name."""
+    """Decorator that turns a function into a command.
+
+    The function is called with the peer connection, and with its options as keyword arguments.
+    """
 
     def decorate(handler: Handler) -> click.Command:
         @functools.wraps(handler)
@@ -91,11 +94,11 @@ def _or_default(context: click.Context, option: click.Parameter, given: Path | N
 
 
 def connect(data_dir: Path) -> ControlClient:
-    """Connect to the peer that runs in a directory, or that listens at this socket."""
+    """Connect to a running peer, given its data directory or the path of its control socket."""
     try:
         return ControlClient(socket_of(data_dir))
     except NoPeerError as exc:
-        from replikv.storage.meta import META_NAME  # noqa: PLC0415 - takes longer to import than most commands run
+        from replikv.storage.meta import META_NAME  # noqa: PLC0415 - importing it takes longer than most commands do
 
         if isinstance(exc.__cause__, TimeoutError) or not (data_dir / META_NAME).exists():
             raise
@@ -103,14 +106,14 @@ def connect(data_dir: Path) -> ControlClient:
 
 
 def run(commands: dict[str, click.Command], args: Sequence[str]) -> int:
-    """Run a command, of which the first word is the name. Returns the exit code."""
+    """Run the command named by the first argument and return its exit code."""
     name, *arguments = args
     try:
         with commands[name].make_context(f"replikv {name}", arguments) as context:
             code = commands[name].invoke(context)
             sys.stdout.flush()
             return int(code or Exit.DONE)
-    except click.exceptions.Exit as exc:  # of --help
+    except click.exceptions.Exit as exc:  # raised by --help
         return exc.exit_code
     except click.UsageError as exc:
         where = exc.ctx.command_path if exc.ctx else f"replikv {name}"
@@ -125,10 +128,10 @@ def run(commands: dict[str, click.Command], args: Sequence[str]) -> int:
         return Exit.USAGE
     except KeyboardInterrupt:
         return Exit.INTERRUPTED
-    except BrokenPipeError:  # the reader has ended, as ``head`` does
+    except BrokenPipeError:  # the reader closed the pipe, as ``head`` does
         discard_output()
         return Exit.CLOSED_PIPE
-    except SchemaError as exc:  # it begins with the key, and has the words of the application
+    except SchemaError as exc:  # the message starts with the key and is worded by the application
         print(printable(str(exc)), file=sys.stderr)
         return Exit.FAILED
     except ReplikvError as exc:
@@ -141,7 +144,7 @@ def run(commands: dict[str, click.Command], args: Sequence[str]) -> int:
 
 
 def exit_code(error: ReplikvError) -> Exit:
-    """The exit code for an error of the peer."""
+    """Return the exit code for an error reported by the peer."""
     if isinstance(error, NoPeerError | ClusterClosedError):
         return Exit.NO_PEER
     if isinstance(error, OutcomeUnknownError):

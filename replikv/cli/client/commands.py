@@ -1,4 +1,4 @@
-"""All commands of the shell."""
+"""The registry of client commands."""
 
 from __future__ import annotations
 
@@ -35,5 +35,5 @@ COMMANDS = {
 
 
 def run_client_command(args: Sequence[str]) -> int:
-    """Run the command that the first word names. Returns the exit code."""
+    """Run the client command named by the first argument and return its exit code."""
     return run(COMMANDS, args)

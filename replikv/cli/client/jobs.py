@@ -1,4 +1,4 @@
-"""The command for scheduled jobs."""
+"""The ``replikv jobs`` command, which lists and controls scheduled jobs."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ _STYLES: Final = {"done": "green", "failed": "red"}
 @click.argument("action", type=click.Choice(list(_CONFIRMATIONS)), required=False)
 @click.argument("name", required=False)
 def jobs(peer: ControlClient, action: str | None, name: str | None, as_json: bool) -> None:
-    """List the scheduled jobs with their last and next runs, or have one run now, pause, or resume.
+    """List the scheduled jobs with their last and next runs, or run, pause or resume a job.
 
-    The list is what this peer knows, also without a leader. "run" does not wait for the run.
+    The list is read from this peer's replica, so it works without a leader. "run" does not wait for the job to finish.
     """
     if action is not None:
         if name is None:

@@ -1,4 +1,4 @@
-"""The commands for the map: get, put, del, ls, watch."""
+"""Commands that read and write the map: get, put, del, ls and watch."""
 
 from __future__ import annotations
 
@@ -37,9 +37,9 @@ _local = click.option("--local", is_flag=True, help="Read what this peer has, al
 @_revision
 @_local
 def get(peer: ControlClient, key: str, prefix: bool, revision: int | None, local: bool, as_json: bool) -> Exit:
-    """Print the value of a key: text as it is, bytes as they are, and all else as JSON.
+    """Print the value of a key. Text and bytes are printed as is, and all other values as JSON.
 
-    With --prefix, print a line for each key: the key, a tab, the value.
+    With --prefix, print one line per key, with a tab between the key and the value.
     """
     if prefix:
         found = False
@@ -66,7 +66,7 @@ def _write_entry(entry: dict[str, Any], as_json: bool) -> None:
 
 
 def _write_value(value: Any) -> None:
-    """Write exactly the value into a file or a pipe, and nothing that controls a terminal."""
+    """Write the exact value to a file or pipe. On a terminal, escape its control characters."""
     if sys.stdout.isatty():
         print(printable(as_text(value), keep="\n\t"))
         return
@@ -112,10 +112,10 @@ def put(
     if_revision: int | None,
     as_json: bool,
 ) -> Exit:
-    """Store a value. With - as VALUE, read it from standard input.
+    """Store a value. If VALUE is -, read it from standard input.
 
-    What is JSON is stored as such: true, 12, "12", [1, 2]. All else is text. A number that JSON writes in another way,
-    such as 1.10, is text, too.
+    Valid JSON, such as true, 12, "12" or [1, 2], is parsed. Anything else is stored as text, as is a number that JSON
+    would format differently, such as 1.10.
     """
     parsed, raw = read_value(value, text=text, binary=binary)
     send = partial(peer.call, "put", key=key, ttl_s=ttl, lease=lease, if_revision=if_revision)
@@ -125,7 +125,7 @@ def put(
         if binary or isinstance(parsed, str | int | float):
             raise
         try:
-            revision = send(value=raw)  # the bound field may be one of text
+            revision = send(value=raw)  # the bound field may expect text
         except SchemaError:
             raise schema_error from None
     if as_json:
@@ -143,7 +143,7 @@ def put(
 @click.option("--prefix", is_flag=True, help="Delete all keys that begin with KEY.")
 @click.option("--all", "everything", is_flag=True, help="Delete all keys.")
 def delete(peer: ControlClient, keys: tuple[str, ...], prefix: bool, everything: bool, as_json: bool) -> Exit:
-    """Delete keys. The exit code is 3 if none of them was there."""
+    """Delete keys. The exit code is 3 if none of them existed."""
     if everything is bool(keys):
         raise click.UsageError("name the keys, or write --all")
     if prefix and "" in keys:
@@ -173,7 +173,7 @@ def ls(
     local: bool,
     as_json: bool,
 ) -> None:
-    """List the keys that begin with PREFIX, in order. With --json, each line has the value and the revisions, too."""
+    """List the keys that start with PREFIX, in order. With --json, each line also includes the value and revisions."""
     pages = peer.items(
         "list", prefix=prefix, limit=limit, reverse=reverse, revision=revision, local=local, values=as_json
     )
@@ -195,13 +195,14 @@ def ls(
 @click.option("--since", type=int, metavar="N", help="Begin with the changes after this revision.")
 @click.option("--snapshot", is_flag=True, help="Begin with the keys that are there.")
 def watch(peer: ControlClient, key: str, prefix: bool, since: int | None, snapshot: bool, as_json: bool) -> None:
-    """Print each change of a key, or of all keys, until Ctrl-C: its revision, what it was, the key and the value."""
+    """Print each change to a key, or to all keys, until Ctrl-C. Each line shows the revision, kind, key and value."""
     if threading.current_thread() is threading.main_thread():
-        # An exception could be lost where Python ignores it, as in the garbage collector. There is nothing to clean up.
+        # Exit directly, because Python ignores a KeyboardInterrupt raised in some places, such as during garbage
+        # collection. There is nothing to clean up.
         signal.signal(signal.SIGINT, lambda *_: os._exit(Exit.INTERRUPTED))
     which = {"prefix": key} if prefix or not key else {"key": key}
     for change in peer.items("watch", **which, since=since, snapshot=snapshot):
-        if change is None:  # the watch has begun
+        if change is None:  # signals that the watch has started
             continue
         if as_json:
             write_json(change)

@@ -1,4 +1,4 @@
-"""``lock`` and ``lead``: run a command while this machine holds something that the whole cluster agrees on."""
+"""The ``lock`` and ``lead`` commands, which run a program while holding a cluster-wide lock or leadership."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ from replikv.errors import ReplikvError
 __all__ = ["lead", "lock"]
 
 HEARTBEATS_PER_TTL: Final = 5
-"""Within the time to live: so often the peer says that the lock is still held."""
+"""The number of times per TTL that the peer confirms that the lock is still held."""
 
 NOTICE_S: Final = 1.0
-"""After this time, people at a terminal are told what the command waits for."""
+"""How long to wait for the lock before printing a "waiting for" notice to the terminal."""
 
 GRACE_S: Final = 5.0
-"""Between SIGTERM and SIGKILL, for a command that has lost its lock."""
+"""The grace period between SIGTERM and SIGKILL for a command that has lost its lock."""
 
 WATCHDOG_SCRIPT: Final = """
 read -r whom || exit
@@ -42,7 +42,7 @@ for second in 1 2 3 4 5; do
 done
 kill -s KILL -- "$whom"
 """
-"""A script for ``sh``. Its standard input has the process or group to end, which it does when that input ends."""
+"""An ``sh`` script that reads a process or process group ID from standard input and kills it when the input closes."""
 
 FORWARDED_SIGNALS: Final = [
     getattr(signal, name)
@@ -73,12 +73,13 @@ _words = click.argument("words", nargs=-1, metavar="[-- COMMAND...]")
 @_no_wait
 @_ttl
 def lock(peer: ControlClient, name: str, words: tuple[str, ...], no_wait: bool, ttl: float, as_json: bool) -> int:
-    """Run a command while holding a lock, which one process of the cluster has at a time.
+    """Run a command while holding a lock that only one process in the cluster can hold at a time.
 
-    Signals reach the command, and its exit code is that of replikv. If the lock is lost, the command gets SIGTERM, and
-    SIGKILL 5 s later. It finds its fencing token, which only grows, in REPLIKV_TOKEN.
+    Signals are forwarded to the command, and replikv exits with the command's exit code. If the lock is lost, the
+    command receives SIGTERM, followed by SIGKILL after 5 s. REPLIKV_TOKEN is set to a monotonically increasing fencing
+    token.
 
-    It is the lock of replikv.recipes.Lock with this name.
+    This is the same lock as a replikv.recipes.Lock with the same name.
     """
     owner = f"{socket.gethostname()}:{os.getpid()}"
     held = peer.items("lock", name=name, owner=owner, wait=not no_wait, ttl_s=ttl, heartbeat_s=ttl / HEARTBEATS_PER_TTL)
@@ -91,11 +92,11 @@ def lock(peer: ControlClient, name: str, words: tuple[str, ...], no_wait: bool, 
 @_no_wait
 @_ttl
 def lead(peer: ControlClient, name: str, words: tuple[str, ...], no_wait: bool, ttl: float, as_json: bool) -> int:
-    """Run a command while this peer holds a leadership. Start it on every machine: one runs, and the others wait.
+    """Run a command while this peer holds a leadership. Start it on every host: one runs, and the others wait.
 
-    Signals, the exit code, a loss and REPLIKV_TOKEN are as for 'replikv lock'.
+    Signals, the exit code, losing the leadership and REPLIKV_TOKEN work as in 'replikv lock'.
 
-    It is the leadership of cluster.leading() with this name.
+    This is the same leadership as cluster.leading() with the same name.
     """
     held = peer.items("lead", name=name, wait=not no_wait, ttl_s=ttl, heartbeat_s=ttl / HEARTBEATS_PER_TTL)
     return _while_held(peer, held, f"the leadership {name}", words, ttl, as_json)
@@ -138,14 +139,15 @@ def _while_held(
 
 
 class _HeldLock:
-    """A lock that the peer holds for this process."""
+    """A lock that the peer holds on behalf of this process."""
 
     def __init__(self, peer: ControlClient, items: Generator[Any, None, Any], ttl_s: float) -> None:
         self._peer = peer
         self.connection = peer.fileno()
-        """The file descriptor of the connection. The peer holds the lock until all copies of it are closed."""
+        """The connection's file descriptor. The peer holds the lock until every duplicate of it is closed."""
         self._remaining_s = ttl_s
-        # For how long the lock is still held, whenever the peer says so. At the end the reason; None after a release.
+        # Each heartbeat from the peer adds the lock's remaining time. The last item is the reason the lock was lost, or
+        # None if it was released.
         self._updates: queue.SimpleQueue[float | str | None] = queue.SimpleQueue()
         self._listener = threading.Thread(target=self._listen, args=(items,), daemon=True)
         self._listener.start()
@@ -161,7 +163,7 @@ class _HeldLock:
             self._updates.put(str(exc))
 
     def wait_lost(self) -> None:
-        """Return when another process may have the lock. One thread may call this."""
+        """Block until another process may have acquired the lock. Only one thread may call this method."""
         while True:
             try:
                 update = self._updates.get(timeout=self._remaining_s)
@@ -173,13 +175,13 @@ class _HeldLock:
             self._remaining_s = update
 
     def release(self) -> None:
-        """Return when others can have the lock, or the peer does not answer."""
+        """Release the lock, and block until the peer confirms the release or the wait times out."""
         self._peer.end()
         self._listener.join(GRACE_S)
 
 
 class _ChildProcess:
-    """A command that runs until it ends, or until the lock is lost."""
+    """A child process that runs until it exits or the lock is lost."""
 
     def __init__(self, words: tuple[str, ...], token: int, held_lock: _HeldLock) -> None:
         self._words = words
@@ -187,15 +189,15 @@ class _ChildProcess:
         self._held_lock = held_lock
         self._process: subprocess.Popen[bytes] | None = None
         self._ended = threading.Event()
-        # Signals that came before the command has started.
+        # Signals received before the command started.
         self._pending_signals: list[int] = []
-        # In a process group of its own, its children get the signals, too. In the foreground of a terminal it has to
-        # stay in the group of this process, and gets the signals of the keys from the terminal.
+        # A separate process group lets signals reach the command's children too. In the foreground of a terminal, the
+        # command must stay in our process group, where the terminal delivers keyboard signals to it directly.
         self._new_process_group = not _in_foreground()
         self._terminal_signals = () if self._new_process_group else (signal.SIGINT, signal.SIGQUIT)
 
     def run(self) -> int:
-        """Run it, and return its exit code as a shell does."""
+        """Run the command and return its exit code, following shell conventions."""
         previous_handlers = {signum: signal.signal(signum, self._forward) for signum in FORWARDED_SIGNALS}
         try:
             with self._watchdog() as watchdog:
@@ -219,12 +221,12 @@ class _ChildProcess:
 
     @contextlib.contextmanager
     def _watchdog(self) -> Iterator[Callable[[int], object]]:
-        """Gives a function that takes the process id of the command.
+        """Start a watchdog process, and yield a function that registers the command's PID with it.
 
-        If this process is killed, another one ends the command. That one has a copy of the connection, so the peer
-        holds the lock until then.
+        If this process is killed, the watchdog terminates the command. The watchdog inherits the connection, so the
+        peer keeps holding the lock until then.
         """
-        watchdog = subprocess.Popen(  # noqa: S603 - nothing in the script comes from outside
+        watchdog = subprocess.Popen(  # noqa: S603 - the script contains no external input
             ["/bin/sh", "-c", WATCHDOG_SCRIPT],
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
@@ -241,7 +243,7 @@ class _ChildProcess:
             watchdog.communicate()
 
     def _terminate_if_lost(self) -> None:
-        """End the command when the lock is lost."""
+        """Terminate the command if the lock is lost."""
         self._held_lock.wait_lost()
         if self._held_lock.loss_reason is not None:
             self._send(signal.SIGTERM)
@@ -266,7 +268,7 @@ class _ChildProcess:
 
 
 def _in_foreground() -> bool:
-    """Whether Ctrl-C in a terminal reaches this process, and so its children."""
+    """Return whether Ctrl-C in the terminal reaches this process, and therefore its children."""
     try:
         terminal = os.open("/dev/tty", os.O_RDONLY)
     except OSError:

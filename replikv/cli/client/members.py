@@ -1,4 +1,4 @@
-"""The commands for the cluster: status, members, doctor, member, transfer-leader, snapshot, backup."""
+"""Cluster administration commands: status, members, doctor, member, transfer-leader, snapshot and backup."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ __all__ = ["backup", "doctor", "member", "member_table", "members", "snapshot", 
 
 @command("status", "status", "status --json | jq .leader")
 def status(peer: ControlClient, as_json: bool) -> None:
-    """Show the peer and its cluster, as the peer knows them. It works without a leader, too."""
+    """Show the peer's status and its view of the cluster. This works even without a leader."""
     info = peer.call("status")
     if as_json:
         write_json(info)
@@ -44,7 +44,7 @@ def status(peer: ControlClient, as_json: bool) -> None:
 
 
 def member_table(info: dict[str, Any]) -> Any:
-    """The members in a status. Only the leader knows how far the others are behind."""
+    """Build the table of members from a status response. Other members' lag is only available on the leader."""
     members = table("member", "role", "address", "lag>", "")
     for name, each in info["members"].items():
         progress = info["progress"].get(name)
@@ -65,7 +65,7 @@ def member_table(info: dict[str, Any]) -> Any:
 
 @command("members", "members", "members --json | jq 'keys'")
 def members(peer: ControlClient, as_json: bool) -> None:
-    """List the members: node id, role, address, and on the leader how many log entries each is behind."""
+    """List each member's node id, role and address. On the leader, also show each member's lag in log entries."""
     info = peer.call("status")
     if as_json:
         write_json(info["members"])
@@ -75,7 +75,7 @@ def members(peer: ControlClient, as_json: bool) -> None:
 
 @command("doctor", "doctor", "doctor || alert-somebody")
 def doctor(peer: ControlClient, as_json: bool) -> Exit:
-    """Tell what is wrong, and what to do. The exit code is 1 if anything is."""
+    """Report problems and how to fix them. The exit code is 1 if there are any."""
     reasons = peer.call("doctor")
     if as_json:
         write_json(reasons)
@@ -101,7 +101,7 @@ _force = click.option("--force", is_flag=True, help="Also if the cluster could l
 @click.option("--learner", is_flag=True, help="It receives everything, and never votes.")
 @_force
 def _add(peer: ControlClient, node_id: str, address: str, learner: bool, force: bool) -> None:
-    """Add a member that will start at ADDRESS. A peer that is started with join= adds itself."""
+    """Add a member that will be started at ADDRESS. A peer started with join= adds itself automatically."""
     checked = str(parse_address(address))
     peer.call("add_member", node_id=node_id, address=checked, learner=learner, force=force)
     print_if_tty(f"{node_id} is a member")
@@ -111,7 +111,7 @@ def _add(peer: ControlClient, node_id: str, address: str, learner: bool, force: 
 @click.argument("node_id", metavar="ID")
 @_force
 def _remove(peer: ControlClient, node_id: str, force: bool) -> None:
-    """Remove a member for good."""
+    """Remove a member permanently."""
     peer.call("remove_member", node_id=node_id, force=force)
     print_if_tty(f"{node_id} is no member any more")
 
@@ -120,7 +120,7 @@ def _remove(peer: ControlClient, node_id: str, force: bool) -> None:
 @click.argument("node_id", metavar="ID")
 @_force
 def _promote(peer: ControlClient, node_id: str, force: bool) -> None:
-    """Make a learner a voter."""
+    """Promote a learner to voter."""
     peer.call("promote", node_id=node_id, force=force)
     print_if_tty(f"{node_id} is a voter")
 
@@ -132,14 +132,14 @@ for _each in (_add, _remove, _promote):
 @command("transfer-leader", "transfer-leader", "transfer-leader b", json=False)
 @click.argument("node_id", metavar="[ID]", required=False)
 def transfer_leader(peer: ControlClient, node_id: str | None) -> None:
-    """Make another voter the leader: this one, or the one with the longest log."""
+    """Transfer leadership to the voter ID, or by default to the voter with the longest log."""
     peer.call("transfer_leadership", to=node_id)
     print_if_tty(f"{peer.call('status')['leader']} leads")
 
 
 @command("snapshot", "snapshot", json=False)
 def snapshot(peer: ControlClient) -> None:
-    """Take a snapshot of this peer's state now, so that its log gets shorter. For a file to keep, see 'backup'."""
+    """Take a snapshot of this peer's state now to compact its log. To save the state to a file, use 'backup'."""
     peer.call("snapshot")
     print_if_tty("done")
 
@@ -148,9 +148,10 @@ def snapshot(peer: ControlClient) -> None:
 @click.argument("file", type=click.Path(path_type=Path))
 @click.option("--local", is_flag=True, help="Save what this peer has, even without a leader.")
 def backup(peer: ControlClient, file: Path, local: bool, as_json: bool) -> None:
-    """Write a backup of the cluster's state to a file, from this peer. It replaces an older file when it is complete.
+    """Write a backup of the cluster's state from this peer to a file.
 
-    'replikv restore' makes a new cluster from it.
+    An existing file is replaced only once the backup is complete. Use 'replikv restore' to create a new cluster from
+    the backup.
     """
     metrics = peer.call("metrics")
     sizes = peer.items("backup", path=str(file.absolute()), **({"local": True} if local else {}))
@@ -158,7 +159,7 @@ def backup(peer: ControlClient, file: Path, local: bool, as_json: bool) -> None:
     with Progress(
         BarColumn(), DownloadColumn(), console=screen, transient=True, disable=not screen.is_terminal
     ) as progress:
-        task = progress.add_task("backup", total=metrics["state_bytes"] + metrics["history_bytes"])  # about so large
+        task = progress.add_task("backup", total=metrics["state_bytes"] + metrics["history_bytes"])  # an estimate
         while True:
             try:
                 progress.update(task, completed=next(sizes))

@@ -1,7 +1,7 @@
-"""What the commands write: lines for people, JSON for programs.
+"""Command output, as human-readable lines or as JSON.
 
-Keys and values may contain anything, so each character that could control a terminal is escaped. Comments on what was
-done are for people, and are written to a terminal only: cron sends mails otherwise.
+Keys and values can contain anything, so terminal control characters are escaped. Confirmation messages are only written
+to a terminal, because cron would otherwise send them by email.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from replikv.cli.escapes import printable
 __all__ = ["as_text", "console", "print_if_tty", "printable", "styled", "table", "write_json"]
 
 PIPE_COLUMNS: Final = 100_000
-"""The width of tables that go into a file or a pipe: nothing is cut there."""
+"""The table width when output goes to a file or pipe, large enough that nothing is truncated."""
 
 _STYLES: Final = {"key": "36", "good": "32", "bad": "31", "dim": "2"}
 
 
 def as_text(value: Any) -> str:
-    """A value in the form of the control socket, as people write it: text without quotes, all else as JSON."""
+    """Format a value from the control socket for display: strings without quotes, and everything else as JSON."""
     return value if type(value) is str else json.dumps(value, ensure_ascii=False)
 
 
@@ -36,27 +36,27 @@ def write_json(data: Any) -> None:
 
 
 def print_if_tty(text: str, file: TextIO | None = None) -> None:
-    """Tell people what was done. Programs have the exit code and ``--json``."""
+    """Print a status message if the output is a terminal. Scripts use the exit code and ``--json`` instead."""
     file = file or sys.stdout
     if file.isatty():
         print(printable(text), file=file, flush=True)
 
 
 def styled(text: str, style: str) -> str:
-    """The text in a colour, if standard output is a terminal that wants colours."""
+    """Return the text with ANSI colours if standard output is a terminal and colours are enabled."""
     if not sys.stdout.isatty() or os.environ.get("NO_COLOR") or os.environ.get("TERM") == "dumb":
         return text
     return f"\x1b[{_STYLES[style]}m{text}\x1b[0m"
 
 
 def console() -> Console:
-    """The console for tables and live views. It takes no text as markup."""
+    """Return a console for tables and live views, with markup parsing disabled."""
     width = None if sys.stdout.isatty() else PIPE_COLUMNS
     return Console(width=width, markup=False, highlight=False, emoji=False, soft_wrap=False)
 
 
 def table(*columns: str) -> Table:
-    """An empty table with these headings. One that ends with ``>`` is of numbers."""
+    """Return an empty table with the given headings. A trailing ``>`` marks a right-aligned numeric column."""
     result = Table(box=None, pad_edge=False, header_style="dim")
     for column in columns:
         result.add_column(

@@ -1,4 +1,4 @@
-"""``replikv top``: the cluster, live."""
+"""The ``replikv top`` command, a live view of the cluster."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ __all__ = ["top"]
     "--every", type=seconds, metavar="TIME", default="1s", show_default=True, help="The time between two looks."
 )
 def top(peer: ControlClient, every: float) -> None:
-    """Show the members, how far they are behind, the puts per second and the doctor's words, until q or Ctrl-C.
+    """Show the members, their lag, the write rate and any problems found by 'doctor'. Press q or Ctrl-C to quit.
 
-    Only the leader knows how far the others are behind: look there for the whole picture.
+    Only the leader tracks other members' lag, so run this on the leader for the full picture.
     """
     screen = console()
     if not screen.is_terminal:
@@ -48,7 +48,7 @@ def top(peer: ControlClient, every: float) -> None:
 
 
 def _rates(before: dict[str, Any], current: dict[str, Any], elapsed_s: float) -> str:
-    """The commands per second of the whole cluster, and the mean times of this peer since the last look."""
+    """Format the cluster's command rate and this peer's mean latencies since the previous poll."""
     texts = [f"{(current['applied_commands'] - before['applied_commands']) / elapsed_s:,.0f} changes/s"]
     for what, name in (("a put takes", "commit_latency_s"), ("a sync", "sync_s")):
         count = sum(current[name]["counts"]) - sum(before[name]["counts"])
@@ -70,11 +70,11 @@ def _view(current: dict[str, Any], rates: str, reasons: list[str]) -> Renderable
 
 @contextlib.contextmanager
 def _cbreak_mode() -> Iterator[None]:
-    """Read single keys, without a line feed and without showing them."""
+    """Put the terminal in cbreak mode, so that key presses are read immediately and are not echoed."""
     if not sys.stdin.isatty():
         yield
         return
-    import termios  # noqa: PLC0415 - not on Windows, which has no control socket either
+    import termios  # noqa: PLC0415 - not available on Windows, which has no control socket either
     import tty  # noqa: PLC0415
 
     previous = termios.tcgetattr(sys.stdin)
@@ -86,7 +86,7 @@ def _cbreak_mode() -> Iterator[None]:
 
 
 def _quit_within(seconds: float) -> bool:
-    """Whether somebody types q meanwhile."""
+    """Wait up to ``seconds``, and return whether the user pressed q."""
     until = time.monotonic() + seconds
     if not sys.stdin.isatty():
         time.sleep(seconds)

@@ -1,7 +1,8 @@
-"""Values on the command line.
+"""Parsing of values given on the command line.
 
-A word that is JSON is stored as JSON, and any other one as text. A number that an export would write in another way,
-such as 1.10, 1e3 or one of more than 64 bits, is text, so that ``get`` prints what was put.
+An argument that is valid JSON is parsed, and any other argument is stored as text. A number that an export would format
+differently, such as 1.10, 1e3 or an integer wider than 64 bits, is also stored as text, so that ``get`` prints exactly
+what was put.
 """
 
 from __future__ import annotations
@@ -20,11 +21,11 @@ from replikv.machine.json_values import to_json
 __all__ = ["STDIN", "read_value"]
 
 STDIN: Final = "-"
-"""Stands for standard input."""
+"""The argument that stands for standard input."""
 
 
 def read_value(raw: str, *, text: bool, binary: bool) -> tuple[Any, str]:
-    """A value in the form of the control socket, and the text that was given. Raises click.UsageError."""
+    """Return the value in the control socket's format, and the original text. Raise click.UsageError if invalid."""
     if text and binary:
         raise click.UsageError("a value is either --text or --bytes")
     if raw == STDIN:
@@ -48,7 +49,7 @@ def _parse(raw: str) -> Any:
     try:
         value = json.loads(raw, parse_constant=_refuse)
         same = not isinstance(value, int | float) or json.dumps(to_json(value)) == raw.strip()
-    except (ValueError, RecursionError):  # the map stores nothing that is so deep
+    except (ValueError, RecursionError):  # the map cannot store values nested this deeply
         return raw
     return value if same else raw
 

@@ -1,1 +1,1 @@
-"""What ``replikv import`` reads beside its own export, and how it writes into a running cluster."""
+"""Support for ``replikv import``: readers for third-party file formats, and writing to a running cluster."""

@@ -1,4 +1,4 @@
-"""``replikv import`` puts the keys of a file into a new cluster, or into a running one."""
+"""The ``replikv import`` command, which loads keys from a file into a new or running cluster."""
 
 from __future__ import annotations
 
@@ -43,14 +43,14 @@ If a part of the file is wrong, nothing is imported.
 """
 
 PREVIEW_CHARACTERS: Final = 100
-"""Characters of a value that a dry run shows."""
+"""The maximum number of characters of a value that a dry run shows."""
 
 INTERRUPTED: Final = 130
-"""The exit code after Ctrl-C, as in the shell."""
+"""The exit code after Ctrl-C, following shell convention."""
 
 
 def add_import(commands: Commands) -> None:
-    """Add the command to the parser."""
+    """Register the ``import`` subcommand."""
     parser = commands.add_parser(
         "import",
         help="put the keys of a file into a new or running cluster",
@@ -89,7 +89,7 @@ def add_import(commands: Commands) -> None:
 
 
 def run_import(parser: argparse.ArgumentParser, options: argparse.Namespace) -> int:
-    """Import. Returns the exit code. Raises ReplikvError."""
+    """Run the import and return the exit code. Raise ReplikvError on failure."""
     if options.data_dir is None and options.node_id is None:
         options.data_dir = default_data_dir()
     if options.data_dir is None:
@@ -146,10 +146,10 @@ def _import_running(options: argparse.Namespace) -> None:
 
 
 def _write(peer: ControlClient, changes: dict[str, bytes], limits: dict[str, int]) -> None:
-    """Write the changes. If that is interrupted, the error tells how far it came."""
+    """Write the changes. If writing is interrupted, the error reports how many keys were written."""
     written = 0
     try:
-        for written in write(peer, changes, limits):  # noqa: B007 - for the error
+        for written in write(peer, changes, limits):  # noqa: B007 - used in the error message
             pass
     except (ReplikvError, KeyboardInterrupt) as exc:
         reason = "interrupted" if isinstance(exc, KeyboardInterrupt) else exc
@@ -160,7 +160,7 @@ def _write(peer: ControlClient, changes: dict[str, bytes], limits: dict[str, int
 
 @contextlib.contextmanager
 def _items(options: argparse.Namespace, key_bytes_max: int, value_bytes_max: int) -> Iterator[MapItems]:
-    """The items of the file. Within the block, an EncodingError gets the name of the file."""
+    """Yield the file's items. An EncodingError raised inside the ``with`` block is prefixed with the file name."""
     read_options = ReadOptions(
         format=options.format,
         encoding=options.encoding,
@@ -206,7 +206,7 @@ def _print_dry_run(difference: Difference, found: dict[str, bytes], leased: int,
 
 
 def _preview(value: Any) -> str:
-    """The beginning of a value, in the form of an export."""
+    """Return a truncated preview of a value, formatted as in an export."""
     text = printable(json.dumps(to_json(value), ensure_ascii=False))
     return text if len(text) <= PREVIEW_CHARACTERS else f"{text[:PREVIEW_CHARACTERS]}…"
 

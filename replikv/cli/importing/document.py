@@ -1,4 +1,4 @@
-"""What the reader of a format returns: keys and values, and where they are in the file."""
+"""The parsed form of an imported file: its keys and values, and their locations in the file."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from replikv.machine.values import encode_value
 __all__ = ["DEPTH_MAX", "SEPARATOR", "Document", "DocumentEntry", "DocumentItems", "at_line", "flattened", "unparsable"]
 
 SEPARATOR: Final = "/"
-"""Between the names of nested objects in a key."""
+"""The separator that joins the names of nested objects into a key."""
 
 
 DEPTH_MAX: Final = 1000
-"""Nested names in a key. libyaml has the same limit. A mapping of YAML that contains itself reaches it."""
+"""The maximum nesting depth, the same as libyaml's. A YAML mapping that contains itself hits this limit."""
 
 
 class DocumentEntry(NamedTuple):
@@ -27,25 +27,25 @@ class DocumentEntry(NamedTuple):
     key: str
     value: Any
     location: Any
-    """What ``Document.line_of`` takes."""
+    """The entry's location in the file, to be passed to ``Document.line_of``."""
 
 
 @dataclasses.dataclass
 class Document:
-    """The content of a file."""
+    """The parsed contents of a file."""
 
     entries: Iterable[DocumentEntry]
     line_of: Callable[[Any], int | None]
-    """The line of a place, for messages. It may search the file."""
+    """Returns the line number of an entry's location, for error messages. This may scan the file."""
     revision: int = 0
     leased: int = 0
-    """Keys with a lease. They are not among the entries."""
+    """The number of leased keys, which are omitted from ``entries``."""
     notes: list[str] = dataclasses.field(default_factory=list)
-    """What the user should know about the file."""
+    """Warnings about the file to show to the user."""
 
 
 class DocumentItems:
-    """The checked entries of a document, in the form that ``replikv.offline.restore.import_items`` takes."""
+    """A document's validated entries, in the form that ``replikv.offline.restore.import_items`` expects."""
 
     def __init__(self, document: Document, *, key_bytes_max: int, value_bytes_max: int) -> None:
         self._document = document
@@ -55,7 +55,7 @@ class DocumentItems:
         self.leased = document.leased
 
     def items(self) -> Iterator[tuple[str, bytes]]:
-        """The keys, and their encoded values. Raises EncodingError with the line."""
+        """Yield each key with its encoded value. Raise EncodingError, with the line number, for an invalid entry."""
         seen: set[str] = set()
         for key, value, location in self._document.entries:
             try:
@@ -70,7 +70,7 @@ class DocumentItems:
 
 
 def at_line(line: int | None, what: str) -> str:
-    """The text of an error, with the line if it is known."""
+    """Prefix an error message with its line number, if known."""
     return what if line is None else f"line {line}: {what}"
 
 
@@ -79,24 +79,24 @@ _HINTS: Final = (
     (re.compile(r".*[\u00a0\u2007\u202f]"), "there is a no-break space: write a normal one"),
     (re.compile(r".*[\u201c-\u201f]"), 'there are typographic quotes: write " instead'),
 )
-"""What people do not see in a line, and parsers do not name."""
+"""Hints for mistakes that are hard to spot in a line and that parser errors do not explain."""
 
 
 def unparsable(language: str, text: str, line: int | None, reason: object) -> EncodingError:
-    """The error for a text that its parser rejects."""
-    # YAML often notices at the beginning of a line what is wrong in the one before.
+    """Build the error for a file that its parser rejected."""
+    # The YAML parser often reports an error at the start of the line after the mistake.
     near = text.split("\n", line)[max(line - 2, 0) : line] if line else []
     hint = next((f"; {hint}" for pattern, hint in _HINTS if any(map(pattern.match, near))), "")
     return EncodingError(at_line(line, f"no {language}: {reason}{hint}"))
 
 
 def flattened(tree: dict[str, Any], *, flatten: bool) -> Iterator[DocumentEntry]:
-    """The entries of nested dicts. The place of an entry is the tuple of the names that lead to it.
+    """Yield the entries of nested dicts. An entry's location is the tuple of names on the path to it.
 
-    With ``flatten``, the names are joined to keys, and only an empty dict is a value. Without it, the names of the
-    outermost dict are the keys.
+    With ``flatten``, nested names are joined into keys, and only empty dicts are kept as values. Otherwise the keys are
+    those of the top-level dict.
     """
-    # The names that lead to a dict, and what is left of it.
+    # A stack that holds each dict's path and its remaining items.
     pending: list[tuple[tuple[str, ...], Iterator[tuple[str, Any]]]] = [((), iter(tree.items()))]
     while pending:
         path, items = pending[-1]

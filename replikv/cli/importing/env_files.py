@@ -1,4 +1,4 @@
-"""``.env`` files, by the parser of python-dotenv."""
+"""Reader for ``.env`` files, using python-dotenv's parser."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ __all__ = ["read_env"]
 
 
 def read_env(text: str) -> Document:
-    """Each variable is a key, and its value is text. Variables in values are not replaced."""
+    """Read each variable as a key with a string value. Variable references in values are not expanded."""
     return Document(_entries(text), lambda line: line)
 
 

@@ -1,4 +1,4 @@
-"""Recognises the format of a file, and reads it."""
+"""Format detection and reading of imported files."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ __all__ = ["FORMATS", "ReadOptions", "read_file"]
 MIB: Final = 1 << 20
 
 NATIVE: Final = "replikv"
-"""The format of an export."""
+"""The name of the format that ``replikv export`` writes."""
 
 FORMATS: Final = (NATIVE, "json", "yaml", "toml", "env", "etcd", "consul")
 
@@ -40,33 +40,33 @@ _SUFFIXES: Final = {
 }
 
 _BYTES_MAX: Final = {"yaml": 4 * MIB, "toml": 16 * MIB, "env": 16 * MIB}
-"""People write these files. PyYAML reads a quarter of a MiB per second."""
+"""Size limits for hand-written formats. PyYAML parses only about 0.25 MiB per second."""
 _JSON_BYTES_MAX: Final = 256 * MIB
-"""The file is held in memory, and takes ten times its size there. An export is read line by line, and may be larger."""
+"""The size limit for JSON, which takes ten times the file size in memory. Exports are streamed and may be larger."""
 
 _HEAD_BYTES: Final = 4096
-"""The part of a file that shows its format."""
+"""The number of leading bytes used to detect a file's format."""
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class ReadOptions:
-    """How to read a file."""
+    """Options for reading an imported file."""
 
     format: str | None = None
-    """One of ``FORMATS``; by default, the name and the content of the file show it."""
+    """One of ``FORMATS``. By default, the format is detected from the file's name and contents."""
     encoding: str | None = None
     prefix: str = ""
-    """What each key in the cluster begins with, before the key in the file."""
+    """A prefix to prepend to every key in the file."""
     flatten: bool = True
-    """Whether the names of nested objects are joined to keys."""
+    """Whether the names of nested objects are joined into keys."""
     key_bytes_max: int
     value_bytes_max: int
 
 
 def read_file(file: BinaryIO, name: str, options: ReadOptions) -> tuple[MapItems, list[str]]:
-    """The items of a file, and what the user should know about it.
+    """Return the file's items and any warnings to show to the user.
 
-    Raises EncodingError, and ConfigurationError if an option is wrong or missing.
+    Raise EncodingError if the file is invalid, and ConfigurationError if an option is invalid or missing.
     """
     if options.prefix:
         left = options.key_bytes_max - len(encode_key(options.prefix, options.key_bytes_max))
@@ -89,7 +89,7 @@ def read_file(file: BinaryIO, name: str, options: ReadOptions) -> tuple[MapItems
 
 
 class _Prefixed:
-    """Items with a prefix before each key."""
+    """A wrapper that prepends a prefix to each item's key."""
 
     def __init__(self, items: MapItems, prefix: str) -> None:
         self._items = items
@@ -126,15 +126,15 @@ def _read(kind: str, text: str, options: ReadOptions) -> Document:
 
 
 def _detect_format(head: bytes, name: str, encoding: str | None) -> str:
-    """The format. JSON also stands for what etcdctl and consul write."""
+    """Detect the file's format. The output of etcdctl and consul is reported as JSON."""
     if not head:
         raise EncodingError("the file is empty")
     if head.startswith(b"replikvB"):
-        return NATIVE  # a backup: the reader of exports explains it
+        return NATIVE  # a backup file, which the export reader rejects with an explanation
     try:
         text = head.decode(encoding or json.detect_encoding(head), "ignore").lstrip("\ufeff \t\r\n")
     except LookupError:
-        text = ""  # the reader explains it
+        text = ""  # an unknown encoding, which the reader reports
     if _is_export_line(re.split(r"[\r\n]", text, maxsplit=1)[0]):
         return NATIVE
     path = PurePath(name)
@@ -142,7 +142,7 @@ def _detect_format(head: bytes, name: str, encoding: str | None) -> str:
         return kind
     if path.name.startswith(".env"):
         return "env"
-    if re.match(r"\{|\[\s*[{\]]", text):  # an array of arrays cannot be imported, and [[ also begins a table of TOML
+    if re.match(r"\{|\[\s*[{\]]", text):  # "[[" starts a TOML table; arrays of arrays cannot be imported anyway
         return "json"
     if text.startswith(("---", "%YAML")):
         return "yaml"
@@ -150,7 +150,7 @@ def _detect_format(head: bytes, name: str, encoding: str | None) -> str:
 
 
 def _is_export_line(line: str) -> bool:
-    """Whether this is a line of an export, with or without a header before it."""
+    """Return whether the line is the header or an entry of an export."""
     try:
         found = json.loads(line)
     except (ValueError, RecursionError):

@@ -1,4 +1,4 @@
-"""JSON: an object, an array of keys and values, and what ``etcdctl`` and ``consul`` write."""
+"""Readers for JSON: an object, an array of key-value pairs, or the output of ``etcdctl`` or ``consul``."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ __all__ = ["read_consul", "read_etcd", "read_json"]
 _TOKEN: Final = re.compile(r'"[^"\\]*+(?:\\.[^"\\]*+)*+"|[][{},:]|[^][{},:"\s]++', re.DOTALL)
 
 _INT_DIGITS_MAX: Final = 4000
-"""Python reads at most 4,300 by default."""
+"""The maximum number of digits in an integer. Python parses at most 4,300 by default."""
 
 Path = tuple[str | int, ...]
-"""The names and indices that lead to a part of the data."""
+"""The sequence of names and indices that locates a value in a JSON document."""
 
 
 def read_json(text: str, *, flatten: bool, kind: str | None = None) -> Document:
-    """An object, or an array of objects with a "key" and a "value".
+    """Read a JSON object, or an array of objects that each have a "key" and a "value".
 
-    With ``kind`` None, the content shows whether ``etcdctl`` or ``consul`` has written the text.
+    If ``kind`` is None, the output of ``etcdctl`` and ``consul`` is detected from the contents.
     """
     data = _parse(text)
     if kind == "etcd" or (kind is None and _is_etcd(data)):
@@ -59,10 +59,13 @@ def _objects(data: list[Any]) -> bool:
 
 
 def read_etcd(text: str, data: Any, *, explicit: bool) -> Document:
-    """What ``etcdctl get --prefix "" -w json`` writes. With ``explicit``, all values may be empty."""
+    """Read the output of ``etcdctl get --prefix "" -w json``.
+
+    A file in which all values are empty is accepted only if ``explicit`` is true.
+    """
     if not _is_etcd(data):
         raise EncodingError('this is not from "etcdctl get -w json": it has no header with a cluster_id')
-    found, revision = data.get("kvs", []), data["header"].get("revision")  # there are no "kvs" without keys
+    found, revision = data.get("kvs", []), data["header"].get("revision")  # "kvs" is omitted if there are no keys
     if type(found) is not list or not _objects(found) or type(revision) is not int:
         raise EncodingError('line 1: another program has changed this: its "kvs" or its "revision" are of a wrong type')
     if found and not explicit and not any("value" in each for each in found):
@@ -86,7 +89,7 @@ def read_etcd(text: str, data: Any, *, explicit: bool) -> Document:
 
 
 def read_consul(text: str, data: Any) -> Document:
-    """What ``consul kv export`` writes, and what Consul answers to ``GET /v1/kv/?recurse``."""
+    """Read the output of ``consul kv export``, or Consul's response to ``GET /v1/kv/?recurse``."""
     if not _is_consul(data):
         raise EncodingError('this is not from "consul kv export": each element has a "key", "flags" and a "value"')
     found = [{name.lower(): value for name, value in each.items()} for each in data]
@@ -122,7 +125,10 @@ def _key(text: str, encoded: Any, path: Path) -> str:
 
 
 def _value(text: str, encoded: Any, path: Path) -> str | bytes:
-    """A value in base64; empty ones are left out or null. It is text if it is UTF-8, as in the gateway for etcd."""
+    """Decode a base64 value, returning text if it is valid UTF-8, as the etcd gateway does.
+
+    Empty values are omitted or null in the file.
+    """
     try:
         data = base64.b64decode(encoded or "", validate=True)
     except (TypeError, ValueError) as exc:
@@ -137,7 +143,7 @@ def _value(text: str, encoded: Any, path: Path) -> str | bytes:
 
 
 class _LiteralError(ValueError):
-    """A number that cannot be stored."""
+    """Raised for a number that cannot be stored."""
 
     def __init__(self, literal: str, reason: str) -> None:
         super().__init__(reason)
@@ -145,11 +151,11 @@ class _LiteralError(ValueError):
 
 
 class _DuplicateNameError(ValueError):
-    """An object has a name twice."""
+    """Raised when a JSON object contains a duplicate name."""
 
 
 def _parse(text: str) -> Any:
-    """The data. Raises EncodingError with the line."""
+    """Parse JSON text. Raise EncodingError, with the line number, if it is invalid."""
     try:
         return json.loads(
             text, parse_constant=_refuse, parse_float=_finite, parse_int=_readable, object_pairs_hook=_distinct
@@ -171,10 +177,10 @@ def _parse(text: str) -> Any:
 
 
 def _reason(text: str, exc: json.JSONDecodeError) -> str:
-    """Why the text is no JSON, in words for what people write most often."""
+    """Explain why the text is not valid JSON, with specific messages for the most common mistakes."""
     if re.compile(r"#|//|/\*").match(text, exc.pos):
         return "it has no comments"
-    comma = text[: exc.pos].rstrip().endswith(",")  # Python 3.13 and later: at the comma
+    comma = text[: exc.pos].rstrip().endswith(",")  # Python 3.13 and later report the comma's position instead
     if re.compile(r"\s*[]}]" if comma else r",\s*[]}]").match(text, exc.pos):
         return "a comma before the closing bracket"
     return f"{exc.msg}, at character {exc.colno}"
@@ -205,7 +211,7 @@ def _distinct(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def _line_of(text: str, path: Path) -> int | None:
-    """The line of a part of the data."""
+    """Return the line number of the value at the given path."""
     return next((_line_at(text, offset) for found, offset in _locations(text) if found == path), None)
 
 
@@ -214,11 +220,11 @@ def _line_at(text: str, offset: int) -> int:
 
 
 def _locations(text: str) -> Iterator[tuple[Path, int]]:
-    """The path and the offset of each name in an object, and of each element of an array.
+    """Yield the path and offset of each object member and array element.
 
-    For messages only: the text is JSON at least as far as it is read here.
+    This is only used for error messages, and assumes that the text is valid JSON as far as it is scanned.
     """
-    path: list[Any] = []  # for each container around: the name (None before it), or the index
+    path: list[Any] = []  # per enclosing container: the current name (None until it is read) or index
     for found in _TOKEN.finditer(text):
         part = found[0]
         if part in "]}":

@@ -1,4 +1,4 @@
-"""Imports into a running cluster, through the control socket of one of its peers."""
+"""Importing into a running cluster through a peer's control socket."""
 
 from __future__ import annotations
 
@@ -17,27 +17,27 @@ from replikv.machine.values import decode_value
 __all__ = ["Difference", "compare", "fit_to_settings", "write"]
 
 _REQUEST_BYTES: Final = 1024
-"""What a request has beside the keys and values."""
+"""The space reserved in a request for everything other than keys and values."""
 
 
 @dataclasses.dataclass
 class Difference:
-    """What an import changes in the map."""
+    """The changes that an import would make to the map."""
 
     new: list[str] = dataclasses.field(default_factory=list)
     changed: dict[str, Any] = dataclasses.field(default_factory=dict)
-    """Key -> the present value."""
+    """Maps each changed key to its current value."""
     same: set[str] = dataclasses.field(default_factory=set)
 
 
 def fit_to_settings(peer: ControlClient, items: dict[str, bytes]) -> tuple[dict[str, bytes], set[str]]:
-    """The items with the keys of bound fields in place of the names of their variables; and the keys of secrets.
+    """Rename variable-style keys to the keys of their bound fields, and return the items and the set of secret keys.
 
-    Raises EncodingError if the class of bound settings refuses a value.
+    Raise EncodingError if the bound settings class rejects a value.
     """
     try:
         bindings = peer.call("bindings")
-    except ConfigurationError:  # a peer of a release without this call
+    except ConfigurationError:  # the peer runs an earlier release that lacks this call
         bindings = []
     fields = {key for each in bindings for key in each["keys"]}
     spellings = {name: key for each in bindings for name, key in each["spellings"].items()}
@@ -54,7 +54,10 @@ def fit_to_settings(peer: ControlClient, items: dict[str, bytes]) -> tuple[dict[
 
 
 def compare(peer: ControlClient, items: dict[str, bytes]) -> Difference:
-    """Compare the items with the newest state of the map. A key with a lease differs: an import takes the lease off."""
+    """Compare the items with the latest state of the map.
+
+    A leased key always counts as changed, because importing it detaches the lease.
+    """
     found = Difference()
     if not items:
         return found
@@ -73,7 +76,7 @@ def compare(peer: ControlClient, items: dict[str, bytes]) -> Difference:
 
 
 def _identical(left: Any, right: Any) -> bool:
-    """Equality that tells 1, 1.0 and True apart."""
+    """Return whether two values are equal, treating 1, 1.0 and True as different."""
     if type(left) is not type(right):
         return False
     if type(left) is list:
@@ -84,10 +87,10 @@ def _identical(left: Any, right: Any) -> bool:
 
 
 def write(peer: ControlClient, items: dict[str, bytes], limits: dict[str, int]) -> Iterator[int]:
-    """Put the items, and yield how many are written after each batch.
+    """Write the items in batches, and yield the running total after each batch.
 
-    A batch is atomic, and as large as the limits allow. All batches are formed before the first is written, so an item
-    that does not fit raises ValueTooLargeError before anything is changed.
+    Each batch is atomic and as large as the limits allow. All batches are built before the first one is written, so an
+    oversized item raises ValueTooLargeError before anything changes.
     """
     written = 0
     for batch in list(_batches(items, limits)):
@@ -97,7 +100,7 @@ def write(peer: ControlClient, items: dict[str, bytes], limits: dict[str, int]) 
 
 
 def _batches(items: dict[str, bytes], limits: dict[str, int]) -> Iterator[list[str]]:
-    """The keys of each batch."""
+    """Split the keys into batches that fit within the limits."""
     batch: list[str] = []
     command = request = 0
     for key, value in items.items():

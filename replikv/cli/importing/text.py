@@ -1,4 +1,4 @@
-"""The bytes of a file as text, whichever program has saved it."""
+"""Decoding of text files, whichever program saved them."""
 
 from __future__ import annotations
 
@@ -14,10 +14,11 @@ _WORD: Final = re.compile(rb"[^\s\"'=:,]*\Z")
 
 
 def decode(data: bytes, encoding: str | None = None) -> str:
-    """The text, with line feeds as line ends.
+    """Decode a file's contents and normalize its line endings to LF.
 
-    Without ``encoding``, it is UTF-8, or what a byte-order mark or zero bytes show. Code pages have neither, so they
-    are never guessed. Raises EncodingError with the line, and ConfigurationError for an unknown encoding.
+    Without ``encoding``, UTF-8 is assumed unless a byte-order mark or null bytes indicate otherwise. Legacy code pages
+    have no such markers, so they are never guessed. Raise EncodingError, with the line number, if decoding fails, and
+    ConfigurationError if the encoding is unknown.
     """
     name = encoding or json.detect_encoding(data)
     try:

@@ -1,4 +1,4 @@
-"""TOML: tables are nested objects."""
+"""Reader for TOML files, whose tables are treated as nested objects."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ _LOCATION: Final = re.compile(r" \(at (?:line (\d+), column \d+|end of document)
 
 
 def read_toml(text: str, *, flatten: bool) -> Document:
-    """The values are those of ``tomllib``. Raises EncodingError with the line."""
+    """Parse TOML with ``tomllib``. Raise EncodingError, with the line number, if it is invalid."""
     try:
         data = tomllib.loads(text)
     except tomllib.TOMLDecodeError as exc:
         location = _LOCATION.search(str(exc))
         line = int(location[1] or text.count("\n") + 1) if location else None
         raise unparsable("TOML", text, line, _LOCATION.sub("", str(exc))) from exc
-    except ValueError as exc:  # of an int with thousands of digits
+    except ValueError as exc:  # an integer with thousands of digits
         raise unparsable("TOML", text, None, exc) from exc
     except RecursionError as exc:
         raise EncodingError("the data is too deep") from exc
@@ -30,7 +30,7 @@ def read_toml(text: str, *, flatten: bool) -> Document:
 
 
 def _line_of(text: str, name: str) -> int | None:
-    """The only line that sets this name. ``tomllib`` does not tell where a value was."""
+    """Return the line that assigns this name, if there is exactly one. ``tomllib`` does not report positions."""
     sets = re.compile(rf"""\s*(?:[^=#]*\.\s*)?["']?{re.escape(name)}["']?\s*=""")
     lines = [number for number, line in enumerate(text.split("\n"), 1) if sets.match(line)]
     return lines[0] if len(lines) == 1 else None

@@ -1,4 +1,4 @@
-"""YAML, by the safe loader of PyYAML: it creates plain data only."""
+"""Reader for YAML files, using PyYAML's safe loader, which only constructs plain data."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ _MAP: Final = "tag:yaml.org,2002:map"
 _MERGE: Final = "tag:yaml.org,2002:merge"
 
 _KEYS_MAX: Final = 10_000
-"""Keys that a small file may have. Aliases can multiply a few lines to billions of keys."""
+"""The maximum number of keys in a small file. Aliases can expand a few lines into billions of keys."""
 
 
 def read_yaml(text: str, *, flatten: bool) -> Document:
-    """The values are what PyYAML makes of them, by the rules of YAML 1.1. Keys are the text in the file."""
+    """Parse YAML. PyYAML converts values according to YAML 1.1, while keys are kept exactly as written."""
     return Document(_entries(text, flatten), lambda line: line)
 
 
@@ -41,7 +41,7 @@ def _entries(text: str, flatten: bool) -> Iterator[DocumentEntry]:
             raise EncodingError(f"line {_line(root)}: names with values belong there, as in 'name: value'")
         _check_names(root)
         count = 0
-        # The names that lead to a mapping, and what is left of it.
+        # A stack that holds each mapping's path and its remaining pairs.
         pending: list[tuple[tuple[str, ...], Iterator[tuple[Node, Node]]]] = [((), _pairs(loader, root))]
         while pending:
             path, pairs = pending[-1]
@@ -77,15 +77,15 @@ def _entries(text: str, flatten: bool) -> Iterator[DocumentEntry]:
 
 
 def _pairs(loader: Any, node: Node) -> Iterator[tuple[Node, Node]]:
-    """The names and values of a mapping, with those that ``<<`` merges into it."""
+    """Return a mapping's name-value pairs, including those merged in with ``<<``."""
     loader.flatten_mapping(node)
     return iter({name.value: (name, value) for name, value in node.value}.values())
 
 
 def _check_names(root: Node) -> None:
-    """Raise EncodingError for a mapping that has a name twice, of which PyYAML would take the last.
+    """Raise EncodingError if a mapping has a duplicate key, or a key that is itself a list or mapping.
 
-    And for a name that is a list or a mapping.
+    PyYAML would silently keep the last duplicate.
     """
     pending, seen = [root], {id(root)}
     while pending:

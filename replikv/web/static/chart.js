@@ -1,4 +1,4 @@
-// Small charts of the last minutes: an area without axes, scaled to its greatest value.
+// Sparklines of the last few minutes: area charts without axes, scaled to their maximum value.
 
 import { drawing } from "./dom.js";
 
@@ -6,7 +6,7 @@ const WIDTH = 160;
 const HEIGHT = 40;
 const SHORTEST = 30;
 
-/** A chart of numbers, the newest at the right edge. `null` is a gap. */
+/** Draw a chart of the numbers, with the newest on the right. `null` leaves a gap. */
 export function chart(numbers, label) {
   const length = Math.max(numbers.length, SHORTEST);
   const top = Math.max(...numbers.map((number) => number ?? 0)) || 1;

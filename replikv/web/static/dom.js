@@ -1,13 +1,13 @@
-// Builds the page. All text of the cluster goes into text nodes and attributes: it is never read as HTML.
+// DOM construction. Text from the cluster only goes into text nodes and attributes, so it is never parsed as HTML.
 
 const SVG = "http://www.w3.org/2000/svg";
 
-/** An element with attributes and children. Children that are false, null or undefined are left out. */
+/** Create an element with attributes and children. Children that are false, null or undefined are skipped. */
 export function element(name, attributes = {}, ...children) {
   return filled(document.createElement(name), attributes, children);
 }
 
-/** The same for SVG. */
+/** Like `element`, but create an SVG element. */
 export function drawing(name, attributes = {}, ...children) {
   return filled(document.createElementNS(SVG, name), attributes, children);
 }
@@ -26,7 +26,7 @@ export const byId = (id) => document.getElementById(id);
 
 const built = new WeakMap();
 
-/** Builds the content of an element again, but only if its data has changed: so a selection of text stays. */
+/** Rebuild an element's content only if its data has changed, which preserves the user's text selection. */
 export function update(target, data, build) {
   const now = JSON.stringify(data);
   if (built.get(target) === now) return;
@@ -36,10 +36,10 @@ export function update(target, data, build) {
 
 const escaped = (found) => `\\u{${found.codePointAt(0).toString(16)}}`;
 
-/** A name with its invisible characters as escapes: they could make it look like another one. */
+/** Escape the invisible characters in a name, which could otherwise make it look like a different name. */
 export const visible = (text) => text.replace(/[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu, escaped);
 
-/** A value, likewise, but with its lines, and with the joiners of emoji and of many scripts. */
+/** Like `visible`, but for values: keep newlines and the zero-width joiners used by emoji and many scripts. */
 export const readable = (text) => text.replace(/(?![\n\u200c\u200d])[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu, escaped);
 
 export const count = (number) => number.toLocaleString("en");
@@ -51,7 +51,7 @@ export function size(bytes) {
   return `${unit && bytes < 10 ? bytes.toFixed(1) : Math.round(bytes)} ${units[unit]}`;
 }
 
-/** A time in its two largest units. */
+/** Format a duration using its two largest units. */
 export function duration(seconds) {
   const units = [[86400, "d"], [3600, "h"], [60, "min"], [1, "s"]];
   const first = units.findIndex(([length]) => seconds >= length);

@@ -1,11 +1,11 @@
-// The scheduled jobs: their last and next runs, and buttons for those who have the token.
+// The scheduled jobs with their last and next runs, and control buttons for users who have the token.
 
 import { byId, duration, element, readable, update, visible } from "./dom.js";
 import { change, hasToken } from "./server.js";
 
 const MARKS = { done: "good", failed: "bad" };
 
-/** Name -> its row. Rows stay, so that a button is not replaced while somebody presses it. */
+/** Maps each job name to its row. Rows are reused so that a button is not replaced in the middle of a click. */
 let rows = new Map();
 
 export function show({ jobs, now, writable }) {

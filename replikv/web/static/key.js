@@ -1,4 +1,4 @@
-// One key: its value and its history, and a form to change it.
+// The key dialog, which shows a key's value and history and has a form for editing it.
 
 import { byId, count, element, readable, visible } from "./dom.js";
 import { addressOf, valueOf } from "./rows.js";
@@ -7,9 +7,9 @@ import { change, hasToken, read } from "./server.js";
 const SHOWN_MAX = 100_000;
 
 let writable = false;
-/** The key that is shown, "" included; null if none is, or a new one is being written. */
+/** The key being shown, which may be "". Null if the dialog is closed or a new key is being created. */
 let shown = null;
-/** Whether somebody changes the key: what is shown stays then. */
+/** Whether the user is editing the key, in which case the dialog is not refreshed. */
 let editing = false;
 
 export function begin() {
@@ -18,13 +18,13 @@ export function begin() {
     shown = null;
     if (location.hash) history.replaceState(null, "", location.pathname);
   });
-  dialog.addEventListener("click", (event) => event.target === dialog && dialog.close()); // beside it
+  dialog.addEventListener("click", (event) => event.target === dialog && dialog.close()); // backdrop click
   byId("new").addEventListener("click", () => edit(null, "", 0));
   addEventListener("hashchange", follow);
   follow();
 }
 
-/** The page has new data: says whether keys can be changed, and looks at the shown key again if it has changed. */
+/** Handle new overview data: update whether keys can be edited, and reload the displayed key if it has changed. */
 export function refresh(mayWrite, isChanged) {
   writable = mayWrite && hasToken();
   byId("new").hidden = !writable;
@@ -107,13 +107,13 @@ async function expand(row, key, revision) {
   }
 }
 
-// -- changing ---------------------------------------------------------------------------------------------------------
+// -- editing ----------------------------------------------------------------------------------------------------------
 
 function buttons(key, entry) {
   const remove = element("button", { type: "button", click: () => confirm() }, "Delete");
   const confirm = () => {
     if (remove.className) send("delete", { key }, key, remove.parentElement);
-    editing = true; // until then, a change does not replace the button
+    editing = true; // keep a refresh from replacing the button before the user confirms
     remove.className = "danger";
     remove.textContent = "Delete for good";
   };
@@ -125,7 +125,7 @@ function buttons(key, entry) {
   );
 }
 
-/** A form for the value of a key, and for the name of a new one. */
+/** Show a form for editing a key's value. For a new key, the form also asks for the name. */
 function edit(key, value, revision) {
   editing = true;
   const name = element("input", { "aria-label": "Key", placeholder: "Key", autocapitalize: "none", spellcheck: "false" });

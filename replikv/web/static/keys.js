@@ -1,4 +1,4 @@
-// The search for keys. The server looks for them, so the number of keys does not matter here.
+// Key search. It runs on the server, so the size of the map does not affect the browser.
 
 import { byId, count, update } from "./dom.js";
 import { keyRow, rowHead } from "./rows.js";
@@ -12,9 +12,9 @@ const TYPING_MS = 150;
 let text = "";
 let found = [];
 let next = null;
-/** Grows with each search: answers to earlier ones are dropped. */
+/** Incremented for each search, so that responses to earlier searches can be ignored. */
 let search = 0;
-/** Whether the last search was quick enough to be repeated when the map changes. */
+/** Whether the last search was fast enough to repeat whenever the map changes. */
 let quick = true;
 
 export function begin() {
@@ -27,12 +27,12 @@ export function begin() {
   byId("more").addEventListener("click", () => collect(found, next, found.length + MORE));
 }
 
-/** Looks again, since the map has changed. */
+/** Repeat the search after the map has changed. */
 export async function refresh() {
   if (quick && found.length <= FOLLOWED) await collect([], "", Math.max(PAGE, found.length));
 }
 
-/** Adds keys from `start` on until there are `wanted`, or no more. A large map takes several requests. */
+/** Fetch keys from `start` until there are `wanted` keys or none are left. A large map takes several requests. */
 async function collect(known, start, wanted) {
   search += 1;
   const own = search;
@@ -49,7 +49,7 @@ async function collect(known, start, wanted) {
     } while (start !== null && keys.length < wanted);
     quick = rounds === 1;
   } catch {
-    // The page says already that the peer cannot be reached, and calls refresh() when it can.
+    // The page already reports that the peer is unreachable, and calls refresh() once it is back.
   }
 }
 

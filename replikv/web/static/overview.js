@@ -1,4 +1,4 @@
-// The health, the figures, the members, the holders and the changes.
+// The overview panels: health, key figures, members, lock holders and recent changes.
 
 import { chart } from "./chart.js";
 import { byId, count, duration, element, update, visible } from "./dom.js";
@@ -8,7 +8,7 @@ const SAMPLES = 150;
 const RECENT = 5;
 const HOLDERS = 50;
 
-/** What the peer had counted at the last looks. */
+/** The peer's counters from the most recent polls. */
 let samples = [];
 
 export function show(found) {
@@ -32,8 +32,8 @@ function health(reasons) {
 function figures({ at, status, latency }) {
   const last = samples.at(-1);
   const calls = latency.counts.reduce((sum, each) => sum + each, 0);
-  if (at === last?.at) return; // the same answer again
-  if (last && (status.revision < last.revision || calls < last.calls || at < last.at)) samples = []; // it was restarted
+  if (at === last?.at) return; // the same cached response as last time
+  if (last && (status.revision < last.revision || calls < last.calls || at < last.at)) samples = []; // peer restarted
   samples = [...samples, { at, revision: status.revision, calls, spent: latency.sum }].slice(-SAMPLES - 1);
 
   const rates = between(([one, next]) => (next.revision - one.revision) / (next.at - one.at));
@@ -165,7 +165,7 @@ function holderList(found) {
   );
 }
 
-/** A text without its quotes, where nothing has to be escaped. Other JSON as it is. */
+/** Strip the quotes from a JSON string that contains no escapes. Return any other JSON unchanged. */
 const unquoted = (json) => (/^"[^"\\]+"$/.test(json) ? json.slice(1, -1) : json);
 
 function changes(found) {

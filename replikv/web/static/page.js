@@ -1,4 +1,4 @@
-// Asks for news every second while the page can be seen, also after the peer or the server of this page was away.
+// Polls for updates every second while the page is visible, and keeps retrying if the peer or dashboard server is down.
 
 import { byId, duration, element, update, visible } from "./dom.js";
 import * as jobs from "./jobs.js";
@@ -34,7 +34,7 @@ function present(found) {
   show(found);
   jobs.show(found);
   const now = found.status.revision;
-  const all = now - revision <= found.changes.length && now >= revision; // else some changes were missed
+  const all = now - revision <= found.changes.length && now >= revision; // false if changes were missed
   const changed = found.changes.filter((each) => each.revision > revision).map((each) => each.key);
   key.refresh(found.writable, (name) => now !== revision && (!all || changed.includes(name)));
   revision = now;

@@ -1,4 +1,4 @@
-// A line for a key, or for a change of one.
+// Table rows for keys and for changes to keys.
 
 import { count, element, readable, size, visible } from "./dom.js";
 
@@ -19,13 +19,13 @@ export function keyRow(found) {
   );
 }
 
-/** The value, or what happened to the key instead. */
+/** Render the value, or the reason the key no longer has one. */
 export function valueOf({ kind, value, bytes, released }) {
   if (kind === "put") {
     return value === undefined
       ? element("span", { class: "gone" }, size(bytes))
       : element("span", { class: "value" }, readable(value));
   }
-  // The map does not record whether a lease was given back or has run out.
+  // The map does not record whether a lease was revoked or expired.
   return element("span", { class: "gone" }, released ? "released" : kind === "expire" ? "lease ended" : "deleted");
 }

@@ -1,8 +1,8 @@
-// Asks the server of this page.
+// The client for the dashboard server's API.
 
 const ANSWER_MS = 15_000;
 
-/** An answer that says what is wrong. `peer` is false if the peer itself cannot be reached. */
+/** An error response from the server. `peer` is false if the peer itself is unreachable. */
 export class Refused extends Error {
   constructor(answer) {
     super(answer.message);
@@ -10,7 +10,7 @@ export class Refused extends Error {
   }
 }
 
-// The token comes with the address, behind the #, which browsers do not send. Then it leaves the address.
+// The token arrives in the URL fragment, which browsers never send to the server. Save it, then remove it from the URL.
 function takeToken() {
   const given = /^#token=(.+)$/.exec(location.hash);
   if (!given) return;
@@ -19,11 +19,11 @@ function takeToken() {
 }
 
 takeToken();
-addEventListener("hashchange", takeToken); // the link was opened where the page is shown already
+addEventListener("hashchange", takeToken); // the link was opened in a tab that already shows the dashboard
 
 export const hasToken = () => sessionStorage.getItem("replikv-token") !== null;
 
-// Not as Authorization, which may carry the login of the application that has mounted the page.
+// Avoid the Authorization header, which may carry the login for the application that mounts the dashboard.
 const credentials = () => (hasToken() ? { "Replikv-Token": sessionStorage.getItem("replikv-token") } : {});
 
 export function read(name, parameters = {}) {
