@@ -1,12 +1,12 @@
-"""A simulator of whole clusters: the real code of peers over a simulated network, disk and clock.
+"""A cluster simulator that runs the real peer code against a simulated network, disk and clock.
 
-A run is a function of its options, and a seed determines the options::
+A run is fully determined by its options, which are drawn from a seed::
 
     report = run(Options.draw(17))
     assert report.failure is None, report.failure
 
-``python -m replikv.testing simulate --seeds 1..1000`` makes many runs. docs/reliability.md describes the simulation,
-the invariants, and how to read a failure.
+``python -m replikv.testing simulate --seeds 1..1000`` runs many seeds. docs/reliability.md describes the simulation,
+the invariants, and how to interpret a failure.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The base of clients, holders and watchers."""
+"""The base class for simulated clients, lease holders and watchers."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ __all__ = ["Actor"]
 
 
 class Actor(abc.ABC):
-    """Works as a task in one process after the other."""
+    """A workload that runs as a task in a random process, and moves to another random process when that task ends."""
 
     stops_with_faults = False
 
@@ -25,7 +25,7 @@ class Actor(abc.ABC):
 
     @abc.abstractmethod
     async def work(self, process: Process) -> None:
-        """Work for some time. The end of the process cancels this."""
+        """Run the workload for a while. The task is cancelled if the process exits."""
 
     def _schedule_next(self) -> None:
         self.world.after(self.random.random() / 2, self._begin)
@@ -34,7 +34,7 @@ class Actor(abc.ABC):
         if self.oracle.closed or (self.stops_with_faults and self.world.faults_ended):
             return
         if processes := self.site.processes():
-            # The own tasks of a deposed leader learn of its deposition last.
+            # Favor the leader's process, since its tasks are the last to find out when it has been deposed.
             leader = self.site.leader()
             processes += [process for process in processes if process.node is leader]
             self.random.choice(processes).spawn(self.work, self._schedule_next)

@@ -1,7 +1,7 @@
-"""Asks a peer what it would say to callers that must be refused, and to callers that must be admitted.
+"""Probes that check how a peer would answer hellos that it must refuse, and hellos that it must admit.
 
-Such a caller rarely arrives at the moment that matters, such as between a restart and the first commit. The decision
-has no side effects, so it is checked at every start and after every membership change instead.
+Real hellos rarely arrive at the critical moment, such as between a restart and the first commit. Admission decisions
+have no side effects, so the simulator probes them at every start and after every membership change instead.
 """
 
 from __future__ import annotations
@@ -22,20 +22,20 @@ __all__ = ["changes_after", "check_refusals", "foreign_hello"]
 
 
 def foreign_hello(admission: Admission, node_id: str, incarnation: str) -> Hello:
-    """Return the hello of a member of another cluster that was started with the same arguments."""
+    """Return a hello from a member of a different cluster that was started with the same arguments."""
     return dataclasses.replace(
         admission.hello(), node_id=node_id, incarnation=incarnation, attributes={ORIGIN: "other"}
     )
 
 
 def changes_after(log: MemoryStorage, index: int) -> list[MembershipChange]:
-    """Return the membership changes that a log has beyond this index."""
+    """Return the membership changes in ``log`` after ``index``."""
     entries = log.entries(max(index + 1, log.first_index()), log.last_index() + 1)
     return [MembershipChange.decode(entry.data) for entry in entries if entry.kind == EntryKind.MEMBERSHIP]
 
 
 def check_refusals(admission: Admission, log: MemoryStorage) -> None:
-    """Check the answers to an emptied member, a member of another cluster, a clone, and a former member."""
+    """Check that the peer would refuse a wiped member, another cluster's member, a clone and a removed member."""
     own, members = admission.hello(), admission.membership.members
 
     def expect(invariant: str, word: Refused, hello: Hello) -> str:
@@ -66,7 +66,7 @@ def check_refusals(admission: Admission, log: MemoryStorage) -> None:
 
 
 def _check_admissions(admission: Admission, pending: set[str]) -> None:
-    """Members are admitted, and so are those that have joined or rejoined after the end of this peer's log."""
+    """Check that the peer would admit members, including those that joined or rejoined after its last log entry."""
     own, later = admission.hello(), sys.maxsize
     attributes = {ORIGIN: admission.origin or "unknown here"}
     callers = {(node_id, "later", later) for node_id in (*admission.membership.ids, *pending, "newcomer")}
@@ -92,7 +92,7 @@ def _check_admissions(admission: Admission, pending: set[str]) -> None:
 
 
 def _check_first_hellos(admission: Admission) -> None:
-    """Until a member's incarnation is recorded, the one in its first hello counts."""
+    """Check that, until a member's incarnation is recorded, only the incarnation in its first hello is admitted."""
     own = admission.hello()
     for node_id in sorted(admission.membership.ids - {own.node_id}):
         if not (admission.known_incarnation(node_id) or admission.is_empty()):

@@ -1,11 +1,13 @@
-"""Many runs of trio in one thread, each with a simulated clock. Only this file of the simulator uses private
-names of trio.
+"""Run many trio event loops in one thread, each with its own simulated clock.
 
-A process is a guest run that gets its turns from the world. Trio allows one run in a thread, so its context is
-exchanged around each turn. A paused process gets its turns later.
+This is the only module in the simulator that uses trio's private names.
 
-A killed process is ``over`` at once: from then on, network, disk and invariants ignore it. Its run is then cancelled
-and finished in no simulated time, only to free its memory and its file descriptors.
+Each process is a trio guest run whose time slices are scheduled by the simulation. Trio allows only one run per thread,
+so its run context is swapped in and out around each time slice. A paused process has its time slices deferred.
+
+A killed process is marked as ``exited`` immediately, and from then on the network, the disk and the invariant checks
+ignore it. Its run is then cancelled and driven to completion in zero simulated time, purely to free its memory and file
+descriptors.
 """
 
 from __future__ import annotations
@@ -35,15 +37,18 @@ _TRIO_INTERNALS: Final = (
     "Runner.deadlines",
 )
 _ROUNDS_PER_SLICE_MAX: Final = 8
-"""A turn has up to so many rounds of the event loop. Frames arrive between turns."""
+"""The maximum number of event loop iterations in one time slice. Frames are delivered between time slices."""
 _EXIT_ROUNDS_MAX: Final = 10_000
 _EPSILON_S: Final = 1e-7
-"""Time passes between turns, and rounding never wakes a process before its deadline."""
+"""A tiny delay, so that time advances between time slices and rounding never wakes a process before its deadline."""
 
 
 @contextlib.contextmanager
 def deterministic_trio(world: World) -> Iterator[None]:
-    """Let the seed decide the order of tasks during a block. Raises ConfigurationError for an unknown trio."""
+    """Context manager that derives trio's task scheduling order from the seed.
+
+    Raises ConfigurationError if the installed version of trio is not supported.
+    """
     for name in _TRIO_INTERNALS:
         owner, _, last = name.rpartition(".")
         if not hasattr(getattr(_TRIO, owner, None) if owner else _TRIO, last):
@@ -56,17 +61,17 @@ def deterministic_trio(world: World) -> Iterator[None]:
         stack.callback(sys.set_asyncgen_hooks, *sys.get_asyncgen_hooks())
         is_main_thread = threading.current_thread() is threading.main_thread()
         if is_main_thread and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
-            # Otherwise the first process would receive Ctrl-C.
+            # Without this handler, Ctrl-C would be delivered to the first simulated process.
             signal.signal(signal.SIGINT, lambda *_: world.fail(KeyboardInterrupt()))
             stack.callback(signal.signal, signal.SIGINT, signal.default_int_handler)
         yield
 
 
 class BaseProcess(trio.abc.Clock):
-    """One process, and the clock of its event loop."""
+    """A simulated process, which also serves as the clock of its own event loop."""
 
     current: ClassVar[BaseProcess | None] = None
-    """The process that has its turn."""
+    """The process that is currently executing."""
 
     def __init__(self, host: BaseHost, name: str) -> None:
         self.host = host
@@ -75,23 +80,23 @@ class BaseProcess(trio.abc.Clock):
         self.exited = False
         self.stalled_until = 0.0
         self.interruption: Callable[[], None] | None = None
-        """Called once, in the middle of the next turn, which it ends."""
+        """A callback that runs once, partway through the next time slice, and cuts that time slice short."""
         self._scope = trio.CancelScope()
         self._runner: Any = None
-        # The next round of the event loop; None when the run has finished.
+        # The callback that runs the next event loop iteration, or None once the run has finished.
         self._round: Callable[[], object] | None = None
         self._due = math.inf
         self._skipped_s = 0.0
 
     def start_clock(self) -> None:
-        """As :meth:`trio.abc.Clock.start_clock`."""
+        """See :meth:`trio.abc.Clock.start_clock`."""
 
     def current_time(self) -> float:
-        """As :meth:`trio.abc.Clock.current_time`."""
+        """See :meth:`trio.abc.Clock.current_time`."""
         return self.host.time() + self._skipped_s
 
     def deadline_to_sleep_time(self, deadline: float) -> float:  # noqa: ARG002
-        """Trio never waits in real time."""
+        """Return 0, so that trio never sleeps in real time."""
         return 0.0
 
     @property
@@ -100,7 +105,7 @@ class BaseProcess(trio.abc.Clock):
         return self.stalled_until > self.world.now
 
     def start(self, main: Callable[[], Awaitable[None]], ended: Callable[[BaseException | None], None]) -> None:
-        """Run ``main``. ``ended`` gets its exception or None, unless the process was killed."""
+        """Start ``main``. Unless the process is killed, call ``ended`` afterwards with its exception or None."""
 
         async def run() -> None:
             error = None
@@ -125,13 +130,16 @@ class BaseProcess(trio.abc.Clock):
                 done_callback=lambda outcome: outcome.unwrap(),
                 run_sync_soon_threadsafe=later,
             )
-            sys.set_asyncgen_hooks(None, None)  # this run would finalize the generators of all others
+            sys.set_asyncgen_hooks(None, None)  # otherwise this run would finalize every other run's async generators
             self._runner = _TRIO.GLOBAL_RUN_CONTEXT.runner
 
         self.do(begin)
 
     def do(self, step: Callable[..., object], *arguments: Any) -> None:
-        """Call a function in the process, outside its tasks: now, after its pause, or never if it is over."""
+        """Call a function in this process's context, outside any task.
+
+        The call is deferred while the process is paused, and dropped if the process has exited.
+        """
         if self.exited:
             return
         if self.stalled_until > self.world.now:
@@ -141,7 +149,7 @@ class BaseProcess(trio.abc.Clock):
         self.schedule()
 
     def schedule(self) -> None:
-        """Schedule the next turn. Also needed after a change of the clock."""
+        """Schedule the next time slice. This must also be called after the host's clock changes."""
         if self._round is None:
             return
         world, host = self.world, self.host
@@ -154,7 +162,7 @@ class BaseProcess(trio.abc.Clock):
             world.at(due, self._wake, due)
 
     def finish(self) -> None:
-        """Kill the process, if it still runs, and free it. Not within a turn."""
+        """Kill the process if it is still running, and free its resources. Do not call this during a time slice."""
         self.exited = True
         self._call_in_context(self._run_to_exit, ())
 

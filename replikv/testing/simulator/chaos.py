@@ -1,4 +1,4 @@
-"""The faults of a run. They destroy data only where the cluster can spare it; ``disasters.py`` has the others."""
+"""Fault injection. These faults destroy data only if the cluster can tolerate it; see ``disasters.py`` for the rest."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _STATE_CHANGES: Final = frozenset(
         *("snapshot installed", "disk went back in time", "job begun"),
     }
 )
-"""The events that an ambush may follow. All but the last are log events."""
+"""The events that may trigger a targeted fault (an "ambush"). All but the last are log events."""
 
 FAULTS: Final = frozenset(
     {
@@ -41,11 +41,14 @@ FAULTS: Final = frozenset(
         "ambushes",
     }
 )
-"""The counters that are faults, for the summary."""
+"""The names of the counters that the summary reports as faults."""
 
 
 class Chaos:
-    """Starts the machines, and injects faults from :meth:`begin` to :meth:`end`. Each rate has a method here."""
+    """Starts the hosts, and injects faults between :meth:`begin` and :meth:`end`.
+
+    Each fault in ``RATES`` is implemented by a private method of the same name.
+    """
 
     def __init__(self, site: Site) -> None:
         self.site = site
@@ -67,7 +70,7 @@ class Chaos:
             if host in site.initial_hosts or options.start == "expect":
                 late = random.random() < options.late_starts
                 world.after(random.random() * (0.7 * options.chaos_s if late else 0.3), self._start, host)
-                if late and random.random() < 0.5:  # a pod is listed while its image is being pulled
+                if late and random.random() < 0.5:  # a pod is already in DNS while its image is being pulled
                     host.down = True
                     host.enable()
 
@@ -78,7 +81,7 @@ class Chaos:
             host.enable()
 
     def begin(self) -> None:
-        """Begin the faults."""
+        """Start injecting faults."""
         options = self.world.options
         self._begun = True
         for name in RATES:
@@ -92,7 +95,7 @@ class Chaos:
             self.world.after(self.random.uniform(0.1, 0.9) * options.chaos_s, self._upgrade, host)
 
     def end(self) -> None:
-        """End all faults."""
+        """Stop injecting faults, and clear those that are still active."""
         self.world.faults_ended = True
         self.world.log("calm")
         self.network.heal()
@@ -106,11 +109,11 @@ class Chaos:
             host.start()
 
     def on_log_event(self, host: BaseHost, event: str) -> None:
-        """Perhaps follow a change of state with a fault, while its consequences are still under way."""
+        """Randomly inject a fault right after a state change, while the cluster is still reacting to it."""
         if self._begun and event in _STATE_CHANGES and self.random.random() < self.world.options.ambushes:
             self.world.after(self.random.choice((0.001, 0.02, 0.15)) * self.random.random(), self._ambush, host)
             if event == "rejoining cluster" and isinstance(host, Host) and self.random.random() < 0.4:
-                self.world.after(0.0, self._restart, host)  # before it has replaced its data
+                self.world.after(0.0, self._restart, host)  # restart before the peer has replaced its data
 
     def _ambush(self, target: BaseHost) -> None:
         host = next((host for host in self.site.hosts if host is target), self.site.hosts[0])
@@ -132,7 +135,7 @@ class Chaos:
         self._partition_links(between([host], self.site.hosts), seconds, "isolation")
 
     def _straggle(self, straggler: Host, victim: Host) -> Script:
-        """Cut a first member off after its first hellos or vote. It returns when the victim has lost its data."""
+        """Partition an initial member after its first hellos or its vote, until ``victim`` has lost its data."""
         world, random, hosts = self.world, self.random, self.site.hosts
         victim.down = random.random() < 0.5
         others = [host for host in hosts if host not in (straggler, victim)]
@@ -166,7 +169,7 @@ class Chaos:
         reconnect()
 
     def _start_twice(self, early: Host, late: Host) -> Script:
-        """Before the last member is there, another one starts again without its data. It has lost nothing."""
+        """Wipe and restart one initial member before the last one starts, when it has no data to lose yet."""
         late.down = True
         yield 0.6
         early.lose_disk()
@@ -176,9 +179,9 @@ class Chaos:
         late.start()
 
     def _interrupt_join(self, host: Host, lagging: Host) -> Script:
-        """Kill an emptied peer once it has been accepted, while another member misses all of that."""
+        """Kill a wiped peer as soon as its join is accepted, while the ``lagging`` member misses the whole exchange."""
         rest = [other for other in self.site.hosts if other is not host]
-        if len(self.site.oracle.membership.voters) > 3:  # otherwise the others could not accept it
+        if len(self.site.oracle.membership.voters) > 3:  # with fewer voters, no quorum could accept the join
             self._partition_links(between([lagging], rest), 4.0, "lagging")
         if self.random.random() < 0.5:
             self._stall(lagging, self.random.choice(list(lagging.processes.values())))
@@ -197,7 +200,7 @@ class Chaos:
         if self.world.faults_ended:
             return
         hosts = [host for host in self.site.hosts if host.processes]
-        # Mostly one cut at a time: an isolated node has no one to disagree with.
+        # Prefer one partition at a time, because a fully isolated node cannot conflict with any other node.
         if hosts and (name not in _PARTITION_FAULTS or not self.network.cut or self.random.random() < 0.2):
             self.world.counts[name] += 1
             fault((self.random.random() < 0.4 and self._leader_host()) or self.random.choice(hosts))
@@ -208,11 +211,14 @@ class Chaos:
         return next((host for host in self.site.hosts if leader and leader.process.host is host), None)
 
     def _draw_duration_s(self) -> float:
-        """Draw the duration of a fault."""
+        """Return a random fault duration."""
         return self.random.choice((0.3, 1.0, 3.0)) * self.random.uniform(0.5, 1.5)
 
     def _can_lose_data(self, host: Host) -> bool:
-        """Return whether the data of a machine may be destroyed. The first keeps its own, or all might found anew."""
+        """Return whether a host's data may be destroyed.
+
+        The first host always keeps its data. Otherwise, the hosts might bootstrap a new cluster.
+        """
         return host is not self.site.hosts[0] and self.site.oracle.can_spare(host.node)
 
     def _can_kill(self, host: Host) -> bool:
@@ -236,7 +242,7 @@ class Chaos:
         self._partition_links(self._split(host)[self.random.randrange(2) :: 2], self._draw_duration_s(), "one way")
 
     def _bridges(self, host: Host) -> None:
-        """Cut the cluster into two sides that are connected only through one node."""
+        """Partition the cluster into two sides that are connected only through ``host``."""
         others = [other for other in self.site.hosts if other is not host and other.enabled]
         self.random.shuffle(others)
         self._partition_links(between(others[::2], others[1::2]), self._draw_duration_s(), f"bridge over {host.name}")
@@ -250,7 +256,7 @@ class Chaos:
             at += self.random.uniform(0.2, 1.0)
 
     def _depositions(self, _: Host) -> None:
-        """Isolate the leader for long enough that the others elect a new one."""
+        """Isolate the leader long enough for the other voters to elect a new one."""
         if (host := self._leader_host()) is not None:
             links = [
                 link for link in between([host], self.site.hosts) if link[0] == host.name or self.random.random() < 0.8
@@ -261,7 +267,8 @@ class Chaos:
 
     def _resets(self, host: Host) -> None:
         if endpoints := [end for end in self.network.endpoints if end.process.host is host]:
-            end = self.random.choice((endpoints[-1], self.random.choice(endpoints)))  # the newest may carry a snapshot
+            # the newest connection may be carrying a snapshot
+            end = self.random.choice((endpoints[-1], self.random.choice(endpoints)))
             self.world.log(f"a connection between {end.process.name} and {end.other.process.name} is reset")
             end.reset()
 
@@ -269,7 +276,7 @@ class Chaos:
         self.network.reject(self._split(host)[: self.random.choice((2, None))], self._draw_duration_s())
 
     def _absences(self, host: Host) -> None:
-        """Isolate a machine for so long that it may be removed for its silence."""
+        """Isolate a host long enough that it may be removed as unresponsive."""
         seconds = self.site.settings.election_timeout_s * self.random.uniform(4, 10)
         self._partition_links(between([host], self.site.hosts), seconds, "absence")
 
@@ -318,11 +325,12 @@ class Chaos:
         if options.lease_reads and not (
             options.holders or options.users or options.jobs or host.workers or options.disposable
         ):
-            self.world.counts["machines suspended"] += 1  # the holders of other leases do not notice that
+            # skipped in runs with other leases, whose holders cannot detect a suspend
+            self.world.counts["machines suspended"] += 1
             host.offset_s -= seconds * host.rate
             host.asleep_s += seconds * host.rate
         self.world.log(f"{process.name} stands still until {process.stalled_until:.3f}")
-        if self.random.random() < 0.3:  # then it cannot learn what has changed
+        if self.random.random() < 0.3:  # keep the process from finding out what changed during its pause
             self._partition_links(
                 between([host], self.site.hosts), seconds + self.random.uniform(0.1, 1.5), "beyond a pause"
             )
@@ -392,7 +400,7 @@ class Chaos:
             self.world.play(self.mount_late(host, self._draw_duration_s()))
 
     def mount_late(self, host: Host, seconds: float) -> Script:
-        """Run a machine on an empty directory for some time, and then on its disk again."""
+        """Run a host on an empty directory for a while, as if its disk were mounted late, then on the real disk."""
         real, oracle = host.volume, self.site.oracle
         away = real.incarnations - oracle.lost
         host.lose_disk()
@@ -418,7 +426,7 @@ class Chaos:
             host.start()
 
     def _old_disks(self, host: Host) -> None:
-        """Copy a disk now, and go back to the copy later."""
+        """Copy a host's disk now, and roll the disk back to that copy later."""
         node, oracle = host.node, self.site.oracle
         if node is not None and host.volume.incarnation == node.incarnation and not host.volume.flipped:
             copy, index = host.volume.copy(self.random), max(oracle.memberships, default=0)
@@ -426,7 +434,7 @@ class Chaos:
                 self.world.after(self._draw_duration_s(), self._revert, host, node, copy, index)
 
     def _revert(self, host: Host, node: ObservedNode, copy: Volume, index: int) -> None:
-        """Wait for the case that docs/recovery.md promises: the other voters have all that this one has."""
+        """Roll a disk back once the other voters hold all of its entries, which is the case docs/recovery.md covers."""
         oracle, leader, own = self.site.oracle, self.site.leader(), host.volume.durable
         if self.world.faults_ended or max(oracle.memberships) != index or host.volume.incarnation != node.incarnation:
             return
@@ -449,9 +457,9 @@ class Chaos:
         self.world.counts["disks reverted"] += 1
         self.world.log(f"{host.name} gets an old copy of its disk")
         if len(oracle.membership.voters) == 2:
-            host.start()  # before the leader steps down, and forgets what this disk has acknowledged
+            host.start()  # restart before the leader steps down and forgets which entries this disk acknowledged
 
-    # -- changes of the cluster ----------------------------------------------------------------------------------------
+    # -- cluster changes -----------------------------------------------------------------------------------------------
 
     def _changes(self, _: Host) -> None:
         self.operator.change()
@@ -468,7 +476,7 @@ class Chaos:
         action = "resume" if job.state.paused else self.random.choice(("run", "pause"))
         due_in_s = job.state.next - job.clock() - 0.03 * self.random.random()
         self.world.after(
-            min(max(0.0, due_in_s), 1.5),  # so it races with the claim of the next run
+            min(max(0.0, due_in_s), 1.5),  # timed to race with the claim for the job's next run
             self.operator.call,
             f"{action} {job.name}",
             lambda cluster: steer_job(cluster.store, job.name, action),

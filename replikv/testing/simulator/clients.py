@@ -1,4 +1,4 @@
-"""Clients of the simulated processes. They record their operations."""
+"""Simulated clients, which record their operations for the linearizability check."""
 
 from __future__ import annotations
 
@@ -24,21 +24,21 @@ __all__ = ["Client"]
 _PAUSE_MAX_S: Final = 8.0
 _BYTES_MAX: Final = 512
 _CUSTOM_COMMAND_SHARE: Final = 0.7
-"""The share of commands for the machine of an application, if the run has one."""
+"""The fraction of operations that go to the application's state machine, if the run has one."""
 _UNRECORDED_OPERATIONS: Final = frozenset({"compact", "propose"})
-"""Operations that are no part of the history."""
+"""Operations that are not recorded in the history."""
 _OUTCOME_QUERIES_MAX: Final = 3
-"""Limit for the questions about one outcome."""
+"""The maximum number of times a client queries the outcome of one operation."""
 _OVERDUE_TICKS_MAX: Final = 3
-"""A process that is paused at the deadline of an operation may answer some ticks after the pause."""
+"""The number of ticks by which a response may be late, since a process that was paused needs time to catch up."""
 Answer: TypeAlias = tuple[Any, int | None]
-"""The result and the revision."""
+"""An operation's result and revision."""
 Decode: TypeAlias = Callable[[bytes], Answer]
-"""Decodes the result of a command."""
+"""A function that decodes a command's result."""
 
 
 class _RefusedError(Exception):
-    """The command was rejected, and changed nothing."""
+    """The command was rejected and had no effect."""
 
 
 def _encode(value: object) -> bytes:
@@ -50,23 +50,23 @@ def _decode(data: bytes | None) -> Any:
 
 
 class Client(Actor):
-    """Does one operation after the other, and records them.
+    """A client that performs operations sequentially and records them.
 
-    An operation with an unknown outcome may take effect at any later time. After one, the client continues under
-    another name, so that each name in the history has one operation at a time. Commands go to the peer in their encoded
-    form, because only their encoded results have the revisions.
+    An operation with an unknown outcome may take effect at any later time. The client therefore continues under a new
+    name after such an operation, so that no name in the history has two concurrent operations. Commands are submitted
+    to the peer in encoded form, because only the encoded results include revisions.
     """
 
     def __init__(self, site: Site, name: str) -> None:
         super().__init__(site, name)
         self.answered = 0
-        """Number of successful operations."""
+        """The number of successful operations."""
         self._unknown = 0
         self._seen: dict[str, Any] = {}
         self._number = 0
         self._operation: dict[str, Any] = {}
         self._decode: Decode = _nothing
-        # While the outcome of the operation is being asked for: its token, and the number of questions.
+        # The token of the operation whose outcome is being queried, and the number of queries so far.
         self._token: tuple[int, int] | None = None
         self._outcome_queries = 0
 
@@ -75,7 +75,7 @@ class Client(Actor):
         return f"{self.name}.{self._unknown}" if self._unknown else self.name
 
     async def work(self, process: Process) -> None:
-        """As :meth:`Actor.work`."""
+        """See :meth:`Actor.work`."""
         random, options = self.random, self.world.options
         while not self.oracle.closed:
             status, answer = "unknown", _nothing(b"")
@@ -103,7 +103,8 @@ class Client(Actor):
                     self._end("unknown" if status == "ask" or process.exited else status, *answer)
             if random.random() < (0.5 if self._token else 0.02):
                 return
-            # The load can be all that a small window of entries carries. Then a follower that lags never catches up.
+            # Client load alone can saturate a small replication window, so that a lagging follower never catches up.
+            # Reduce the load if recovery is slow.
             recovers_slowly = self.world.now > options.chaos_s + options.calm_s / 2
             think_s = max(options.think_s, 1.0) if recovers_slowly else options.think_s
             await trio.sleep(min(random.expovariate(1 / think_s), _PAUSE_MAX_S))
@@ -142,7 +143,7 @@ class Client(Actor):
         return self._decode(found.result)
 
     def _check_time(self, process: Process, number: int, began: float, overdue_ticks: int = 0) -> None:
-        """Check once per tick that an operation is answered by its deadline."""
+        """Check once per tick that a pending operation has not overrun its deadline."""
         options = self.world.options
         if number != self._number:
             return
@@ -173,7 +174,7 @@ class Client(Actor):
             self._seen[operation["key"]] = operation["value"]
 
     def pending(self) -> Operation | None:
-        """Return the operation without an answer yet, as unknown; None if there is none."""
+        """Return the in-flight operation, with its outcome marked as unknown, or None if there is none."""
         if not self._operation or self._operation["op"] in _UNRECORDED_OPERATIONS:
             return None
         return Operation(client=self._history_name, **self._operation)

@@ -1,4 +1,4 @@
-"""Deployments as gunicorn and Kubernetes make them: reloads, rollouts and scale-downs, all with graceful shutdowns."""
+"""Deployments in the style of gunicorn and Kubernetes: reloads, rollouts and scale-downs, with graceful shutdowns."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from replikv.testing.simulator.world import Script
 __all__ = ["Deployer"]
 
 _READY_S: Final = 10.0
-"""How long a deployment waits for a new process before it gives up."""
+"""How long a deployment waits for a new process before giving up."""
 _HOSTS_MAX: Final = 7
 
 
 class Deployer:
-    """Makes one deployment at a time."""
+    """Performs deployments, one at a time."""
 
     def __init__(self, site: Site) -> None:
         self._site = site
@@ -24,9 +24,10 @@ class Deployer:
         self._busy = False
 
     def may_stop(self, hosts: list[Host]) -> bool:
-        """Return whether the processes of these machines may shut down at the same time.
+        """Return whether the processes on these hosts may shut down simultaneously.
 
-        Without other faults, one ready machine is enough. With them, a member may fail to give up its vote.
+        If no other faults are injected, it is enough for one other host to be ready. Otherwise the rule is stricter,
+        because a fault can prevent a member from giving up its vote.
         """
         site, options = self._site, self._world.options
         if not options.disposable:
@@ -37,7 +38,7 @@ class Deployer:
         return len(hosts) == 1 and hosts[0] is not site.hosts[0] and site.oracle.can_spare(hosts[0].node)
 
     def deploy(self, host: Host) -> None:
-        """Begin a deployment that suits the cluster."""
+        """Start a random deployment that is applicable to this cluster, unless one is already in progress."""
         options, scripts = self._world.options, [self._restart()]
         if host.workers:
             scripts += [self._reload(host), self._reload(host)]
@@ -55,7 +56,7 @@ class Deployer:
         self._busy = False
 
     def _restart(self) -> Script:
-        """Restart some machines at once, or one if the others need it for their majority."""
+        """Restart several hosts simultaneously, or just one if the cluster needs their votes for a quorum."""
         hosts = self._sample_hosts() if self._world.options.disposable else self._sample_hosts()[:1]
         if self.may_stop(hosts):
             self._world.counts["simultaneous restarts"] += len(hosts) > 1
@@ -72,7 +73,7 @@ class Deployer:
         yield from self._world.until(lambda: all(process.exited for process in old), _READY_S)
 
     def _roll_out(self) -> Script:
-        """Replace each pod by a new one. The old one stops once the new one is ready, or at once."""
+        """Replace each pod with a new one. The old pod stops either immediately or once the new pod is ready."""
         surges = self._random.random() < 0.7
         for old in self._site.enabled_hosts():
             if len(self._site.hosts) > _HOSTS_MAX:
@@ -87,7 +88,7 @@ class Deployer:
             yield from self._world.until(lambda: new.ready, _READY_S)  # noqa: B023
 
     def _scale(self) -> Script:
-        """Delete several pods within a moment, and later add as many."""
+        """Delete several pods in quick succession, and later add the same number of new pods."""
         hosts, deleted = self._sample_hosts(), 0
         for host in hosts:
             if self.may_stop([host]) and host.enabled:

@@ -1,7 +1,7 @@
-"""Accidents that hit a recovered cluster at the end of a run, one at a time.
+"""Disasters that hit the cluster one at a time at the end of a run, after it has recovered from the other faults.
 
-The invariants of a single log do not apply to them. So they are judged as an application would: by the writes that are
-acknowledged, by errors, and by ``doctor()``.
+The invariants that assume a single log do not hold in a disaster. The outcome is instead judged from an application's
+point of view: by acknowledged writes, errors and ``doctor()`` findings.
 """
 
 from __future__ import annotations
@@ -26,13 +26,16 @@ from replikv.testing.simulator.world import violated
 __all__ = ["Disasters"]
 
 _OBSERVE_S: Final = 14.0
-"""For how long a cluster is watched that may stay without a majority."""
+"""How long to observe a cluster that might never regain its quorum."""
 _SETTLED_S: Final = 6.0
-"""After this time no late frame, pause or slow dial is left."""
+"""The time after which all delayed frames, pauses and slow connection attempts are over."""
 
 
 class Disasters:
-    """Each public method is a value of the option ``disaster``, and returns whether it applies to this cluster."""
+    """The scenarios that the ``disaster`` option selects.
+
+    Each public method runs one scenario, and returns whether it was applicable to this cluster.
+    """
 
     def __init__(self, sites: list[Site]) -> None:
         self._sites = sites
@@ -42,11 +45,12 @@ class Disasters:
         self._random = self._world.random("disaster")
         self._hosts = self._site.enabled_hosts()
         self._origin = self._site.processes()[0].node.driver.admission.origin
-        # Process -> the origin of the cluster that has acknowledged its write; empty until then.
+        # Maps each process to the origin of the cluster that acknowledged its write, or to "" while the write is
+        # pending.
         self._written: dict[Process, str] = {}
 
     def moved(self) -> bool:
-        """All machines start again at other addresses: new ones, or those of each other."""
+        """Restart all hosts at different addresses, which are either new or taken over from one another."""
         if self._options.in_memory:
             return False
         addresses = [host.address if self._random.random() < 0.5 else "" for host in self._hosts]
@@ -59,15 +63,16 @@ class Disasters:
         return True
 
     def copied(self) -> bool:
-        """A second process starts on a copy of a directory. It must end as soon as it reaches the original."""
+        """Start a second process on a cloned directory. It must exit as soon as it connects to the original."""
         options, site, original = self._options, self._site, self._random.choice(self._hosts)
         slow = 12 * (options.delay_s + options.jitter_s + options.turn_s) > site.settings.election_timeout_s
         if options.in_memory or slow or original.volume.flipped:
             return False
-        self._world.advance(2 * site.settings.election_timeout_s)  # its newest address is on its disk by then
-        # The copy of the only voter would record its own address meanwhile, as if that voter had moved.
+        # wait until the original has its latest address on disk
+        self._world.advance(2 * site.settings.election_timeout_s)
+        # While partitioned, a clone of the only voter would record its own address, as if that voter had moved.
         alone = any(process.node.raft.membership.voters == {original.node_id} for process in site.processes())
-        if self._random.random() < 0.5 and not alone:  # it cannot reach anybody at first, and then only the original
+        if self._random.random() < 0.5 and not alone:  # isolate the clone, then let it reach only the original
             links = [link for host in site.hosts for link in (("n0", host.name), (host.name, "n0"))]
             site.network.partition([link for link in links if original.name not in link], 10.0, "copy")
             site.network.partition(links, 2 * site.settings.election_timeout_s, "copy")
@@ -75,21 +80,22 @@ class Disasters:
         return True
 
     def intruder(self) -> bool:
-        """A process with an empty disk asks to join: with the name of another cluster, or the node id of a member."""
+        """Try to join with an empty disk, and either the wrong cluster name or an existing member's node id."""
         settings, node_id = self._site.settings, self._random.choice(self._hosts).node_id
         self._world.advance(_SETTLED_S)
         arguments: dict[str, Any] = {"join": [self._site.service]}
         if self._random.random() < 0.4:
             settings, node_id = dataclasses.replace(settings, cluster_name="other"), "intruder"
         elif self._options.start == "expect":
-            arguments["expect"] = self._options.peers  # so it may replace a member that has lost its disk
+            # with expect=, it is allowed to replace a member that lost its disk
+            arguments["expect"] = self._options.peers
         self._expect_rejected(
             "intruders end", Volume(SimulatedDisk(self._random)), node_id=node_id, settings=settings, **arguments
         )
         return True
 
     def relisted(self) -> bool:
-        """An empty process starts with a members= list of its own. It joins the cluster that join= leads to."""
+        """Start an empty process with its own members= list. It must join the existing cluster that join= points to."""
         if self._options.old_peers or self._options.backup:
             return False
         volume, settings = Volume(SimulatedDisk(self._random)), self._site.settings
@@ -102,7 +108,7 @@ class Disasters:
         return True
 
     def _expect_rejected(self, invariant: str, volume: Volume, **arguments: Any) -> None:
-        """Check that a process on another machine ends before its block begins, and that the cluster works on."""
+        """Check that a process on a new host fails to open its cluster, and that the existing cluster keeps working."""
         _, errors = self._try_start(volume, self._options.calm_s, **arguments)
         if not errors or not isinstance(errors[0], WrongClusterError):
             violated(invariant, f"the process has not ended with WrongClusterError: {errors}")
@@ -110,7 +116,7 @@ class Disasters:
         self._expect_writable(self._hosts, self._origin)
 
     def _expect_join_waits(self, addresses: list[str]) -> None:
-        """Check that an empty peer waits while its addresses lead to two clusters."""
+        """Check that an empty peer does not join while its join addresses point to two different clusters."""
         volume, settings = Volume(SimulatedDisk(self._random)), self._site.settings
         if self._options.fast and self._try_start(volume, 1.0, node_id="n0", join=addresses, settings=settings)[0]:
             violated("one cluster", "a new peer has joined one of the two clusters that its addresses lead to")
@@ -118,7 +124,7 @@ class Disasters:
     def _try_start(
         self, volume: Volume, limit_s: float, done: Callable[[], bool] | None = None, **arguments: Any
     ) -> tuple[bool, list[BaseException | None]]:
-        """Run a process on another machine for some time. Returns whether its block has begun, and how it has ended."""
+        """Run a process on a new host for a while. Return whether its cluster opened, and the error it exited with."""
         site, errors = self._site, list[BaseException | None]()
         host, partitioned = Host(site, 0), any("n0" in link for link in site.network.cut)
         process = Process(host, "n0", volume, site.oracle, core={}, old=False)
@@ -139,13 +145,13 @@ class Disasters:
             process.finish()
 
     def majority(self) -> bool:
-        """All machines but one lose their data, and that one is cut off at first. They must not found a cluster."""
+        """Wipe all hosts but one, which is partitioned at first. The wiped hosts must not bootstrap a new cluster."""
         if self._options.start == "members" or len(self._hosts) < 2:
-            return False  # with members= alone, a majority does
+            return False  # with only members=, an empty majority is expected to bootstrap
         survivor = self._random.choice(self._hosts)
         if (
             survivor in self._site.initial_hosts or self._options.start == "expect"
-        ):  # others are only asked, not waited for
+        ):  # a bootstrap contacts later members, but does not wait for them
             self._site.network.partition(
                 between([survivor], self._hosts), self._random.choice((0.5, 3.0, _OBSERVE_S)), "survivor"
             )
@@ -162,7 +168,7 @@ class Disasters:
         return True
 
     def together(self) -> bool:
-        """All members in memory start again within a moment. Some of the new processes meet old ones."""
+        """Restart all in-memory members in quick succession, so that some new processes overlap with old ones."""
         if not self._options.in_memory or self._options.start == "members":
             return False
         hosts, lingers = self._random.sample(self._hosts, len(self._hosts)), self._random.random() < 0.5
@@ -172,14 +178,15 @@ class Disasters:
             host.start()
         self._world.advance(1.0)
         nodes = [node for host in self._hosts for process in host.processes.values() for node in process.nodes.values()]
-        if any(node.driver.admission.origin == self._origin for node in nodes):  # it has joined just in time
+        # a new process joined the old cluster in time
+        if any(node.driver.admission.origin == self._origin for node in nodes):
             self._expect_writable_or_diagnosed(self._hosts)
         else:
             self._expect_writable(self._hosts, None)
         return True
 
     def rolled(self) -> bool:
-        """The machines stop in good order and start again, one after the other. No data is lost, even in memory."""
+        """Perform a graceful rolling restart. No data may be lost, even in an in-memory cluster."""
         slow = 30 * (self._options.delay_s + self._options.jitter_s) > self._site.settings.election_timeout_s
         if self._options.disposable and (len(self._hosts) < 3 or slow or self._options.voters_max < 3):
             return False
@@ -194,7 +201,7 @@ class Disasters:
         return True
 
     def neighbour(self) -> bool:
-        """A second cluster is founded with the same node ids. Then a machine of each gets the address of the other."""
+        """Bootstrap a second cluster with the same node ids, then swap the addresses of one host from each cluster."""
         if self._options.in_memory or self._options.start == "expect" or self._options.peers not in (3, 4):
             return False
         other = Site(self._site.network, "x")
@@ -218,7 +225,7 @@ class Disasters:
         return True
 
     def failover(self) -> bool:
-        """One follower takes the leader for dead, which changes nothing. Then it is dead, and replaced at once."""
+        """Check that one follower falsely suspecting the leader has no effect, then that real failover is fast."""
         options, site, world = self._options, self._site, self._world
         timeout_s = site.settings.election_timeout_s
         slow = 12 * (options.delay_s + options.jitter_s + options.turn_s + options.write_s) > timeout_s
@@ -246,7 +253,7 @@ class Disasters:
         return True
 
     def isolated(self) -> bool:
-        """A machine is cut off. Its processes must report that, also those without a vote."""
+        """Partition a host, and check that its processes report the problem even if they are not voters."""
         self._world.advance(_SETTLED_S)
         host, seconds = self._random.choice(self._hosts), 6 * self._site.settings.election_timeout_s
         if self._site.oracle.membership.voters == {host.node_id}:
@@ -258,7 +265,7 @@ class Disasters:
         return True
 
     def _waiting(self, hosts: list[Host]) -> list[Host]:
-        """Let each process write. Return the machines where one has not succeeded yet."""
+        """Start a write in each process, and return the hosts on which some process has not yet succeeded."""
         for host in hosts:
             for process in host.processes.values():
                 if process.is_open and process not in self._written:
@@ -277,7 +284,7 @@ class Disasters:
             await trio.sleep(0.2)
 
     def _expect_writable(self, hosts: list[Host], origin: str | None) -> str:
-        """Check that all processes get their writes acknowledged by one cluster, and return its origin."""
+        """Check that a single cluster acknowledges the writes of every process, and return that cluster's origin."""
         if not self._world.advance_until(lambda: not self._waiting(hosts), self._options.calm_s):
             host = self._waiting(hosts)[0]
             violated("liveness", f"{host.name} cannot write after the disaster: {host.doctor_findings()}")

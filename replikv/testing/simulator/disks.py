@@ -1,4 +1,4 @@
-"""The disk of a simulated machine under the real storage code, and the invariants of what a restart finds there."""
+"""Simulated disks that back the real storage code, and checks that durable data survives a restart."""
 
 from __future__ import annotations
 
@@ -41,36 +41,36 @@ _HANG_POLL_S: Final = 0.05
 
 
 class Volume:
-    """A disk, and what must be on it."""
+    """A simulated disk, together with a record of what it is expected to contain."""
 
     def __init__(self, disk: SimulatedDisk) -> None:
         self.disk = disk
         self.incarnation = ""
-        """Empty while it is not known what is on the disk."""
+        """The incarnation stored on the disk, or an empty string while the disk's contents are unknown."""
         self.incarnations: set[str] = set()
-        """All incarnations that it has had."""
+        """Every incarnation that this disk has held."""
         self.durable = MemoryStorage()
         self.snapshot_index = 0
         self.in_flight_writes: Sequence[Write] = ()
-        """The writes in progress. They may be on the disk or not."""
+        """The writes in progress, which may or may not have reached the disk."""
         self.flipped = False
         self.outdated_incarnation = ""
-        """The incarnation that has marked this disk as outdated."""
+        """The incarnation that marked this disk as outdated."""
         self.hangs_since = self.hangs_until = 0.0
         self.leases: dict[tuple[Path, str], dict[int, None]] = {}
 
     def hang(self, now: float, seconds: float) -> None:
-        """Block all calls for some time."""
+        """Make all disk operations block for ``seconds``."""
         if now >= self.hangs_until:
             self.hangs_since = now
         self.hangs_until = max(self.hangs_until, now + seconds)
 
     def hung_s(self, now: float) -> float:
-        """Return how long the disk has been hanging; 0 if it works."""
+        """Return how long the disk has been hung, or 0 if it is working."""
         return now - self.hangs_since if now < self.hangs_until else 0.0
 
     def copy(self, random: Random) -> Volume:
-        """Return a copy of the disk as it is now."""
+        """Return a point-in-time copy of the disk."""
         copied = Volume(self.disk.copy(random))
         copied.incarnations = self.incarnations
         copied.disk.capacity_bytes = None
@@ -79,7 +79,7 @@ class Volume:
 
 
 class Mount:
-    """The FileSystem of one process. It refuses all calls when the process is over."""
+    """One process's FileSystem. Every call fails once the process has exited."""
 
     def __init__(self, volume: Volume, process: BaseProcess) -> None:
         self.volume = volume
@@ -92,49 +92,49 @@ class Mount:
         return getattr(self.volume.disk, name)
 
     def open(self, path: Path, *, create: bool = False) -> File:
-        """As :meth:`FileSystem.open`."""
+        """See :meth:`FileSystem.open`."""
         self._files.append(self.__getattr__("open")(path, create=create))
         return self._files[-1]
 
     def close(self) -> None:
-        """Close all files of the process, which releases its locks."""
+        """Close all of the process's files, releasing its locks."""
         for file in self._files:
             file.close()
 
     def delay_s(self) -> float:
-        """Draw the time that half of a blocking call takes."""
+        """Return a random duration for one half of a blocking call."""
         return self.process.host.random.random() * self.process.world.options.write_s
 
     @property
     def hangs(self) -> bool:
-        """Whether calls block."""
+        """Whether disk operations are currently blocked."""
         return self.process.world.now < self.volume.hangs_until and not self.process.exited
 
     async def wait(self) -> None:
-        """Wait for half of a blocking call."""
+        """Sleep for one half of a blocking call, and then for as long as the disk is hung."""
         await trio.sleep(self.delay_s())
         while self.hangs:  # noqa: ASYNC110
             await trio.sleep(_HANG_POLL_S)
 
 
 class SimulatedBackupLocation(BackupLocation):
-    """A backup location on a simulated disk that all machines share."""
+    """A backup location on a simulated disk that is shared by all hosts."""
 
     def __init__(self, mount: Mount) -> None:
         super().__init__(BACKUPS)
         self.files = mount  # type: ignore[assignment]
 
     def names(self) -> list[str]:
-        """As :meth:`BackupLocation.names`."""
+        """See :meth:`BackupLocation.names`."""
         return self.files.list_directory(self.path)
 
     def read(self, name: str) -> BackupReader:
-        """As :meth:`BackupLocation.read`."""
+        """See :meth:`BackupLocation.read`."""
         return BackupReader(self.path / name, self.files.open(self.path / name))
 
 
 class CheckedStorage(DiskStorage):
-    """Records what has become durable, and looks for it at the next start."""
+    """A DiskStorage that records its durable writes, and verifies at the next start that they survived."""
 
     def __init__(self, mount: Mount, directory: Path, **options: Any) -> None:
         super().__init__(directory, filesystem=mount, prepare_ahead=False, **options)  # type: ignore[arg-type]
@@ -144,22 +144,22 @@ class CheckedStorage(DiskStorage):
         self._adopt()
 
     def draw_incarnation(self) -> str:
-        """As :meth:`Storage.draw_incarnation`."""
+        """See :meth:`Storage.draw_incarnation`."""
         self._volume.incarnations.add(incarnation := super().draw_incarnation())
         return incarnation
 
     def initialize(self, identity: Identity, snapshot: SnapshotMetadata) -> None:
-        """As :meth:`Storage.initialize`."""
+        """See :meth:`Storage.initialize`."""
         super().initialize(identity, snapshot)
         self._adopt()
 
     def clear(self) -> None:
-        """As :meth:`Storage.clear`."""
+        """See :meth:`Storage.clear`."""
         self._volume.incarnation = ""
         super().clear()
 
     def write(self, writes: Sequence[Write]) -> None:
-        """As :meth:`Storage.write`."""
+        """See :meth:`Storage.write`."""
         volume = self._volume
         volume.in_flight_writes = writes
         super().write(writes)
@@ -178,11 +178,11 @@ class CheckedStorage(DiskStorage):
         )
 
     def _check(self, name: str) -> None:
-        """Check that all durable writes are there, and all or none of the writes in progress."""
+        """Check that all durable writes survived, and that either all or none of the in-flight writes did."""
         volume, reasons = self._volume, []
         if self.identity is None or self.identity.incarnation != volume.incarnation:
             violated("durable is durable", f"{name} has lost its identity")
-        files = SimulatedDisk(volume.disk.random, files=volume.disk.files())  # without its faults
+        files = SimulatedDisk(volume.disk.random, files=volume.disk.files())  # a copy without injected faults
         if scan_log(files, DIRECTORY / "wal").tail is not Tail.CLEAN:
             violated("torn is not damaged", f"{name} keeps the rest of a torn frame, which may look like damage later")
         for in_flight in ((), volume.in_flight_writes):
@@ -196,7 +196,7 @@ class CheckedStorage(DiskStorage):
 
 
 class SimulatedPersister(Persister):
-    """The persister, with events of the world in place of its thread."""
+    """A Persister that is driven by simulation events instead of a thread."""
 
     def __init__(self, mount: Mount, storage: Storage, wake: Callable[[], None], shutdown_timeout_s: float) -> None:
         super().__init__(storage, wake, shutdown_timeout_s)
@@ -205,7 +205,7 @@ class SimulatedPersister(Persister):
         self._failures, self._failed = trio.open_memory_channel[BaseException](1)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Raise the error of the disk. Writes that have not begun at a cancellation are lost."""
+        """Wait for a disk error and raise it. On cancellation, writes that have not started are lost."""
         task_status.started()
         try:
             raise await self._failed.receive()
@@ -251,7 +251,7 @@ class SimulatedPersister(Persister):
 
 
 class SimulatedLeaseNotes(LeaseNotes):
-    """The notes of leases, which last until the machine loses power."""
+    """Lease notes that are kept in memory, and survive until the host loses power."""
 
     def __init__(self, mount: Mount, directory: Path, incarnation: str) -> None:
         self._run = mount.process
@@ -260,21 +260,21 @@ class SimulatedLeaseNotes(LeaseNotes):
         self.previous = tuple(self._noted)
 
     def pass_to(self, incarnation: str) -> None:
-        """As :meth:`LeaseNotes.pass_to`."""
+        """See :meth:`LeaseNotes.pass_to`."""
         if not self._run.exited:
             self._all.pop((self._directory, self.incarnation), None)
             self._all[self._directory, incarnation], self.incarnation = self._noted, incarnation
 
     def claim(self, origin: str, *, trust_unnamed: bool) -> None:
-        """As :meth:`LeaseNotes.claim`. A simulated volume belongs to one cluster."""
+        """Do nothing, because a simulated volume belongs to only one cluster. See :meth:`LeaseNotes.claim`."""
 
     def add(self, lease: int, granted: Collection[int]) -> None:  # noqa: ARG002
-        """As :meth:`LeaseNotes.add`."""
+        """See :meth:`LeaseNotes.add`."""
         if not self._run.exited:
             self._noted[lease] = None
 
     def discard(self, lease: int) -> None:
-        """As :meth:`LeaseNotes.discard`."""
+        """See :meth:`LeaseNotes.discard`."""
         if not self._run.exited:
             self._noted.pop(lease, None)
 
@@ -283,7 +283,7 @@ class SimulatedLeaseNotes(LeaseNotes):
 
 
 def _difference(image: MemoryStorage, expected: MemoryStorage, snapshot_index: int) -> str | None:
-    """Return the first difference, or None."""
+    """Describe the first difference between the recovered log and the expected log, or return None if they match."""
     snapshot = image.snapshot()
     if snapshot.index < snapshot_index:
         return f"expected a snapshot at {snapshot_index}, found one at {snapshot.index}"

@@ -1,7 +1,7 @@
-"""Invariants of elections: leaders and candidates need the votes of a majority, and leaders must keep hearing from it.
+"""Election invariants: leaders and candidates need a majority of votes, and leaders must stay in contact with a quorum.
 
-The invariants of the cores check the state of nodes. These check the messages. An election that was won by a wrong
-count may have no effect in a thousand runs, but it makes a wrong commit possible.
+The Raft core's invariants check node state, whereas these check messages. An election won through a miscount may have
+no visible effect in a thousand runs, yet it makes an unsafe commit possible.
 """
 
 from __future__ import annotations
@@ -20,25 +20,29 @@ from replikv.testing.simulator.world import violated
 __all__ = ["ElectionInvariants", "is_majority"]
 
 _CONFIGURATIONS = 3
-"""The number of earlier configurations to accept. A candidate may have applied changes since it counted the votes: a
-joint configuration can begin and end within one turn."""
+"""The number of recent configurations to check the votes against.
+
+A candidate may have applied membership changes since it counted its votes, because a joint configuration can be entered
+and left within a single driver iteration.
+"""
 
 
 class ElectionInvariants(Invariants):
-    """The invariants of the cores and of elections."""
+    """The Raft core's invariants, extended with election invariants."""
 
     def __init__(self) -> None:
         super().__init__()
-        # (term, candidate, pre-vote?) -> the nodes that granted their vote.
+        # Maps (term, candidate, is pre-vote) to the nodes that granted their vote.
         self._votes_granted: dict[tuple[int, str, bool], set[str]] = {}
         self._leaders_seen: dict[int, str] = {}
-        # Node id -> the last term whose election was checked.
+        # Maps each node id to the last term in which its election was checked.
         self._elected: dict[str, int] = {}
-        # Node id -> the term and configuration in which it leads, and the tick at which that began.
+        # Maps each node id to the term and configuration in which it is leader, and the tick at which that period
+        # started.
         self._leading: dict[str, tuple[tuple[int, int], int]] = {}
 
     def observe(self, raft: Raft) -> None:
-        """Check a core. A new leader must have the votes of a majority (paper 5.2)."""
+        """Check a Raft core, including that a new leader received votes from a majority (paper 5.2)."""
         super().observe(raft)
         if raft.leader and self._leaders_seen.setdefault(raft.term, raft.leader) != raft.leader:
             violated("election safety", f"{raft.id} takes {raft.leader} for the leader of term {raft.term}")
@@ -47,12 +51,12 @@ class ElectionInvariants(Invariants):
             self._expect_majority("elected by a majority", raft, raft.term, pre_vote=False)
 
     def record_vote(self, message: Message) -> None:
-        """Record a message, if it grants a vote."""
+        """Record the vote if ``message`` grants one."""
         if isinstance(message, RequestVoteResponse) and not message.reject:
             self._votes_granted.setdefault((message.term, message.to, message.pre_vote), set()).add(message.sender)
 
     def observe_sent(self, message: Message, storage: StableStorage) -> None:
-        """Check a message. A candidate must have won a pre-vote before it requests votes (thesis 9.6)."""
+        """Check an outgoing message. A candidate must win a pre-vote before it requests votes (thesis 9.6)."""
         super().observe_sent(message, storage)
         if isinstance(message, RequestVote) and not message.pre_vote and not message.transfer:
             candidate = self._seen[message.sender].core
@@ -60,10 +64,10 @@ class ElectionInvariants(Invariants):
                 self._expect_majority("pre-vote before campaigns", candidate, message.term, pre_vote=True)
 
     def observe_quorum_contact(self, raft: Raft, ticks: int, heard: Mapping[str, int]) -> None:
-        """Check that a leader steps down without a majority. ``heard`` has the last tick at which it heard from each
-        node.
+        """Check that a leader steps down when it loses contact with a majority.
 
-        The leader checks this once per election timeout, so it steps down after at most two of them (thesis 6.2).
+        ``heard`` maps each node to the last tick at which the leader heard from it. A leader checks its quorum once per
+        election timeout, so it must step down within two election timeouts (thesis 6.2).
         """
         leading = (raft.term, raft.membership_index)
         began, since = self._leading.get(raft.id, (None, 0))

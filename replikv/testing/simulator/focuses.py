@@ -1,7 +1,7 @@
-"""Focused seeds: each concentrates on one rule, with a light load and with the faults that the rule has to survive.
+"""Focused seeds, each of which targets one rule with a light load and the faults that the rule must survive.
 
-A rule that needs three rare events in a row is hardly ever reached by an even mix of faults. Consecutive seeds take the
-focuses in turn, so every sweep of a few dozen seeds has all of them.
+A uniform mix of faults almost never exercises a rule that requires three rare events in a row. Consecutive seeds cycle
+through the focuses, so any sweep of a few dozen seeds covers all of them.
 """
 
 from __future__ import annotations
@@ -37,21 +37,24 @@ _OUTAGES: Final = ("crashed", "partitioned", "hung")
 
 
 class Focus:
-    """Options to set, where a tuple offers a choice. Each other drawn fault stays with the probability ``noise``."""
+    """A set of option overrides, in which a tuple lists alternatives to choose from.
+
+    Every other fault that the seed enables is kept with probability ``noise``.
+    """
 
     def __init__(self, base: dict[str, Any] | None = None, /, *, noise: float = 0.25, **options: Any) -> None:
         self._noise = noise
         self._options = _LIGHT | (base or {}) | options
 
     def draw(self, seed: int, random: Random, without: dict[str, Any]) -> dict[str, Any]:
-        """Return the options that replace the drawn ones. ``without`` has the value that turns off each fault."""
+        """Return the option overrides for a seed. ``without`` maps each fault to the value that disables it."""
         silenced = {name: off for name, off in without.items() if random.random() >= self._noise}
         chosen = {name: _deal(seed, name, one) if type(one) is tuple else one for name, one in self._options.items()}
         return silenced | chosen
 
 
 def _deal(seed: int, name: str, choices: tuple[object, ...]) -> object:
-    """Choose as from a shuffled deck, one card per cycle, so that a short sweep has every choice."""
+    """Deal one of ``choices`` per cycle of seeds from a shuffled deck, so that even a short sweep covers them all."""
     cycle, position = divmod(seed, len(_CYCLE))
     deck, card = divmod(cycle, len(choices))
     return Random(f"{name} {position} {deck}").sample(choices, len(choices))[card]  # noqa: S311
@@ -297,5 +300,5 @@ _CYCLE: Final = [
 
 
 def focus_of(seed: int) -> str:
-    """Return the focus of a seed. About a fifth of the seeds has "none", and draws from all faults."""
+    """Return the focus for a seed. About a fifth of all seeds have the focus "none" and draw from all faults."""
     return _CYCLE[seed % len(_CYCLE)]

@@ -1,4 +1,4 @@
-"""Holders: clients that renew leases, attach keys to them, take locks with them, and let them expire."""
+"""Simulated lease holders, which renew leases, attach keys to them, use them for locks, and let them expire."""
 
 from __future__ import annotations
 
@@ -27,16 +27,16 @@ __all__ = ["LeaseHolder", "expected_errors"]
 
 _EXPECTED: Final = (UnavailableError, OutcomeUnknownError, LeaseExpiredError, QuotaExceededError)
 _SLEEP_MAX_S: Final = 1.0
-"""Longest sleep before a holder checks whether the faults have ended."""
+"""The longest a holder sleeps before checking whether fault injection has stopped."""
 _LOCK_POLL_S: Final = 0.05
-"""Interval in which a holder checks whether a lock is free."""
+"""The interval at which a holder checks whether a lock is free."""
 _KEYS: Final = 4
-"""The number of keys that all holders attach and detach."""
+"""The number of shared keys that the holders attach to and detach from their leases."""
 
 
 @contextlib.contextmanager
 def expected_errors(world: World) -> Iterator[None]:
-    """Count and suppress the errors that faults may cause for the holder of a lease."""
+    """Count and suppress the errors that a lease holder should expect while faults are injected."""
     try:
         yield
     except _EXPECTED as error:
@@ -47,16 +47,16 @@ def expected_errors(world: World) -> Iterator[None]:
 
 
 class LeaseHolder(Actor):
-    """Holds one lease after the other. After the faults, it lets its leases expire."""
+    """A client that holds a series of leases, and lets them expire once fault injection stops."""
 
     stops_with_faults = True
     _number = 0
     _period: float
-    """The share of the lease time after which the lease is renewed."""
+    """The fraction of the TTL after which the lease is renewed."""
     _store: Store
 
     async def work(self, process: Process) -> None:
-        """As :meth:`Actor.work`."""
+        """See :meth:`Actor.work`."""
         self._store = process.cluster.store
         with expected_errors(self.world):
             held = await self._grant(process)
@@ -83,7 +83,7 @@ class LeaseHolder(Actor):
     async def _grant(self, process: Process) -> HeldLease:
         world, clock = self.world, trio.current_time
         ttl_s = world.options.lease_ttl_s * self.random.choice((1.0, 1.0, 1.5))
-        # Some renew when the time is almost over, and the leader may be about to end the lease.
+        # Some holders renew at the last moment, when the leader may be about to revoke the lease.
         self._period = 1 / RENEWALS if self.random.random() < 0.8 else self.random.uniform(0.9, 1.2)
         requested_at, sent = world.now, clock()
         chosen = self.random.randrange(1 << 50, 1 << 60) if self.random.random() < 0.2 else None
@@ -102,13 +102,13 @@ class LeaseHolder(Actor):
         self.oracle.lease_invariants.record_grant(held.lease, ttl_s, requested_at)
         self.world.counts["leases kept alive"] += 1
         if not held.is_relied_on():
-            held.released = True  # a holder that has seen its time end does not continue
+            held.released = True  # a holder that has seen its lease expire must stop using it
             raise LeaseExpiredError(f"lease {held.lease} was not kept alive in time")
         held.expires = max(held.expires, sent + ttl_s * (1 - MARGIN))
         self.oracle.lease_invariants.record_holder(held)
 
     async def _wait(self, held: HeldLease, seconds: float) -> None:
-        """Wait, and renew the lease meanwhile. Without faults, do not renew it: all leases must end."""
+        """Sleep while keeping the lease alive. Return early once fault injection stops, so that all leases expire."""
         clock = trio.current_time
         until = clock() + seconds
         period = held.ttl_s * self._period
@@ -127,10 +127,10 @@ class LeaseHolder(Actor):
                 raise
 
     async def _attach(self, held: HeldLease, should_continue: Callable[[], bool]) -> None:
-        """Attach and detach keys."""
+        """Attach random keys to the lease, and detach them again."""
         store, random, lease = self._store, self.random, held.lease
         if random.random() < (0.8 if self.world.options.own_limits else 0.2):
-            # More keys than some clusters delete with one command.
+            # Attach more keys than some clusters can delete in a single command.
             for keys in (range(6), range(6, 6 + random.randint(1, 6))):
                 await store.update({f"l{self.name}/{number}": number for number in keys}, lease=lease)
         while should_continue():
@@ -148,13 +148,13 @@ class LeaseHolder(Actor):
             await self._wait(held, random.expovariate(2 / held.ttl_s))
 
     async def _lock(self, held: HeldLease, should_continue: Callable[[], bool]) -> None:
-        """Take a lock: create its key, if it is absent, attached to the lease. Its create revision is the token."""
+        """Acquire a lock by creating its key under the lease. The key's create revision is the fencing token."""
         store, random = self._store, self.random
         lock = f"k{random.randrange(self.world.options.locks)}"
         self._number += 1
         me = f"{self.name}-{self._number}"
         while should_continue():
-            if lock in store:  # according to this replica
+            if lock in store:  # a local read, which may be stale
                 await self._wait(held, _LOCK_POLL_S)
                 continue
             taken = await store.txn([Compare.version(lock, "==", 0)], [Put(lock, me, lease=held.lease)])
@@ -166,7 +166,7 @@ class LeaseHolder(Actor):
             await self._wait(held, random.uniform(0.02, 0.2))
 
     async def _use(self, lock: str, token: int, held: HeldLease, should_continue: Callable[[], bool]) -> None:
-        """Write the token repeatedly while the lock is held."""
+        """Make repeated fenced writes of the token while the lock is held."""
         store = self._store
         while should_continue():
             await self._wait(held, self.random.expovariate(2 / held.ttl_s))

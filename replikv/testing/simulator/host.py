@@ -1,4 +1,4 @@
-"""The machines of one cluster. Each starts its processes again when they have ended, and judges why they did."""
+"""The hosts of a simulated cluster. Each host restarts its processes when they exit, and checks why they exited."""
 
 from __future__ import annotations
 
@@ -37,13 +37,13 @@ from replikv.testing.simulator.world import BaseHost, violated
 __all__ = ["Host", "Site"]
 
 _OLD_VERSION_PROBABILITY: Final = 0.4
-"""The probability that a peer first runs an old program, if the run has any."""
+"""The probability that a peer starts out on an earlier release, in runs with ``old_peers``."""
 _CALLS_AHEAD: Final = 60
 _WRITES_AHEAD: Final = 6
 
 
 class Site:
-    """The machines that run one manifest. Two sites have the same node ids; ``prefix`` tells their machines apart."""
+    """The hosts of one deployment. Two sites use the same node ids, so ``prefix`` distinguishes their host names."""
 
     def __init__(self, network: Network, prefix: str = "") -> None:
         self.network = network
@@ -54,12 +54,12 @@ class Site:
         self.machine_factory = StateMachineFactory(options.machine, options.commands) if options.machine else None
         self.oracle = Oracle(world, self.machine_factory)
         self.service = f"{prefix}service:7001"
-        """The name that leads to all machines that should run."""
+        """The DNS name that resolves to all enabled hosts."""
         self.jobs = Jobs(self.oracle)
         self.backups = Volume(SimulatedDisk(world.random("backups")))
         self.backups.disk.make_directory(BACKUPS)
         self.deleted: list[Host] = []
-        """The pods that are gone, and whose addresses are free."""
+        """Deleted pods whose addresses are available for reuse."""
         self._numbers = itertools.count(1)
         self.hosts: list[Host] = []
         for _ in range(options.peers + options.spares):
@@ -68,22 +68,22 @@ class Site:
         self.learners: set[str] = set()
         """The node ids that the operator has added as permanent learners."""
         self.durable: set[str] = set()
-        """The node ids of durable members among ephemeral ones."""
+        """The node ids of the durable members in an otherwise ephemeral cluster."""
         self.long_leases: list[tuple[Process, Lease]] = []
-        """Leases that would outlast the wait for a quorum recovery."""
+        """Leases whose TTL is longer than the waiting period for a quorum recovery."""
         self.has_operator = True
-        """Whether the operator looks after it. Drills do that themselves."""
+        """Whether the simulated operator manages this site. False during drills, which manage it themselves."""
         self.removals: set[str] = set()
-        """The node ids whose removal the operator has asked for."""
-        # (time, the addresses behind the name from then on).
+        """The node ids that the operator has asked to remove."""
+        # The history of the service's DNS records, as (time of change, addresses) pairs.
         self._listings: list[tuple[float, list[str]]] = [(-1e9, [])]
         self.resolved: dict[BaseProcess | None, list[str]] = {}
-        """Process -> the last answer that the name service gave it."""
+        """Maps each process to the last DNS response it received."""
         self._random = world.random(self.service)
         network.names[self.service] = self._resolve
 
     def add_host(self) -> Host:
-        """Add a machine, which does not run yet."""
+        """Add a host without starting it."""
         self.hosts.append(host := Host(self, next(self._numbers)))
         if self.deleted and host.random.random() < 0.3:
             self.world.counts["addresses reused"] += 1
@@ -93,16 +93,16 @@ class Site:
         return host
 
     def enabled_hosts(self) -> list[Host]:
-        """Return the machines that should run."""
+        """Return the hosts that are supposed to be running."""
         return [host for host in self.hosts if host.enabled]
 
     def publish(self) -> None:
-        """Update the name service. It lists a terminating pod until its last process has exited."""
+        """Update the DNS records. A terminating pod stays listed until its last process has exited."""
         listed = [host.address for host in self.hosts if host.enabled or host.deleted]
         self._listings.append((self.world.now, listed))
 
     def _resolve(self) -> list[str]:
-        """Each answer may come from a cache of another age."""
+        """Resolve the service name to records of a random age, as if they came from a DNS cache."""
         as_of = self.world.now - self._random.random() * self.world.options.name_age_s
         answer = self.resolved[BaseProcess.current] = next(
             one for since, one in reversed(self._listings) if since <= as_of
@@ -114,13 +114,13 @@ class Site:
         return [process for host in self.hosts for process in host.processes.values() if process.is_open]
 
     def leader(self) -> ObservedNode | None:
-        """Return the leader of the newest term, or None."""
+        """Return the leader with the highest term, or None if there is no leader."""
         leaders = [node for node in self.oracle.running() if node.raft.role is Role.LEADER]
         return max(leaders, key=lambda node: node.raft.term, default=None)
 
 
 class Host(BaseHost):
-    """A machine with a disk and one process, or several workers."""
+    """A simulated host with a disk, running either a single process or several workers."""
 
     def __init__(self, site: Site, number: int) -> None:
         super().__init__(site.world, f"{site.prefix}n{number}")
@@ -132,25 +132,25 @@ class Host(BaseHost):
         self.ephemeral = options.pods
         self.settings = _randomize_timing(site.settings, self.random) if options.own_timing else site.settings
         self.enabled = False
-        """Whether it should run."""
+        """Whether the host is supposed to be running."""
         self.down = False
-        """Whether it stays down although it should run."""
+        """Whether the host is being kept down even though it is enabled."""
         self.deleted = False
-        """Whether it is a pod that disappears with its last process."""
+        """Whether the host is a deleted pod, which disappears when its last process exits."""
         self.joins = number > options.peers
-        """Whether it has only ``join=``, where the first members have only ``members=``."""
+        """Whether the host starts with only ``join=`` in runs where the initial members use only ``members=``."""
         self.learner = False
-        """Whether it joins with ``learner=True``."""
+        """Whether the host joins with ``learner=True``."""
         self.start_mode: Literal["usual", "join", "directory"] = "usual"
-        """The arguments of its next start: those of the run, only ``join=``, or only its directory."""
+        """Which arguments the next start uses: the run's usual ones, only ``join=``, or only the data directory."""
         self.join_override: list[str] = []
-        """Addresses that its next start has in place of the name of the service."""
+        """Addresses to pass as ``join=`` at the next start, instead of the service name."""
         self.errors: list[ReplikvError] | None = None
-        """If a drill expects its process to end, the list for the error."""
+        """The list that collects the exit error when a drill expects the process to exit, and None otherwise."""
         self.has_lost_disk = False
-        """Whether it has lost a disk."""
+        """Whether the host has ever lost a disk."""
         self.may_reach_other_cluster = False
-        """Whether the name service may lead it to another cluster."""
+        """Whether DNS may direct this host to a different cluster."""
         self.old = (
             options.old_peers
             and not (self.joins or options.in_memory)
@@ -158,7 +158,7 @@ class Host(BaseHost):
         )
         self.starts = 0
         self.listed: set[str] = set()
-        """The addresses in the arguments of its last start."""
+        """The addresses that were passed in ``members=`` and ``join=`` at the last start."""
         self.address = ""
         self._moves = 0
         self.move()
@@ -168,17 +168,17 @@ class Host(BaseHost):
 
     @property
     def node(self) -> ObservedNode | None:
-        """Its last peer, which may have ended."""
+        """The host's most recent peer, which may have stopped."""
         return self.site.oracle.nodes.get(self.node_id)
 
     @property
     def ready(self) -> bool:
-        """Whether it should run, and all its processes do, and are ready."""
+        """Whether the host is enabled, and all of its processes are running and ready."""
         running = self.enabled and len(self.processes) >= (self.workers or 1)
         return running and all(process.ready for process in self.processes.values())
 
     def doctor_findings(self) -> list[str]:
-        """Return what ``doctor()`` says in its processes."""
+        """Return the ``doctor()`` findings of all processes on this host."""
         findings: list[str] = []
         for process in self.processes.values():
             with contextlib.suppress(ClusterClosedError):
@@ -186,16 +186,16 @@ class Host(BaseHost):
                     process.do(lambda cluster: findings.extend(cluster.doctor()), process.cluster)
         return findings
 
-    # -- starts --------------------------------------------------------------------------------------------------------
+    # -- starting ------------------------------------------------------------------------------------------------------
 
     def enable(self) -> None:
-        """Let it run from now on."""
+        """Enable the host, publish its address and start it."""
         self.enabled = True
         self.site.publish()
         self.start()
 
     def start(self) -> None:
-        """Start the processes that should run and do not."""
+        """Start any of the host's processes that should be running but are not."""
         world, random, options = self.world, self.random, self.world.options
         if not self.enabled or self.down:
             return
@@ -215,7 +215,7 @@ class Host(BaseHost):
         site, random, options = self.site, self.random, self.world.options
         core: dict[str, Any] = {"pre_vote": not options.plain}
         if options.own_limits and (most := random.choice((150, 600, None))):
-            core["entry_bytes_max"] = most  # it sends larger entries only with a snapshot
+            core["entry_bytes_max"] = most  # this peer can replicate larger entries only through a snapshot
         name = f"{self.name}/{slot}" if self.workers else self.name
         process = self.processes[slot] = Process(self, name, self.volume, site.oracle, core=core, old=self.old)
         arguments = process.arguments = self.arguments()
@@ -237,7 +237,7 @@ class Host(BaseHost):
         process.start(process.main, partial(self._on_exit, process))
 
     def arguments(self) -> dict[str, Any]:
-        """Return the arguments of its next start that say where its cluster is."""
+        """Return the ``Cluster`` arguments that locate the cluster at the next start."""
         site, options = self.site, self.world.options
         members = {"members": {host.node_id: host.address for host in site.initial_hosts}}
         join = {"address": self.address, "join": self.join_override or [site.service]}
@@ -252,7 +252,7 @@ class Host(BaseHost):
         return join if self.joins else members
 
     def move(self, address: str = "") -> None:
-        """Take another address, while no process runs."""
+        """Change the host's address. Call this only while no process is running."""
         hosts, before = self.site.network.hosts, self.address.partition(":")[0]
         if hosts.get(before) is self:
             del hosts[before]
@@ -261,20 +261,20 @@ class Host(BaseHost):
         hosts[self.address.partition(":")[0]] = self
 
     def rename(self) -> None:
-        """Take a random node id, as a new pod does."""
+        """Assign a random node id, like that of a new pod."""
         self.node_id = f"{self.random.getrandbits(16):04x}-{self.name}"
 
-    # -- ends ----------------------------------------------------------------------------------------------------------
+    # -- stopping ------------------------------------------------------------------------------------------------------
 
     def stop(self, process: Process) -> None:
-        """Shut a process down gracefully. It is started again."""
+        """Shut a process down gracefully. The host restarts it afterwards."""
         self.world.log(f"{process.name} is to shut down")
         if self.world.options.in_memory and self.node is not None:
             self.site.oracle.lost.add(self.node.incarnation)
         process.stop()
 
     def reload(self) -> list[Process]:
-        """Start new workers beside the running ones, as gunicorn does after SIGHUP. Returns the old ones."""
+        """Start new workers alongside the running ones, as gunicorn does on SIGHUP, and return the old workers."""
         old = list(self.processes.values())
         self.processes = {-self.starts - number: process for number, process in enumerate(old, 1)}
         self.starts += len(old)
@@ -282,7 +282,7 @@ class Host(BaseHost):
         return old
 
     def delete(self, *, gracefully: bool) -> None:
-        """Delete the pod. Its disk and its address go with its last process."""
+        """Delete the pod. Its disk and address are released when its last process exits."""
         self.world.log(f"{self.name} is deleted {'gracefully' if gracefully else 'at once'}")
         self.enabled, self.deleted = False, True
         self.site.oracle.lost |= self.volume.incarnations | ({self.node.incarnation} if self.node else set())
@@ -294,7 +294,7 @@ class Host(BaseHost):
             self.kill()
 
     def kill(self, *processes: Process) -> None:
-        """Kill some processes, or all. The system closes their files and connections, and keeps its page cache."""
+        """Kill the given processes, or all of them. The OS closes their files and sockets, but keeps its page cache."""
         for slot, process in list(self.processes.items()):
             if processes and process not in processes:
                 continue
@@ -316,7 +316,7 @@ class Host(BaseHost):
             violated("failed syncs are final", f"{self.name} syncs again: {self.volume.disk.syncs_after_failure}")
 
     def cut_power(self) -> None:
-        """Cut the power: the machine is silent, and some or all unsynced data is lost."""
+        """Cut the power. The host stops responding, and loses some or all of its unsynced data."""
         self.world.counts["power cuts"] += 1
         self.world.log(f"{self.name} loses power")
         self.on = False
@@ -325,7 +325,7 @@ class Host(BaseHost):
         self.volume.leases.clear()
 
     def cut_power_soon(self) -> None:
-        """Cut the power during one of the next calls to the disk. Often it can tear a frame, or ends a snapshot."""
+        """Cut the power during an upcoming disk operation, favoring those that write a frame or finish a snapshot."""
         chance = self.random.random()
         if chance > 0.8:
             self.volume.disk.stop("rename", "*.snap")
@@ -345,7 +345,7 @@ class Host(BaseHost):
         self.world.after(0.0, self.cut_power)
 
     def _on_exit(self, process: Process, error: BaseException | None) -> None:
-        """Check that a process has ended for a reason, and do what its error advises."""
+        """Check that a process exited for a legitimate reason, and follow the advice in its error message."""
         world, options = self.world, self.world.options
         self.kill(process)
         while isinstance(error, BaseExceptionGroup):
@@ -384,17 +384,17 @@ class Host(BaseHost):
     # -- disks ---------------------------------------------------------------------------------------------------------
 
     def insert(self, volume: Volume) -> None:
-        """Use another disk, while no process runs."""
+        """Swap in a different disk. Call this only while no process is running."""
         self.volume = volume
         volume.disk.on_stop = self._on_power_cut
 
     def lose_disk(self) -> None:
-        """Replace the disk by an empty one."""
+        """Replace the disk with an empty one."""
         self.kill()
         self.world.log(f"{self.name} gets an empty disk")
         self.world.counts["disks lost"] += 1
         self.site.oracle.lost |= self.volume.incarnations
-        # With members= alone, empty members found a cluster if they are a majority.
+        # With only members=, a majority of empty members would bootstrap a new cluster.
         self.joins |= len(self.site.initial_hosts) < 3 or any(host.has_lost_disk for host in self.site.initial_hosts)
         self.has_lost_disk = True
         self.insert(self._empty_volume())
@@ -411,7 +411,7 @@ def _randomize_timing(settings: Settings, random: Random) -> Settings:
 
 
 def _randomize_limits(settings: Settings, random: Random) -> Settings:
-    """Return settings with random limits, small enough to be reached."""
+    """Return settings with random limits that are low enough for a run to hit."""
     return dataclasses.replace(
         settings,
         keys_max=random.choice([10, 20, settings.keys_max]),

@@ -1,4 +1,4 @@
-"""Scheduled jobs, and the promises of docs/jobs.md: each claim of a run is checked against the runs before it."""
+"""Scheduled jobs, checked against the guarantees in docs/jobs.md by comparing each claimed run with earlier runs."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ from replikv.testing.simulator.world import EPOCH, SKEW_S, BaseHost, InvariantVi
 __all__ = ["LATE_S", "JobError", "Jobs"]
 
 LATE_S: Final = 1.0
-"""Replaces the minute after which ``missed="skip"`` skips a run."""
+"""How late a run may be before ``missed="skip"`` skips it. This overrides the real limit of one minute."""
 _SLACK_S: Final = 1e-3
 
 
 class JobError(Exception):
-    """What a job raises on purpose."""
+    """The exception that a simulated job raises deliberately."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -39,20 +39,20 @@ class _Job:
     missed: Missed
     cut_off: CutOff
     state: JobState = dataclasses.field(default_factory=JobState)
-    """As of the newest revision."""
+    """The job's state at the latest revision."""
     token: int = 0
-    """The revision of the last claim; 0 if there was none, or if it was not seen."""
+    """The revision at which the last run was claimed, or 0 if no claim has been observed."""
     calls: dict[int, RunOutcome] = dataclasses.field(default_factory=dict)
-    """Token of a run whose function was called -> how that has ended; "cut off" until it has."""
+    """Maps the token of each started run to its outcome, which is "cut off" until the job function finishes."""
     active: tuple[Process, Run] | None = None
     called_at: float = -math.inf
     resumed_at: float = -math.inf
     clock: Callable[[], float] = lambda: EPOCH
-    """The time of day where it last ran."""
+    """The wall clock of the host on which the job last ran."""
 
 
 class Jobs:
-    """The jobs that every process of one cluster declares."""
+    """The scheduled jobs that every process in a cluster declares."""
 
     def __init__(self, oracle: Oracle) -> None:
         self._oracle = oracle
@@ -75,14 +75,14 @@ class Jobs:
             every(partial(self._work, job, process))
 
     def idle(self, since: float) -> str | None:
-        """Return the name of a job that should run, and has not since this time."""
+        """Return the name of an unpaused job that has not run since ``since``, or None."""
         return next((job.name for job in self.jobs if job.called_at < since and not job.state.paused), None)
 
     async def _work(self, job: _Job, process: Process, run: Run) -> None:
         try:
             if not (process.exited or self._oracle.closed):
                 self._called(job, process, run)
-        except Exception as exc:  # the schedule would handle it
+        except Exception as exc:  # otherwise the scheduler would swallow the exception
             self._world.fail(exc)
         try:
             await trio.sleep(self._random.random() * job.period_s * (0.2 if self._world.faults_ended else 1.2))
@@ -144,7 +144,7 @@ class Jobs:
                 self._check_plan(job, before)
 
     def _check_plan(self, job: _Job, before: JobState) -> None:
-        """Between runs, the next one moves only past a pause, or past runs that are too late to begin."""
+        """Check that a job's next run time changes only after a pause, or to skip runs that are too late to start."""
         now, moved = EPOCH + self._world.now, job.state.next != before.next
         if before.resumed and not job.state.resumed:
             self._world.counts["jobs resumed"] += 1
@@ -159,7 +159,8 @@ class Jobs:
     def _check_outcome(self, job: _Job, before: JobState) -> None:
         outcome, truth = job.state.outcome, job.calls.get(job.token, "not begun")
         self._world.counts[f"runs recorded as {outcome}"] += 1
-        # A new holder records a run as cut off without knowing how it has ended. Its own process does know.
+        # A new holder records a run as "cut off" without knowing its real outcome, which only the process that ran it
+        # knows.
         guessed = before.outcome == "running" and outcome == "cut off" and job.state.duration_s < 0
         if outcome != truth and not guessed:
             violated("jobs keep their plan", f"the run of {job.name} with token {job.token} is recorded as {outcome}")

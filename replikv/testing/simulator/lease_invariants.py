@@ -1,19 +1,19 @@
-"""Invariants of leases and locks.
+"""Lease and lock invariants.
 
 ===========================  ========================================================================================
-leases last                  only its holder ends a lease before its time, on any clock and under any leader. The time
-                             counts from the sending of the last question that the holder got an answer to
-ended leases are over        no holder gets a positive answer about a lease that had ended before the question
-holders stop in time         when a leader has ended a lease, its holder no longer relies on it; a holder relies on nine
-                             tenths of the lease time, on its own clock
+leases last                  only the holder can end a lease before its TTL is up, on any clock and under any leader.
+                             The TTL counts from when the holder sent its last acknowledged request
+ended leases are over        a request never succeeds for a lease that had already ended when the request was sent
+holders stop in time         once a leader has ended a lease, its holder no longer relies on it. A holder relies on a
+                             lease for 90% of the TTL, measured by its own clock
 leases end                   the leader has a timer for each lease, or is revoking it
 holders count less           a holder's deadline precedes the leader's, by a tenth of the TTL if clocks are exact
 lock exclusivity             at most one holder relies on a lock at a time
-tokens grow                  each holder of a lock has a greater token than the previous one
-fenced writes                writes with a lock's token take effect in the order of the tokens
+tokens grow                  each holder of a lock gets a higher fencing token than the previous holder
+fenced writes                writes that are fenced by a lock take effect in token order
 ===========================  ========================================================================================
 
-"Holders stop in time", "holders count less" and "lock exclusivity" need clock rates that differ by less than a tenth.
+"Holders stop in time", "holders count less" and "lock exclusivity" require clock rates to differ by less than 10%.
 "Leases last" is computed for the fastest possible clock.
 """
 
@@ -29,7 +29,7 @@ __all__ = ["HeldLease", "LeaseInvariants", "ManagedLease"]
 
 
 class HeldLease:
-    """A lease with its holder. The holder relies on it until its own clock reaches ``expires``."""
+    """A lease as seen by its holder, which relies on the lease until its own clock reaches ``expires``."""
 
     def __init__(self, process: BaseProcess, lease: int, ttl_s: float, expires: float) -> None:
         self.process = process
@@ -39,25 +39,25 @@ class HeldLease:
         self.released = False
 
     def is_relied_on(self) -> bool:
-        """Return whether the holder relies on the lease now."""
+        """Return whether the holder currently relies on the lease."""
         return not self.released and not self.process.exited and self.process.current_time() < self.expires
 
 
 class ManagedLease(HeldLease):
-    """The lease of a block, which replikv keeps alive."""
+    """A lease that replikv keeps alive for the duration of an ``async with`` block."""
 
     def __init__(self, process: BaseProcess, lease: Lease) -> None:
         super().__init__(process, lease.id, lease.ttl_s, 0.0)
         self._held = lease
 
     def is_relied_on(self) -> bool:
-        """As :meth:`HeldLease.is_relied_on`."""
+        """See :meth:`HeldLease.is_relied_on`."""
         self.expires = self.process.current_time() + self._held.remaining_s
         return super().is_relied_on()
 
 
 class LeaseInvariants:
-    """Checks all leases and locks of one run."""
+    """Checks the invariants of all leases and locks in a run."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -65,21 +65,21 @@ class LeaseInvariants:
         self._rate_max = 1 + options.drift
         self._clocks_agree = options.drift <= SAFE_DRIFT_MAX
         self.chosen: dict[int, int] = {}
-        """The number of a lease with a chosen id -> that id. No id is chosen twice."""
-        # Lease -> (time of the question, granted duration), in simulated time.
+        """Maps internal lease numbers to ids, for leases with a client-chosen id. Such ids are never reused."""
+        # Maps each lease to (time the request was sent, granted TTL), in simulated time.
         self._promised: dict[int, tuple[float, float]] = {}
-        # Lease -> (time when the first replica ended it, whether a leader did so).
+        # Maps each ended lease to (time the first replica applied the revocation, whether a leader initiated it).
         self._ended: dict[int, tuple[float, bool]] = {}
-        # Lease -> its holder.
+        # Maps each lease to its holder.
         self._held_leases: dict[int, HeldLease] = {}
-        # Lock -> holders that may rely on it; and the greatest token.
+        # For each lock, the holders that may still rely on it, and the highest token issued.
         self._holders: dict[str, list[HeldLease]] = {}
         self._tokens: dict[str, int] = {}
-        # Lock -> (revision, token) of the fenced writes.
+        # Maps each lock to the (revision, token) pairs of its fenced writes.
         self._fenced: dict[str, list[tuple[int, int]]] = {}
 
     def record_grant(self, lease: int, ttl_s: float, sent: float) -> None:
-        """Record an answer that grants a lease for ``ttl_s`` from the time of the question."""
+        """Record that a lease was granted or renewed for ``ttl_s``, counted from when the request was sent."""
         ended = self._ended.get(lease)
         if ended is not None and ended[0] < sent:
             violated("ended leases are over", f"lease {lease} is renewed at {sent:.3f}, but ended at {ended[0]:.3f}")
@@ -89,7 +89,7 @@ class LeaseInvariants:
             self._check_lasted(lease, ended[0])
 
     def ended(self, lease: int, *, by_leader: bool) -> None:
-        """Record the end of a lease, when the first replica applies it."""
+        """Record that a lease has ended, at the time the first replica applies the revocation."""
         if lease in self._ended:
             return
         now = self.world.now
@@ -101,11 +101,11 @@ class LeaseInvariants:
             self.record_holder(held)
 
     def forget_holder(self, lease: int) -> None:
-        """Stop checking the holder of a lease that somebody else is about to revoke."""
+        """Stop checking the holder of a lease that someone else is about to revoke."""
         self._held_leases.pop(lease, None)
 
     def was_revoked(self, lease: int) -> bool:
-        """Return whether a client has ended the lease, and not the leader."""
+        """Return whether the lease was revoked by a client rather than expired by the leader."""
         return not self._ended.get(lease, (0.0, True))[1]
 
     def record_holder(self, held: HeldLease) -> None:
@@ -121,7 +121,10 @@ class LeaseInvariants:
             )
 
     def compare_deadlines(self, leader: BaseProcess, driver: Driver) -> None:
-        """Check the deadlines of the newest leader, which has just ticked, and those of the holders against them."""
+        """Check that the current leader tracks every lease, and that each holder's deadline precedes the leader's.
+
+        Call this right after the leader's tick.
+        """
         server, leases = driver.lease_messages.lease_server, driver.replica.map.leases
         deadlines, number_of = server._deadlines, leases.number_of
         log = driver.node.raft.log
@@ -144,7 +147,7 @@ class LeaseInvariants:
 
     def _check_lasted(self, lease: int, ended: float) -> None:
         if lease not in self._promised:
-            return  # no holder got an answer about it
+            return  # the grant was never acknowledged to a holder
         sent, ttl_s = self._promised[lease]
         if ended < sent + ttl_s / self._rate_max - 1e-6:
             violated(
@@ -156,7 +159,7 @@ class LeaseInvariants:
     # -- locks ---------------------------------------------------------------------------------------------------------
 
     def acquired(self, lock: str, held: HeldLease, token: int) -> None:
-        """Record that a holder has taken a lock."""
+        """Record that a holder has acquired a lock."""
         world = self.world
         world.counts["locks taken"] += 1
         world.log(f"{held.process.name} has the lock {lock} by lease {held.lease}, with token {token}")
@@ -179,7 +182,7 @@ class LeaseInvariants:
         self._fenced.setdefault(lock, []).append((revision, token))
 
     def check_fenced_writes(self) -> None:
-        """Check the order of the fenced writes at the end."""
+        """Check, at the end of a run, that fenced writes took effect in token order."""
         for lock, writes in self._fenced.items():
             tokens = [token for _, token in sorted(writes)]
             if tokens != sorted(tokens):

@@ -1,9 +1,11 @@
-"""Connections between simulated machines, and their faults.
+"""Connections between simulated hosts, with fault injection.
 
-A connection is ordered and reliable, as in TCP: during a cut its frames wait, and after some silence it breaks. The
-system of a killed process closes its connections at once, and refuses new ones. A machine without power is silent.
+Connections are ordered and reliable, like TCP. During a partition their frames are held back, and after a period of
+silence the connection breaks. When a process is killed, its OS immediately closes its connections and refuses new ones.
+A host without power does not respond at all.
 
-The frames of links fare worse than in TCP on purpose: they can be lost, repeated or overtaken while a connection lasts.
+Links between peers are deliberately less reliable than TCP: their frames can be lost, duplicated or reordered while the
+connection stays open.
 """
 
 from __future__ import annotations
@@ -27,34 +29,34 @@ _WINDOW_FRAMES: Final = 16
 
 
 def between(some: Iterable[BaseHost], others: Collection[BaseHost]) -> list[tuple[str, str]]:
-    """Return the links between two groups: each one there, and then back."""
+    """Return the directed links between two groups of hosts, each followed by its reverse."""
     pairs = [(one.name, other.name) for one in some for other in others if one is not other]
     return [link for one, other in pairs for link in ((one, other), (other, one))]
 
 
 class Network:
-    """Connects machines. An address is ``host:port``."""
+    """The network that connects the simulated hosts. Addresses have the form ``host:port``."""
 
     def __init__(self, world: World) -> None:
         self.world = world
         self.hosts: dict[str, BaseHost] = {}
-        """Host -> the machine that has it now."""
+        """Maps each hostname to the host that currently owns it."""
         self.names: dict[str, Callable[[], list[str]]] = {}
-        """The name service: address -> the addresses behind it."""
+        """The simulated DNS, which maps a service address to a function that returns the addresses behind it."""
         self.dns_down_until = 0.0
-        """Until when the name service answers nothing."""
+        """The time until which DNS lookups return no results."""
         self.listeners: dict[str, tuple[BaseProcess, Callable[[Endpoint], None]]] = {}
         self.cut: collections.Counter[tuple[str, str]] = collections.Counter()
-        """(sending machine, receiving machine) -> the number of cuts between them."""
+        """Maps (sending host, receiving host) to the number of active partitions that block this link."""
         self._cuts: dict[object, Collection[tuple[str, str]]] = {}
         self._rejected_until: dict[tuple[str, str], float] = {}
         self.endpoints: dict[Endpoint, None] = {}
-        """The open ends of connections, the oldest first."""
+        """The open connection endpoints, oldest first."""
         self.random_of = functools.cache(world.random)
         world.after(_RESEND_S, self._resend)
 
     def partition(self, links: Collection[tuple[str, str]], seconds: float, label: str) -> Callable[[], None]:
-        """Cut links for some time. Returns a function that ends this cut early."""
+        """Block ``links`` for ``seconds``, and return a function that heals this partition early."""
         key = object()
         self._cuts[key] = links
         self.cut.update(links)
@@ -63,7 +65,7 @@ class Network:
         return functools.partial(self._end_partition, key)
 
     def reject(self, links: Collection[tuple[str, str]], seconds: float) -> None:
-        """Reset the connections of these links, and refuse new ones, as a firewall does: each side seems dead."""
+        """Reset connections on ``links`` and refuse new ones, like a firewall, so each side seems dead to the other."""
         self.world.log(f"network rejects {' '.join('>'.join(link) for link in sorted(links))} for {seconds:.3f} s")
         for link in links:
             self._rejected_until[link] = max(self._rejected_until.get(link, 0.0), self.world.now + seconds)
@@ -71,7 +73,7 @@ class Network:
             end.reset()
 
     def heal(self) -> None:
-        """End all cuts and rejections."""
+        """Heal all partitions, and stop rejecting connections."""
         self.cut.clear()
         self._cuts.clear()
         self._rejected_until.clear()
@@ -80,16 +82,16 @@ class Network:
         self.cut -= collections.Counter(self._cuts.pop(key, ()))
 
     def is_reachable(self, one: BaseHost, other: BaseHost) -> bool:
-        """Return whether packets pass in both directions."""
+        """Return whether packets can pass between two hosts in both directions."""
         return one.on and other.on and (one.name, other.name) not in self.cut and (other.name, one.name) not in self.cut
 
     def close_all(self, process: BaseProcess) -> None:
-        """Close the connections of a process that has ended."""
+        """Close all connections of a process that has exited."""
         for end in [end for end in self.endpoints if end.process is process]:
             end.close()
 
     async def connect(self, process: BaseProcess, address: str) -> Endpoint:
-        """Connect to a listener. Waits as long as its machine is silent. Raises PeerConnectionError."""
+        """Connect to a listener, waiting while its host is unreachable. Raises PeerConnectionError if refused."""
         while True:
             await trio.sleep(2 * self.world.options.delay_s)
             host = self.hosts.get(address.partition(":")[0])
@@ -126,25 +128,25 @@ class Endpoint(Channel):
         self._late = min(process.world.options.late * random.choice((0.0, 0.0, 1.0, 3.0)), 0.9)
         self._keepalive_timeout_s = random.choice((1.0, 5.0, 5.0))
         self._last_contact_at = self._last_arrival = process.world.now
-        # Steps of the other process: those under way, with their time of arrival.
+        # Callbacks in transit to the remote process, with their arrival times.
         self._sent: collections.deque[tuple[float, Callable[..., object], tuple[object, ...]]] = collections.deque()
         self._inbox: collections.deque[bytes] = collections.deque()
         self._unread = 0
         self._close_error: type[Exception] | None = None
         self._waiting = trio.lowlevel.ParkingLot()
         self.on_frame: Callable[[bytes], None] = lambda _: None
-        """Receives the frames of ``send_unreliable``."""
+        """The callback for frames that were sent with ``send_unreliable``."""
         network.endpoints[self] = None
 
     async def send(self, frame: bytes) -> None:
-        """As :meth:`Channel.send`."""
+        """See :meth:`Channel.send`."""
         await trio.lowlevel.checkpoint()
         while self._unread >= _WINDOW_FRAMES and self._close_error is None:
             await self._waiting.park()
         if self._close_error is not None:
             raise trio.BrokenResourceError if self._close_error is trio.EndOfChannel else self._close_error
         if not self._world.faults_ended and self._random.random() < self._world.options.loss / 2:
-            if self._random.random() < 0.5:  # the earlier frames arrive
+            if self._random.random() < 0.5:  # the frames sent earlier still arrive
                 self.post(self.other._end, trio.BrokenResourceError)
             else:
                 self._world.after(self._random.random() * 2 * self._world.options.delay_s, self.reset)
@@ -152,7 +154,7 @@ class Endpoint(Channel):
         self.post(self.other._arrive, frame)
 
     async def receive(self) -> bytes:
-        """As :meth:`Channel.receive`."""
+        """See :meth:`Channel.receive`."""
         if self._inbox or self._close_error:
             await trio.lowlevel.checkpoint()
         while not self._inbox:
@@ -165,11 +167,11 @@ class Endpoint(Channel):
         return self._inbox.popleft()
 
     async def aclose(self) -> None:
-        """As :meth:`Channel.aclose`."""
+        """See :meth:`Channel.aclose`."""
         self.close()
 
     def close(self, error: type[Exception] = trio.ClosedResourceError) -> None:
-        """Close this end, in its process. The other side notices that after the frames that were sent."""
+        """Close this endpoint from its own process. The remote side sees EOF after the frames already sent."""
         if self.open and self.process.host.on:
             self._post(self.other._end, (trio.EndOfChannel,))
         self._inbox.clear()
@@ -177,17 +179,17 @@ class Endpoint(Channel):
         self._end(error)
 
     def reset(self) -> None:
-        """Break the connection, from outside the processes."""
+        """Break the connection from outside the two processes."""
         for end in (self, self.other):
             end._break()
 
     def post(self, step: Callable[..., object], *arguments: object) -> None:
-        """Send a step to the other process, reliably and in order."""
+        """Deliver a callback to the remote process, reliably and in order."""
         if self.open and not self.process.exited:
             self._post(step, arguments)
 
     def send_unreliable(self, frame: bytes) -> bool:
-        """Send the frame of a link; return whether it was accepted. It may still be lost."""
+        """Send a link frame, and return whether it was accepted. An accepted frame may still be lost."""
         world, random = self._world, self._random.random
         options, counts, faulty = world.options, world.counts, not world.faults_ended
         if self.process.exited or not self.open:
@@ -197,7 +199,7 @@ class Endpoint(Channel):
             counts["frames cut off"] += 1
             return True
         if faulty and random() < options.loss:
-            accepted = random() < 0.8  # else its outbox is full
+            accepted = random() < 0.8  # otherwise, simulate a full outbox
             counts["frames lost" if accepted else "frames not taken"] += 1
             return accepted
         at = world.now + options.delay_s + options.jitter_s * random()
@@ -215,7 +217,7 @@ class Endpoint(Channel):
         return True
 
     def probe(self) -> None:
-        """Receive what a cut has held back, and notice a connection that is dead."""
+        """Deliver any frames that a partition held back, and detect a dead connection."""
         if self._network.is_reachable(self.process.host, self.other.process.host):
             self._last_contact_at = self._world.now
             self.other._deliver()

@@ -1,4 +1,4 @@
-"""Connects the drivers of simulated processes to the oracle."""
+"""Hooks that report the activity of each simulated process's driver to the oracle."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ P = ParamSpec("P")
 
 
 def _check(method: Callable[Concatenate[Observer, P], None]) -> Callable[Concatenate[Observer, P], None]:
-    """Skip a check in a killed process, and let no peer handle its failure."""
+    """Decorate a check so that it is skipped in a killed process, and so that the peer cannot catch its failure."""
 
     @functools.wraps(method)
     def checked(self: Observer, /, *arguments: P.args, **more: P.kwargs) -> None:
@@ -40,7 +40,7 @@ def _check(method: Callable[Concatenate[Observer, P], None]) -> Callable[Concate
 
 
 class Observer(ObservedNode):
-    """Observes one driver."""
+    """An observer that reports one driver's activity to the oracle."""
 
     def __init__(self, oracle: Oracle, mount: Mount, driver: Driver, storage: Storage) -> None:
         super().__init__(mount, driver, storage)
@@ -58,25 +58,25 @@ class Observer(ObservedNode):
 
     @_check
     def sending(self, message: Message) -> None:
-        """See the protocol."""
+        """Check a message that the driver is about to send."""
         self.oracle.sending(self, message)
 
     @_check
     def read_started(self, context: int) -> None:
-        """See the protocol."""
+        """Record the start of a linearizable read, and check that no earlier process used the same context."""
         if self.oracle.readers.setdefault((self.node_id, context), self.process) is not self.process:
             violated("linearizable reads", f"{self.node_id} would take a late answer to its former process for its own")
         self.oracle.core.read_requested(self.node_id, context)
 
     @_check
     def read_confirmed(self, read: ReadState) -> None:
-        """See the protocol."""
+        """Check the index at which a linearizable read was confirmed."""
         self.oracle.observe(self)
         if self.oracle.core.read_answered(self.node_id, read):
             self.process.world.counts["reads confirmed"] += 1
 
     def iteration_finished(self) -> None:
-        """See the protocol."""
+        """Record any contact with a leader, and check the node after a driver iteration."""
         if self.raft.leader and (not self.raft.leader_contact_elapsed or self.raft.leader == self.node_id):
             now, route = self.process.world.now, (self.raft.term, self.raft.leader)
             was_leaderless = self.oracle.leaderless_s(self) > self.driver.settings.election_timeout_s
@@ -102,12 +102,12 @@ class Observer(ObservedNode):
 
     @_check
     def notify_oracle(self, check: Callable[..., None], *arguments: object) -> None:
-        """Call a method of the oracle about this node."""
+        """Call an Oracle method, passing this node as its first argument."""
         check(self.oracle, self, *arguments)
 
 
 class ObservedApplier(Applier):
-    """Reports what is applied. It also pauses within entries, although they have few commands here."""
+    """An Applier that reports to the oracle, and can pause partway through an entry even if it has few commands."""
 
     commands_per_clock_check = 1
     observer: Observer
@@ -124,26 +124,26 @@ class ObservedApplier(Applier):
         super().__init__(replica, index, term, results, membership)
 
     def add(self, entries: Sequence[Entry]) -> None:
-        """As :meth:`Applier.add`."""
+        """See :meth:`Applier.add`."""
         self.observer.notify_oracle(Oracle.committed, entries, self._pending[-1].index if self._pending else self.index)
         super().add(entries)
 
     def apply(self, until: float, clock: Callable[[], float]) -> list[Entry]:
-        """As :meth:`Applier.apply`, by a clock that advances with each reading."""
+        """Call :meth:`Applier.apply` with a clock that advances every time it is read."""
         options, driver = self.observer.process.world.options, self.observer.driver
         done = super().apply(until, itertools.count(clock(), options.apply_look_s).__next__)
         if options.drills and not self.at_boundary:
-            driver.snapshots.requested = True  # as if the application had asked for one just now
+            driver.snapshots.requested = True  # as if the application had just requested a snapshot
         return done
 
 
 class ObservedSnapshotTaker(SnapshotTaker):
-    """Reports the digest of each snapshot."""
+    """A SnapshotTaker that reports each snapshot's digest to the oracle."""
 
     observer: Observer
 
     def begin(self, metadata: SnapshotMetadata, chunks: Iterator[bytes]) -> None:
-        """As :meth:`SnapshotTaker.begin`."""
+        """See :meth:`SnapshotTaker.begin`."""
 
         def hashed() -> Iterator[bytes]:
             digest = hashlib.sha256()

@@ -1,4 +1,4 @@
-"""The operator: starts spare machines, changes the members, and removes those whose disks are lost."""
+"""A simulated operator, who starts spare hosts, changes the membership, and removes members that lost their disks."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ __all__ = ["Operator"]
 
 
 class Operator:
-    """Asks any member by the public calls. It also proposes to the leader's core, which has rules of its own."""
+    """An operator who calls the public API on random members.
+
+    It also proposes changes directly to the leader's Raft core, which enforces its own rules.
+    """
 
     def __init__(self, site: Site) -> None:
         self.site = site
@@ -30,7 +33,7 @@ class Operator:
         self.world.after(1.0, self._poll)
 
     def call(self, description: str, function: Callable[[Cluster], Awaitable[None]]) -> None:
-        """Make a call in some process."""
+        """Call ``function`` with the cluster of a random process."""
 
         async def run(process: Process) -> None:
             self.world.log(f"{process.name} is to {description}")
@@ -43,7 +46,7 @@ class Operator:
             self.random.choice(processes).spawn(run)
 
     def change(self) -> None:
-        """Change something."""
+        """Attempt a random membership change."""
         site, random, leader = self.site, self.random, self.site.leader()
         if leader is None:
             return
@@ -55,7 +58,7 @@ class Operator:
             if len(ids) > 2:
                 self._propose(leader, [MemberChange(ChangeKind.REMOVE, some[0])], Transition.AUTO)
         elif membership.joint:
-            # Leaving it here each time would hide a leader that does not leave it (etcd#12136).
+            # Always leaving the joint configuration here would mask a leader that fails to leave it (etcd#12136).
             if not membership.auto_leave:
                 self._propose(leader, [], Transition.AUTO)
         elif spares and random.random() < 0.5:
@@ -97,8 +100,8 @@ class Operator:
                 and record.incarnation in site.oracle.lost
             ):
                 self.request([], [host.node_id])
-            # No protocol helps a peer that nobody dials, and whose addresses are all out of date. It must say so, and
-            # gets new ones.
+            # A peer cannot recover if no member dials it and every address it knows is stale. It must report this in
+            # doctor(), and is then restarted with current addresses.
             reachable = {site.service, *(member.address for member in membership.members.values())}
             known = host.listed
             if record and host.node:
@@ -110,16 +113,16 @@ class Operator:
                 host.kill()
 
     def request(self, promote: list[str], remove: list[str]) -> None:
-        """Ask for a change of the members."""
+        """Request a membership change, and check that it took effect if it is confirmed."""
         memberships = self.site.oracle.memberships
 
         async def change(cluster: Cluster) -> None:
-            # A deposed leader may confirm what is in effect already.
+            # A deposed leader may confirm a change that is already in effect.
             since = min((node.raft.membership_index for node in self.site.oracle.running()), default=0)
             try:
                 await cluster.change_members(promote=promote, remove=remove)
             except UnavailableError:
-                self._removal_requests.subtract(remove)  # this error says that nothing was changed
+                self._removal_requests.subtract(remove)  # this error guarantees that nothing changed
                 raise
             since = max((index for index in memberships if index <= since), default=0)
             seen = [membership for index, membership in memberships.items() if index >= since]
@@ -136,7 +139,10 @@ class Operator:
             self.call(f"promote {promote} and remove {remove}", change)
 
     def _may_remove(self, node_ids: list[str]) -> bool:
-        """Note the wish. The first member in memory stays, as its process has to: see ``Chaos``."""
+        """Return whether these members may be removed, and record the request if so.
+
+        If members are disposable, the first one must stay, for the same reason that ``Chaos`` preserves its data.
+        """
         if self.world.options.disposable and self.site.hosts[0].node_id in node_ids:
             return False
         self.site.removals.update(node_ids)

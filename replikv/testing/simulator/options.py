@@ -1,7 +1,7 @@
-"""The options of one simulation. The seed determines all of them, and each can be set separately.
+"""Simulation options. All of them are drawn from the seed, and each can be overridden individually.
 
-Swarm testing (Groce et al., ISSTA 2012): many runs, each without some of the faults, reach more states than runs with
-all faults at once.
+This follows swarm testing (Groce et al., ISSTA 2012): many runs that each omit some faults reach more states than runs
+that enable every fault.
 """
 
 from __future__ import annotations
@@ -18,8 +18,10 @@ from replikv.testing.simulator.focuses import FOCUSES, focus_of
 __all__ = ["RATES", "SAFE_DRIFT_MAX", "Options"]
 
 SAFE_DRIFT_MAX: Final = 0.05
-"""The largest drift for which leases are safe. Clocks with rates between 1 - this and 1 + this differ by less than a
-ninth, the safety margin of lease holders."""
+"""The largest clock drift under which leases are safe.
+
+Clock rates within this distance of 1 differ by less than a ninth, which is the safety margin of lease holders.
+"""
 _SAFE_DRIFT_SHARE: Final = 0.8
 _CHOICES: Final = {
     "start": ("members", "both", "expect"),
@@ -41,66 +43,68 @@ def _one_of(values: Sequence[object], *, default: object) -> Any:
 
 
 def _sometimes(share: float) -> Any:
-    """An option that is true in this share of the runs."""
+    """Return a boolean option field that is true in the fraction ``share`` of runs."""
     return _drawn(lambda random: random.random() < share, False)
 
 
 def _maybe(low: float, high: float, share: float = 0.5) -> Any:
-    """An option that is between ``low`` and ``high`` in this share of the runs, and 0 in the others."""
+    """Return an option field that is between ``low`` and ``high`` in the fraction ``share`` of runs, or else 0."""
     return _drawn(lambda random: round(random.uniform(low, high), 4) if random.random() < share else 0.0, 0.0)
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Options:
-    """The options of one run. Rates are events per simulated second in the whole cluster; 0 disables a fault. Times are
-    in seconds.
+    """The options for one run.
+
+    Rates are in events per simulated second across the whole cluster, and a rate of 0 disables the fault. Times are in
+    seconds.
     """
 
     seed: int
     focus: str = "none"
-    """The rule that this run concentrates on: see ``focuses.py``. It decides how the other options are drawn."""
+    """The rule that this run targets, which determines how the other options are drawn. See ``focuses.py``."""
     # -- nodes and clients ---------------------------------------------------------------------------------------------
     peers: int = _one_of([1, 2, 3, 3, 3, 3, 4, 5, 5, 7], default=3)
-    """Voters at the start, 1 to 7."""
+    """The number of initial voters, from 1 to 7."""
     spares: int = _one_of([0, 1, 1, 2], default=1)
-    """Nodes that can join later."""
+    """The number of spare nodes that can join later."""
     start: str = _one_of(["members", "members", "both", "both", "expect"], default="members")
-    """The arguments of the first peers: ``members``; ``both``, which adds ``join=``; ``expect``, with random names."""
+    """The bootstrap mode: ``members``, ``both`` (which adds ``join=``), or ``expect`` (with random node ids)."""
     late_starts: float = _maybe(0.1, 0.5, 0.2)
-    """The probability that the first start of a machine is late."""
+    """The probability that a host's first start is delayed."""
     warm: bool = _sometimes(0.5)
-    """Whether the faults begin once the cluster is ready, instead of before the first start."""
+    """Whether fault injection waits until the cluster is ready, instead of starting before the first peer does."""
     name_age_s: float = _maybe(0.1, 2.0)
-    """The greatest age of an answer of the name service."""
+    """The maximum age of a cached DNS response."""
     in_memory: bool = _sometimes(0.2)
     workers: int = _one_of([0, 0, 0, 0, 0, 0, 1, 2], default=0)
-    """Worker processes on the first machine; with ``expect``, on every machine."""
+    """The number of worker processes on the first host, or on every host if ``start`` is ``expect``."""
     ephemeral: bool = _sometimes(0.5)
-    """Whether the disks of a start by ``expect`` are deleted with their pods. Such clusters recover their quorum."""
+    """Whether disks are deleted with their pods if ``start`` is ``expect``. Such clusters use quorum recovery."""
     backup: bool = _sometimes(0.2)
     outage: str = _one_of(["none", "none", *_CHOICES["outage"]], default="none")
-    """How a minority stays broken when the other faults end: see ``outages.py``."""
+    """How a minority of voters stays broken after the other faults stop. See ``outages.py``."""
     disaster: str = _one_of(_CHOICES["disaster"], default="none")
-    """What happens at the end: see ``disasters.py`` and ``recoveries.py``. Several are joined by ``+``."""
+    """The disasters that end the run, separated by ``+``. See ``disasters.py`` and ``recoveries.py``."""
     drills: int = 0
-    """The number of drills after the faults: see ``drills/``. They need the other options of the focus "drills"."""
+    """The number of drills to run after the faults (see ``drills/``). Drills need the "drills" focus."""
     clients: int = _one_of([1, 3, 5, 8], default=4)
     watchers: int = _one_of([1, 2], default=2)
     keys: int = _one_of([1, 3, 6], default=4)
     think_s: float = _one_of([0.1, 0.3, 1.0], default=0.5)
-    """The mean pause of a client between operations."""
+    """The mean time that a client waits between operations."""
     reads: float = _one_of([0.1, 0.25, 0.25, 0.7], default=0.25)
-    """The share of reads among the operations."""
+    """The fraction of operations that are reads."""
     give_up: float = _maybe(0.02, 0.1)
     """The probability that a client cancels an operation."""
     chaos_s: float = _one_of([10.0, 15.0, 20.0], default=20.0)
     calm_s: float = 60.0
-    """Limit for the recovery after the last fault."""
-    # -- settings of the cluster ---------------------------------------------------------------------------------------
+    """The time limit for the cluster to recover after the last fault."""
+    # -- cluster settings ----------------------------------------------------------------------------------------------
     heartbeat_s: float = _one_of([0.05, 0.1, 0.1], default=0.1)
     election_heartbeats: int = _one_of([5, 10, 10], default=10)
     own_timing: bool = _sometimes(0.2)
-    """Whether peers have different heartbeat intervals and election timeouts. The one above is the longest timeout."""
+    """Whether peers use different heartbeat intervals and election timeouts. The configured timeout is the maximum."""
     founding_timeout_s: float = _one_of([1.0, 4.0], default=4.0)
     backup_bytes_per_s: int = _one_of([1 << 20, 1 << 20, 500], default=1 << 20)
     lease_reads: bool = _sometimes(0.25)
@@ -111,26 +115,26 @@ class Options:
     snapshot_log_entries: int = _one_of([8, 25, 60, 400], default=50)
     trailing_entries: int = _one_of([1, 4, 20], default=10)
     slow_transfers: bool = _sometimes(0.4)
-    """Snapshots are sent one at a time, slowly and in small parts, so that more faults hit them in the middle."""
+    """Whether snapshots are sent one at a time, slowly and in small chunks, so that more faults interrupt them."""
     history_revisions: int = _one_of([10, 50, 1000], default=200)
     segment_bytes: int = _one_of([2048, 8192, 65536], default=16384)
     request_timeout_s: float = _one_of([2.0, 5.0], default=5.0)
     replace_after_s: float = _one_of([5.0, 30.0], default=30.0)
     remove_after_s: float = _maybe(1.0, 6.0, 0.4)
-    """The silence after which members are removed; 0 for the defaults."""
+    """How long a member may be unresponsive before it is removed, or 0 to use the defaults."""
     voters_max: int = _one_of([3, 5, 5], default=5)
     apply_look_s: float = _one_of([0.0, 0.0, 0.0004], default=0.0)
-    """The time that reading the clock takes. It limits how much is applied at once."""
+    """How far time advances whenever the applier reads the clock, which limits how much it applies in one batch."""
     turn_s: float = _one_of([0.0005, 0.003], default=0.002)
-    """Longest delay before a peer processes its input in a turn."""
+    """The maximum scheduling delay before a peer gets a time slice to process its input."""
     write_s: float = _one_of([0.001, 0.01, 0.05], default=0.005)
-    """Longest duration of a write to the disk."""
+    """The maximum duration of a disk write."""
     # -- the network ---------------------------------------------------------------------------------------------------
     delay_s: float = _one_of([0.0005, 0.002, 0.01], default=0.002)
     jitter_s: float = _one_of([0.0005, 0.005, 0.03], default=0.003)
     reorder: bool = _sometimes(0.5)
     late: float = _maybe(0.002, 0.03, 0.3)
-    """The probability that a frame is up to two seconds late, so that later frames overtake it."""
+    """The probability that a frame is delayed by up to two seconds, so that later frames overtake it."""
     loss: float = _maybe(0.01, 0.1)
     duplication: float = _maybe(0.01, 0.1)
     partitions: float = _maybe(0.03, 0.25)
@@ -140,76 +144,82 @@ class Options:
     depositions: float = _maybe(0.03, 0.2)
     resets: float = _maybe(0.05, 0.5)
     rejections: float = _maybe(0.05, 0.3, 0.4)
-    """Cuts that close connections and refuse new ones, so that a running process seems dead."""
+    """The rate of partitions that reset connections and refuse new ones, making a running process appear dead."""
     absences: float = _maybe(0.03, 0.1, 0.25)
     # -- processes and clocks ------------------------------------------------------------------------------------------
     crashes: float = _maybe(0.02, 0.2)
-    """Power cuts between two calls to the disk, and kills of the process."""
+    """The rate of process kills, and of power failures between disk operations."""
     cuts_in_writes: float = _maybe(0.02, 0.2)
-    """Power cuts during one of the next calls to the disk."""
+    """The rate of power failures in the middle of a disk operation."""
     moves: float = _one_of([0.0, 0.0, 0.3, 1.0], default=0.0)
-    """The probability that a process restarts at another address."""
+    """The probability that a process restarts at a different address."""
     stops: float = _maybe(0.03, 0.2)
     deploys: float = _maybe(0.05, 0.3, 0.3)
-    """Reloads of workers, rollouts and scale-downs: see ``deploys.py``."""
+    """The rate of worker reloads, rollouts and scale-downs. See ``deploys.py``."""
     ambushes: float = _maybe(0.1, 0.5, 0.3)
-    """The probability that a fault follows a change of state, such as an election, within moments."""
+    """The probability that a fault is injected right after a state change, such as an election."""
     straggler: bool = _sometimes(0.1)
-    """Whether a first member misses the bootstrap, and returns when another one has lost its data."""
+    """Whether an initial member misses the bootstrap, and returns after another member has lost its data."""
     busy: float = _maybe(0.2, 0.6, 0.2)
-    """The probability that the application of a process computes all the time."""
+    """The probability that a process runs a CPU-bound application."""
     stalls: float = _maybe(0.03, 0.2)
     drift: float = _maybe(0.0, 0.3)
-    """Clock rates are between 1 - drift and 1 + drift."""
+    """The maximum clock drift. Clock rates are between 1 - drift and 1 + drift."""
     # -- disks ---------------------------------------------------------------------------------------------------------
     full_disks: float = _maybe(0.02, 0.1, 0.3)
     hanging_disks: float = _maybe(0.02, 0.2, 0.2)
-    """Writes that block for some time, while the process continues."""
+    """The rate at which disks hang, blocking writes for a while as the process keeps running."""
     failing_syncs: float = _maybe(0.02, 0.1, 0.3)
     failing_writes: float = _maybe(0.02, 0.1, 0.3)
     bit_flips: float = _maybe(0.02, 0.1, 0.4)
     lost_disks: float = _maybe(0.05, 0.3, 0.4)
     old_disks: float = _maybe(0.1, 0.5, 0.4)
-    """Disks that go back to an earlier copy."""
+    """The rate at which disks are rolled back to an earlier copy."""
     late_mounts: float = _maybe(0.05, 0.3, 0.3)
-    """Starts on an empty directory, after which the real disk returns."""
-    # -- changes of the cluster ----------------------------------------------------------------------------------------
+    """The rate at which a host starts on an empty directory, and gets its real disk back later."""
+    # -- cluster changes -----------------------------------------------------------------------------------------------
     changes: float = _maybe(0.1, 0.5)
     transfers: float = _maybe(0.05, 0.2)
     snapshots: float = _maybe(0.05, 0.3, 0.3)
     # -- leases, sessions, limits, versions, history -------------------------------------------------------------------
     holders: int = _one_of([0, 1, 1, 3], default=2)
-    """Clients that hold leases and locks."""
+    """The number of clients that hold leases and locks."""
     users: int = _one_of([0, 0, 2, 3], default=0)
-    """Clients that use the recipes."""
+    """The number of clients that use the recipes."""
     jobs: int = _one_of([0, 0, 0, 0, 1], default=0)
-    """Jobs of a Schedule, which every process declares."""
+    """The number of scheduled jobs that every process declares."""
     locks: int = _one_of([1, 1, 2], default=1)
     lease_ttl_s: float = _one_of([0.8, 1.5, 3.0], default=2.0)
     clock_jumps: float = _maybe(0.03, 0.15, 0.3)
-    """Clocks jump ahead by more than an election timeout. Smaller jumps count as drift. Clocks never go back."""
+    """The rate at which clocks jump forward by more than an election timeout.
+
+    Smaller jumps count as drift. Clocks never go backward.
+    """
     settle: float = _one_of([0.0, 0.5, 1.0], default=0.5)
-    """The probability that a client asks for the outcome of an unknown operation."""
+    """The probability that a client queries the outcome of an operation after an OutcomeUnknownError."""
     compactions: float = _maybe(0.005, 0.05, 0.3)
-    """The share of compactions among the operations."""
+    """The fraction of map commands that are compactions."""
     sessions_max: int = _one_of([1024, 1024, 2, 4], default=1024)
     own_limits: bool = _sometimes(0.25)
-    """Whether peers have different limits in their settings. The limits of the leader apply."""
+    """Whether peers are configured with different limits, in which case the leader's limits apply."""
     old_peers: bool = _sometimes(0.25)
-    """Whether some peers first run an old program that does not know the newest commands."""
+    """Whether some peers start out on an earlier release that does not support the newest commands."""
     history_bytes_max: int = _one_of([64 << 20, 64 << 20, 3000, 20_000], default=64 << 20)
     history_age_s: float = _one_of([86_400.0, 86_400.0, 1.0, 5.0], default=86_400.0)
     watch_buffer: int = _one_of([1024, 8, 1], default=1024)
     machine: str = ""
-    """The StateMachine of an application that runs beside the map, as ``module:Class``."""
+    """An application StateMachine to run alongside the map, as ``module:Class``."""
     commands: str = ""
-    """The function that makes its commands, as ``module:function``. By default, the class has a method for that."""
+    """The function that generates state machine commands, as ``module:function``. Defaults to ``Class.commands``."""
     plain: bool = False
-    """Use only what etcd's specification covers: no pre-votes; members leave one at a time, and never return."""
+    """Whether to use only behavior that etcd's specification covers.
+
+    Pre-vote is disabled, and members are removed one at a time and never rejoin.
+    """
 
     @classmethod
     def draw(cls, seed: int, focus: str | None = None) -> Options:
-        """Return the options of a seed, with the focus that the seed determines or with another one."""
+        """Draw the options for a seed. If ``focus`` is given, it overrides the seed's own focus."""
         focus = focus or focus_of(seed)
         random = Random(f"options of {seed}")  # noqa: S311  # a function of the seed
         draws = {field.name: field.metadata["draw"] for field in dataclasses.fields(cls) if field.metadata}
@@ -217,14 +227,15 @@ class Options:
         if focus != "none":
             without = {name: type(getattr(drawn, name))(0) for name in _DISTURBANCES}
             drawn = dataclasses.replace(drawn, **FOCUSES[focus].draw(seed, random, without))
-        elif random.random() < 0.15:  # so quiet that peers rest
+        elif random.random() < 0.15:  # a load light enough for peers to quiesce
             drawn = dataclasses.replace(drawn, clients=1, think_s=5.0, holders=0, users=0, jobs=0)
         return drawn._with_safe_drift(random.random())
 
     def _with_safe_drift(self, chance: float) -> Options:
-        """Return options under which clocks mostly keep the limits that leases need.
+        """Return options under which clocks usually stay within the bounds that leases require.
 
-        With holders, the drift is mostly small. With lease reads, it is always small, and clocks never jump.
+        With lease holders or jobs, the drift is usually small. With lease reads it is always small, and clocks never
+        jump.
         """
         drift = self.drift
         if self.lease_reads:
@@ -240,24 +251,24 @@ class Options:
 
     @property
     def disposable(self) -> bool:
-        """Whether members may never come back, so that they give up their votes when they stop."""
+        """Whether members might never come back, and therefore give up their votes when they shut down."""
         return self.in_memory or self.pods
 
     @property
     def fast(self) -> bool:
-        """Whether a commit takes a small part of an election timeout, so that tight time limits apply."""
+        """Whether a commit takes only a small fraction of an election timeout, so that tight time limits apply."""
         step_s = self.delay_s + self.jitter_s + self.turn_s + self.write_s
         return 30 * step_s <= self.heartbeat_s * self.election_heartbeats and self.inflight_messages_max > 2
 
     @property
     def undisturbed(self) -> bool:
-        """Whether nothing but graceful shutdowns happens to a fast cluster. Then no loss of the quorum is excused."""
+        """Whether the cluster is fast and sees nothing worse than graceful shutdowns, so it must never lose quorum."""
         return (
             self.fast and self.outage == "none" and not any(getattr(self, name) for name in (*_DISTURBANCES, "drills"))
         )
 
     def settings(self) -> Settings:
-        """Return the settings of the peers."""
+        """Return the Settings for the simulated peers."""
         entry = self.entry_bytes_max
         message = self.message_bytes_max
         settings = Settings(
@@ -295,7 +306,7 @@ class Options:
         return dataclasses.replace(settings, **_SLOW_TRANSFERS) if self.slow_transfers else settings
 
     def with_values(self, values: dict[str, str]) -> Options:
-        """Return these options with some values changed. Raises ValueError for an unknown name or an invalid value."""
+        """Return a copy with some options overridden. Raises ValueError for an unknown name or an invalid value."""
         changes: dict[str, Any] = {}
         for name, text in values.items():
             if name not in FIELDS:
@@ -305,9 +316,9 @@ class Options:
         return dataclasses.replace(base, **changes)
 
     def traceable(self) -> Options:
-        """Return these options without anything that a trace cannot contain.
+        """Return a copy of these options that disables everything a trace cannot represent.
 
-        The run is short with many events, because a model checker needs minutes for it.
+        The resulting run is short but eventful, because a model checker takes minutes to validate its trace.
         """
         without = (
             *["duplication", "snapshots", "absences", "remove_after_s", "late_starts", "in_memory", "workers"],
@@ -331,19 +342,19 @@ class Options:
             heartbeat_s=0.2,
             snapshot_log_entries=1 << 20,
             apply_look_s=0.0,
-            old_peers=False,  # they restart with the newest program
+            old_peers=False,  # upgrading them requires a restart
             partitions=max(self.partitions, 0.2),
             changes=max(self.changes, 0.4),
             transfers=max(self.transfers, 0.2),
         )
 
     def differences(self) -> dict[str, str]:
-        """Return the options that differ from those of the seed, as text."""
+        """Return the options that differ from what the seed would draw, with their values as strings."""
         drawn = dataclasses.replace(Options.draw(self.seed, self.focus), focus=focus_of(self.seed))
         return {name: str(getattr(self, name)) for name in FIELDS if getattr(self, name) != getattr(drawn, name)}
 
     def simpler(self) -> Iterator[Options]:
-        """Yield options with one thing less, the largest reduction first. ``shrink`` uses them."""
+        """Yield simplified variants of these options for ``shrink``, largest reduction first."""
         replace = dataclasses.replace
         for faults in FAULT_GROUPS:
             smaller = {name: type(getattr(self, name))(0) for name in faults if getattr(self, name)}
@@ -376,7 +387,7 @@ _PROBABILITIES: Final = (
     *("reads", "give_up", "settle", "compactions", "late", "loss", "duplication"),
     *("drift", "moves", "late_starts", "busy", "ambushes"),
 )
-"""Options between 0 and 1. All other floats are rates or times."""
+"""The options that must be between 0 and 1. All other float options are rates or durations."""
 _MAY_BE_ZERO: Final = frozenset({"spares", "clients", "watchers", "holders", "users", "jobs", "workers", "drills"})
 _BOOLEANS: Final = {"1": True, "true": True, "yes": True, "0": False, "false": False, "no": False}
 
@@ -413,7 +424,7 @@ _KINDS: Final = (
     ("stalls", "clock_jumps"),
 )
 RATES: Final = tuple(name for kind in _KINDS for name in kind)
-"""The faults that happen at a rate."""
+"""The faults whose option is a rate, in events per second."""
 _OTHERS: Final = (
     *("loss", "duplication", "reorder", "late", "drift", "give_up", "settle", "compactions", "own_limits"),
     *("busy", "old_peers", "lease_reads", "apply_look_s", "moves", "late_starts", "name_age_s", "remove_after_s"),

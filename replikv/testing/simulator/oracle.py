@@ -1,8 +1,8 @@
-"""The invariants of a whole cluster, checked at every event: those of cores, disks, machines and clients.
+"""Cluster-wide invariants for Raft cores, disks, state machines and clients, checked on every event.
 
-docs/reliability.md lists them all. Those of the cores are in ``replikv/raft/invariants.py``, those of elections in
-``election_invariants.py``, those of leases in ``lease_invariants.py`` and
-``read_leases.py``, and those of other rules in ``rules/``.
+docs/reliability.md lists them all. The Raft core's invariants are in ``replikv/raft/invariants.py``, election
+invariants in ``election_invariants.py``, lease invariants in ``lease_invariants.py`` and ``read_leases.py``, and the
+remaining checks in ``rules/``.
 """
 
 from __future__ import annotations
@@ -44,11 +44,11 @@ _MAP: Final = 1
 _CUSTOM: Final = int(CommandKind.CUSTOM)
 _REVOKE: Final = int(Operation.REVOKE)
 DIGEST_S: Final = 2.0
-"""Interval between digests of a replica, which others are compared with."""
+"""The interval between the reference digests that other replicas are compared against."""
 
 
 class ObservedNode:
-    """One runtime of a peer, as the oracle sees it."""
+    """The oracle's view of one runtime of a peer."""
 
     def __init__(self, mount: Mount, driver: Driver, storage: Storage) -> None:
         assert storage.identity is not None
@@ -63,74 +63,76 @@ class ObservedNode:
         self.cluster_id = storage.identity.cluster_id
         self.incarnation = storage.identity.incarnation
         self.revision = 0
-        """The revision up to which its changes are checked."""
+        """The revision up to which this node's changes have been checked."""
         self.digested_index = -1
         self.rejections_checked_index = 0
-        """Its membership index when its refusals were last checked."""
+        """The node's membership index when its admission decisions were last probed."""
         self.began_at = mount.process.world.now
         self.committed_before = 0
-        """The cluster's commit index when it began."""
+        """The cluster's commit index when this runtime started."""
         self.ticks = 0
-        """Its driver's ticks as of the last turn."""
+        """The driver's tick count at the end of its last iteration."""
         self.led = (0, 0)
-        """The last term in which it was the leader, and its commit index then."""
+        """The last term in which this node was leader, and its commit index at the time."""
 
 
 class Oracle:
-    """Checks one simulated cluster. It keeps the facts that nodes may forget."""
+    """The invariant checker for one simulated cluster. It retains ground truth that individual nodes may forget."""
 
     def __init__(self, world: World, machine_factory: StateMachineFactory | None) -> None:
         self.world = world
         self.machine_factory = machine_factory
         self.closed = False
-        """Whether the checks have ended."""
+        """Whether checking has stopped."""
         self.lease_invariants = LeaseInvariants(world)
         self.read_leases = ReadLeaseInvariants(world)
         self.listeners: list[Callable[[int, Changes | None], None]] = []
-        """Called with each new revision and its changes, which are None if they were compacted unseen."""
+        """Callbacks that receive each new revision and its changes (None if compacted before the oracle saw them)."""
         self.removed: dict[str, bool] = {}
-        """Node id whose last committed change is a removal -> whether that was for silence."""
+        """Maps the id of each currently removed node to whether it was removed for being unresponsive."""
         self.led_at: dict[str, float] = collections.defaultdict(lambda: -math.inf)
-        """Incarnation -> when it last heard from a leader, or led. Also kept after the checks have ended."""
+        """Maps each incarnation to when it was last leader or heard from one. Updated even after checking stops."""
         self.settled_at: dict[str, float] = collections.defaultdict(lambda: -math.inf)
-        """The same, for a leader that it had known for some ticks. A peer may not notice a briefer one."""
+        """Like ``led_at``, but only for leaders that lasted several ticks, since a peer may not notice briefer ones."""
         self.readers: dict[tuple[str, int], object] = {}
-        """(node id, context of a read) -> the process that has used it."""
+        """Maps (node id, read context) to the process that used that context."""
         self.moments = itertools.count(1)
-        """The clock of the history: it counts the calls and returns of clients."""
+        """The history's logical clock, which advances whenever a client operation is invoked or returns."""
         self.history: list[linearizability.Operation] = []
         self.streams: list[WatchStream] = []
         self.nodes: dict[str, ObservedNode] = {}
-        """Node id -> its newest runtime."""
+        """Maps each node id to its most recent runtime."""
         self.lost: set[str] = set()
-        """The incarnations whose data a fault has destroyed or damaged."""
+        """The incarnations whose data was destroyed or corrupted by a fault."""
         self.memberships: dict[int, Membership] = {}
         self.membership = Membership()
         """The newest membership that any node has applied."""
         self._cluster_id = self._origin = ""
-        # Node id -> incarnation -> its log. An acknowledgement may arrive after its disk was lost.
+        # Maps node id, then incarnation, to the durable log. Old logs are kept because an acknowledgement may arrive
+        # after its sender's disk was lost.
         self._logs: dict[str, dict[str, MemoryStorage]] = {}
-        # Incarnation whose disk went back in time -> the term up to which it has forgotten promises.
+        # Maps each incarnation whose disk was rolled back to the last term for which it may have forgotten votes or
+        # entries.
         self._rolled_back_terms: dict[str, int] = {}
         self.core = ElectionInvariants()
         self.revision = 0
         """The newest revision of any replica."""
         self.changes: dict[int, Changes | None] = {0: ()}
-        """revision -> its changes; None if they were compacted before this check."""
+        """Maps each revision to its changes, or to None if they were compacted before the oracle saw them."""
         self.map: dict[str, bytes] = {}
-        """key -> its record, as of ``revision``."""
+        """Maps each key to its record as of ``revision``."""
         self.committed_index = 0
-        # Position -> (command, result).
+        # Maps each position to its (command, result).
         self._applied: dict[int, tuple[bytes, bytes]] = {}
-        # (session, sequence) -> its result, for applied commands.
+        # Maps the (session, sequence) of each applied command to its result.
         self._executed: dict[tuple[int, int], bytes] = {}
-        # The last checked position.
+        # The last position that was checked.
         self._position = 0
-        # Index -> digest of a snapshot at it.
+        # Maps a log index to the digest of the snapshot taken at that index.
         self._snapshots: dict[int, bytes] = {}
-        # Index -> state of the application's machine at it.
+        # Maps a log index to the contents of the application's state machine at that index.
         self._machine_states: dict[int, bytes] = {}
-        # Index -> digest of a replica at it.
+        # Maps a log index to the replica digest at that index.
         self._digests: dict[int, bytes] = {}
         self._digest_at = 0.0
         self._snapshot_invariants = SnapshotInvariants()
@@ -138,7 +140,7 @@ class Oracle:
     # -- members -------------------------------------------------------------------------------------------------------
 
     def running(self) -> list[ObservedNode]:
-        """Return the runtimes that have not ended."""
+        """Return the runtimes that are still running."""
         return [node for node in self.nodes.values() if not node.process.exited and not node.driver.ended]
 
     def began(self, node: ObservedNode) -> None:
@@ -159,11 +161,11 @@ class Oracle:
         check_refusals(node.driver.admission, node.image)
 
     def reverted(self, incarnation: str, node_id: str, term: int) -> None:
-        """Record that a disk went back in time."""
+        """Record a disk rollback."""
         self.lost.add(incarnation)
         self._rolled_back_terms[incarnation] = max(
             term, self._rolled_back_terms.get(incarnation, 0)
-        )  # it may happen twice
+        )  # a disk may be rolled back more than once
         self.core.replaced(node_id)
 
     def holds(self, node_id: str, index: int, term: int) -> bool:
@@ -174,7 +176,7 @@ class Oracle:
         )
 
     def has_intact_quorum(self, membership: Membership, *without: str) -> bool:
-        """Return whether a majority of the voters has not lost its data, if these incarnations lose their own."""
+        """Return whether a majority of voters would still have their data after losing the incarnations ``without``."""
         gone = self.lost.union(without)
         for voters in filter(None, (membership.voters, membership.outgoing)):
             bound = [membership.members[one].incarnation or next(iter(self._logs.get(one, ())), "") for one in voters]
@@ -183,7 +185,7 @@ class Oracle:
         return True
 
     def has_majority(self, *without: str) -> bool:
-        """Return :meth:`has_intact_quorum` for each membership that a voter with data may go by."""
+        """Return whether :meth:`has_intact_quorum` holds for every membership that an intact voter may be using."""
         intact = [node for node in self.nodes.values() if node.incarnation not in self.lost]
         voters = [node for node in intact if self.membership.is_voter(node.node_id) or not self.memberships]
         return all(
@@ -192,14 +194,18 @@ class Oracle:
         )
 
     def can_spare(self, node: ObservedNode | None) -> bool:
-        """Return whether a node may lose its data: it has none, or the others know its incarnation and are enough."""
+        """Return whether the cluster can tolerate the loss of a node's data.
+
+        It can if the node has no data, or if the other members have recorded its incarnation and form a quorum without
+        it.
+        """
         if node is None or not node.raft.term:
             return True
         record = self.membership.members.get(node.node_id)
         if record is None or record.incarnation != node.incarnation:
             return False
         members = [self.nodes.get(node_id) for node_id in self.membership.ids]
-        waits = self.world.options.start == "both"  # then an empty peer gets no vote from another empty one
+        waits = self.world.options.start == "both"  # in this mode, empty peers do not vote for each other
 
         def knows(one: ObservedNode | None) -> bool:
             if waits and (one is None or not one.durable.last_index()):
@@ -213,7 +219,7 @@ class Oracle:
         return self.world.now - self.led_at[node.incarnation]
 
     def is_member(self, node: ObservedNode) -> bool:
-        """Return whether the newest membership binds the node's incarnation."""
+        """Return whether the node's incarnation is the one recorded in the newest membership."""
         record = self.membership.members.get(node.node_id)
         return record is not None and record.incarnation == node.incarnation
 
@@ -229,7 +235,7 @@ class Oracle:
             self.world.log(f"from entry {index} on: {describe(self.membership)}")
 
     def _check_incarnation(self, node: ObservedNode) -> None:
-        """Check that a node does not answer in the place of an earlier incarnation that has made promises."""
+        """Check that a node does not vote or acknowledge in place of an earlier incarnation that had Raft state."""
         record, logs = self.membership.members.get(node.node_id), self._logs[node.node_id]
         if (
             record
@@ -242,11 +248,11 @@ class Oracle:
     # -- consensus -----------------------------------------------------------------------------------------------------
 
     def _is_bound(self, node: ObservedNode) -> bool:
-        """Return whether the promises of Raft bind the node: it has data, and no fault has made it forget any."""
+        """Return whether Raft's guarantees apply to the node: it has data, and no fault has made it forget any."""
         return node.raft.term > self._rolled_back_terms.get(node.incarnation, 0) and not node.driver.outdated
 
     def sending(self, node: ObservedNode, message: Message) -> None:
-        """Check a message."""
+        """Check a message that a node is about to send."""
         self.core.record_vote(message)
         if self._is_bound(node):
             if isinstance(message, RequestVote):
@@ -256,7 +262,7 @@ class Oracle:
             self.core.observe_sent(message, node.image)
 
     def observe(self, node: ObservedNode) -> None:
-        """Check a core and its commit index."""
+        """Check a node's Raft core and commit index."""
         raft = node.raft
         if node.driver.outdated and node.incarnation not in self.lost and self.is_member(node):
             violated("no false alarm", f"{node.node_id} takes its disk for an old one, but it has lost nothing")
@@ -271,7 +277,7 @@ class Oracle:
             self._check_committed(node)
 
     def after_iteration(self, node: ObservedNode) -> None:
-        """Check a node after a turn."""
+        """Check a node after a driver iteration."""
         self.observe(node)
         if node.raft.role is Role.LEADER:
             self.read_leases.check(node.process, node.driver)
@@ -305,7 +311,10 @@ class Oracle:
         self._compare_digest(node)
 
     def _check_leader_commit(self, node: ObservedNode) -> None:
-        """Check that a leader commits by counting only entries of its own term; older ones follow with them (5.4.2)."""
+        """Check that a leader commits by counting replicas only for entries from its own term (paper 5.4.2).
+
+        Entries from earlier terms are committed indirectly, along with those entries.
+        """
         raft = node.raft
         term, committed = node.led
         if term == raft.term and committed < raft.log.committed and raft.log.term(raft.log.committed) != raft.term:
@@ -317,7 +326,7 @@ class Oracle:
         node.led = (raft.term, raft.log.committed)
 
     def _check_committed(self, node: ObservedNode) -> None:
-        """Check that newly committed entries are on the disks of a majority."""
+        """Check that newly committed entries are on disk on a majority of voters."""
         raft = node.raft
         index = raft.log.committed
         if raft.role is Role.LEADER and not node.raft.log.unstable.snapshot:
@@ -334,7 +343,7 @@ class Oracle:
         self.committed_index = index
 
     def committed(self, node: ObservedNode, entries: Sequence[Entry], previous: int) -> None:
-        """Check the order of the committed entries for a machine."""
+        """Check that committed entries are passed to the state machine in order."""
         self.observe(node)
         self.core.observe_applied(node.node_id, entries)
         expected = previous + 1
@@ -348,10 +357,10 @@ class Oracle:
                     if change.kind is ChangeKind.REMOVE:
                         self.removed[change.node_id] = SILENT in (change.attributes or {})
 
-    # -- machines ------------------------------------------------------------------------------------------------------
+    # -- state machines ------------------------------------------------------------------------------------------------
 
     def applied(self, node: ObservedNode, commands: Sequence[bytes], results: Sequence[bytes]) -> None:
-        """Check the last commands that a replica has applied."""
+        """Check the commands that a replica has just applied, and their results."""
         replica = node.replica
         position = replica.position - len(commands)
         applied = self._applied
@@ -394,13 +403,13 @@ class Oracle:
                 self.lease_invariants.ended(self.lease_invariants.chosen.get(lease, lease), by_leader=not session)
             if not session:
                 continue
-            # A repeated sequence number gets the stored result: the same bytes, with the same revision.
+            # A repeated sequence number must return the cached result, byte for byte, including its revision.
             first = self._executed.setdefault((session, sequence), result)
             if first != result:
                 violated("exactly once", f"command {sequence} of session {session} is applied again at {position}")
 
     def _record_changes(self, node: ObservedNode) -> None:
-        """Record the changes that this replica is the first to have, and compare the others."""
+        """Record the changes that this replica is the first to apply, and compare the rest with the recorded ones."""
         keyspace = node.replica.keyspace
         since = min(max(node.revision, keyspace.floor), self.revision)
         try:
@@ -472,7 +481,7 @@ class Oracle:
                 violated("equal replicas", f"{node.node_id} has another state at entry {index} than others")
 
     def compare_machines(self, node: ObservedNode) -> None:
-        """Compare the application's machine with those of other replicas, before a digest of all state is compared."""
+        """Compare the application's state machine across replicas. Call this before comparing full state digests."""
         replica = node.replica
         if replica.custom is None or not replica.has_custom_state:
             return
@@ -486,6 +495,6 @@ class Oracle:
 
 
 def describe(membership: Membership) -> str:
-    """Return a membership as short text."""
+    """Return a short description of a membership."""
     groups = {name: getattr(membership, name) for name in ("voters", "outgoing", "learners", "learners_next")}
     return " ".join(f"{name} {','.join(sorted(ids))}" for name, ids in groups.items() if ids)

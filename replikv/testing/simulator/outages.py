@@ -1,7 +1,8 @@
-"""Liveness while a minority stays broken, as in the liveness mode of TigerBeetle's simulator.
+"""Liveness checks while a minority stays broken, modeled on the liveness mode of TigerBeetle's simulator.
 
-When the other faults end, a minority of the voters stays crashed, partitioned or on a disk that hangs. The others must
-accept writes, without long or repeated stalls, and whatever the operator asks for meanwhile.
+After the other faults stop, a minority of the voters remains crashed, partitioned or stuck on a hung disk. The rest of
+the cluster must keep accepting writes without long or repeated stalls, regardless of what the operator requests during
+the outage.
 """
 
 from __future__ import annotations
@@ -24,16 +25,19 @@ from replikv.testing.simulator.world import violated
 __all__ = ["Outage"]
 
 _RESUME_S: Final = 30.0
-"""Limit for the first write. Earlier faults may have left restarts, elections and snapshot transfers to be done."""
+"""The time limit for the first write, which allows for restarts, elections and snapshots caused by earlier faults."""
 _OBSERVED_TIMEOUTS: Final = 6
 _STALL_TIMEOUTS_MAX: Final = 5
-"""The longest stall after that, in election timeouts: two elections, as after a transfer to a voter that hangs."""
+"""The longest write stall allowed once writes have resumed, in election timeouts.
+
+This leaves time for two elections, as needed after a leadership transfer to a hung voter.
+"""
 _STALLS_MAX: Final = 2
-"""The number of stalls of about an election timeout or more."""
+"""The maximum number of write stalls that may last about an election timeout or longer."""
 
 
 class Outage:
-    """One outage of a minority."""
+    """An outage that affects a minority of the voters."""
 
     def __init__(self, chaos: Chaos) -> None:
         self._chaos = chaos
@@ -48,7 +52,7 @@ class Outage:
         self._finished = False
 
     def run(self) -> None:
-        """Break a minority, check the others, and heal it."""
+        """Break a minority of the voters, check that the rest keep working, and then heal the minority."""
         site, world, membership = self._site, self._world, self._site.oracle.membership
         voters = [host for host in site.enabled_hosts() if host.node_id in membership.voters and host.node is not None]
         kind = "partitioned" if world.options.in_memory else world.options.outage
@@ -81,14 +85,14 @@ class Outage:
             host.start()
 
     def _is_minority(self) -> bool:
-        """Whether the others are a majority, in each membership that one of them may go by."""
+        """Return whether the healthy voters form a majority in every membership that any of them may be using."""
         oracle = self._site.oracle
         records = [oracle.membership.members.get(host.node_id) for host in self._faulty_hosts]
         incarnations = {host.node.incarnation for host in self._faulty_hosts if host.node is not None}
         return oracle.has_majority(*incarnations, *(record.incarnation for record in records if record))
 
     def _is_settled(self) -> bool:
-        """Whether the others have a leader, and no earlier membership change can still cost them their majority."""
+        """Return whether there is a leader, and no pending membership change can cost the healthy voters the quorum."""
         leader = self._site.leader()
         idle = (
             leader
@@ -118,7 +122,7 @@ class Outage:
             await trio.sleep(self._timeout_s * self._random.uniform(0.2, 0.4))
 
     def _writes_within(self, seconds: float) -> bool:
-        count = len(self._writes) + len(self._writers)  # as many may have been committed before
+        count = len(self._writes) + len(self._writers)  # each writer may have one write that committed earlier
         return self._world.advance_until(lambda: self._count_writes() > count, seconds)
 
     def _resumes(self) -> bool:
@@ -159,7 +163,10 @@ class Outage:
             self._fail(f"writes stall for {', '.join(f'{gap:.1f} s' for gap in stalls)}")
 
     async def _wait_ready(self, process: Process) -> None:
-        """The leader knows who is missing, and must not invite a rolling restart to stop one voter too many."""
+        """Check that ``wait_ready()`` blocks on the leader if stopping one more voter would lose the quorum.
+
+        The leader can see which voters are down, so it must not let a rolling restart proceed.
+        """
         await trio.sleep(3 * self._timeout_s)
         with trio.move_on_after(self._timeout_s):
             await process.cluster.wait_ready()
@@ -172,7 +179,7 @@ class Outage:
                 )
 
     def _remove_voter(self) -> None:
-        """A request to remove a working voter is refused, or leaves a quorum."""
+        """Check that a request to remove a healthy voter is either rejected or leaves a quorum."""
         if hosts := self._working_voters():
             self._chaos.operator.request([], [self._random.choice(hosts).node_id])
             self._world.advance(3 * self._timeout_s)
@@ -180,7 +187,7 @@ class Outage:
                 self._fail("the removal of a voter has cost the quorum")
 
     def _mount_late(self) -> None:
-        """A working voter starts on an empty directory, and then on its real one."""
+        """Restart a healthy voter on an empty directory, and then on its real one."""
         hosts, options = self._working_voters(), self._world.options
         if hosts and not options.in_memory and options.start != "members":
             for seconds in self._chaos.mount_late(self._random.choice(hosts), 3 * self._timeout_s):
@@ -188,20 +195,23 @@ class Outage:
             self._resumes()
 
     def _stop_voter(self) -> None:
-        """A pod that shuts down gracefully takes the vote of a dead pod with it, so the others keep their quorum."""
+        """Check that a pod that shuts down gracefully also has a dead pod demoted, so that the rest keep a quorum."""
         hosts, options = self._working_voters(), self._world.options
         if not options.fast or options.outage == "hung":
             self._remove_voter()
         elif len(hosts) >= 2 and self._world.advance_until(lambda: all(host.ready for host in hosts), 3.0):
             self._world.counts["graceful shutdowns in an outage"] += 1
-            self._world.advance(1.2 * self._timeout_s)  # until then the leader cannot know that a pod is dead
+            self._world.advance(1.2 * self._timeout_s)  # give the leader time to detect the dead pod
             self._random.choice(hosts).delete(gracefully=True)
             self._world.advance(3 * self._timeout_s)
             if not self._writes_within(_RESUME_S):
                 self._fail("a graceful shutdown has cost the quorum")
 
     def _await_successors(self) -> None:
-        """A learner gets the vote of a silent voter. Without one, the leader has time to do something wrong."""
+        """Check that a learner replaces an unresponsive voter.
+
+        If no learner is available, the wait still gives the leader a chance to make an unsafe change.
+        """
         site, options = self._site, self._world.options
         after_s = 3.0 if options.pods else options.replace_after_s
 

@@ -1,4 +1,4 @@
-"""Replaces attributes for some time."""
+"""Temporary monkeypatching of attributes."""
 
 from __future__ import annotations
 
@@ -11,21 +11,21 @@ __all__ = ["Patch", "compiled_module"]
 
 
 def compiled_module(owner: Any) -> str | None:
-    """Return the name of the module that is, or defines, ``owner``, if it is a compiled module of replikv."""
+    """Return the name of the compiled replikv module that is or defines ``owner``, or None if there is none."""
     module: str = getattr(owner, "__module__", None) or owner.__name__
     return module if module.startswith("replikv.") and not str(sys.modules[module].__file__).endswith(".py") else None
 
 
 class Patch:
-    """Sets attributes of classes and modules, and restores them at the end."""
+    """A context manager that sets class and module attributes, and restores them on exit."""
 
     def __init__(self) -> None:
         self._before: list[tuple[Any, str, Any]] = []
 
     def set(self, owner: Any, name: str, value: Any) -> Any:
-        """Set ``owner.name``, and return the earlier value. Raises AttributeError if there was none.
+        """Set ``owner.name`` and return its previous value. Raises AttributeError if the attribute does not exist.
 
-        Raises ConfigurationError for a compiled module of replikv, whose code would not notice the change.
+        Raises ConfigurationError for a compiled replikv module, because compiled code would ignore the change.
         """
         if module := compiled_module(owner):
             raise ConfigurationError(

@@ -1,4 +1,4 @@
-"""One simulated process: a real Cluster, and the tasks of an application beside it."""
+"""A simulated process, which runs a real Cluster alongside the application's tasks."""
 
 from __future__ import annotations
 
@@ -33,11 +33,15 @@ __all__ = ["Process"]
 
 
 class Process(BaseProcess):
-    """``core`` replaces fields of the configuration of Raft. An ``old`` program knows only the first commands."""
+    """A simulated process that runs a Cluster.
+
+    ``core`` overrides fields of the Raft configuration. If ``old`` is true, the process simulates an earlier release
+    that supports only the original commands.
+    """
 
     cluster: Cluster
     arguments: Mapping[str, Any] = types.MappingProxyType({})
-    """Those that say where its cluster is."""
+    """The ``Cluster`` arguments that locate the cluster."""
 
     def __init__(
         self, host: BaseHost, name: str, volume: Volume, oracle: Oracle, *, core: dict[str, Any], old: bool
@@ -45,11 +49,11 @@ class Process(BaseProcess):
         super().__init__(host, name)
         self.mount = Mount(volume, self)
         self.nodes: dict[str, ObservedNode] = {}
-        """Its peers: with workers, it may have two."""
+        """The process's peers, by node id. A worker process may have two."""
         self.old = old
         self.oracle = oracle
         self.busy = host.random.random() < self.world.options.busy
-        """Whether its application computes all the time."""
+        """Whether the application is CPU-bound."""
         self.stopped_at = math.inf
         self._used = self.current_time(), 0.0
         self._core = core
@@ -58,17 +62,17 @@ class Process(BaseProcess):
 
     @property
     def is_open(self) -> bool:
-        """Whether the block of its cluster runs."""
+        """Whether the process is inside its cluster's ``async with`` block."""
         return self._application is not None and not self.exited
 
     @property
     def stopping(self) -> bool:
-        """Whether it was told to shut down."""
+        """Whether the process has been asked to shut down."""
         return self.stopped_at < math.inf
 
     @property
     def ready(self) -> bool:
-        """What a readiness probe would say, which is also checked. A paused process does not answer."""
+        """The result of a readiness probe, which is also checked for correctness. A paused process is not ready."""
         peer = self.cluster._peer
         if self.is_open and peer is not None and peer.shutdown_deadline.peer_is_stopping and peer.monitor.ready:
             violated("ready means ready", f"{self.name} is ready while it shuts down")
@@ -84,7 +88,7 @@ class Process(BaseProcess):
 
     @property
     def node(self) -> ObservedNode:
-        """The peer that the application uses. That of a worker has the longer name."""
+        """The peer that the application uses. If there are two, this is the worker's peer, which has the longer id."""
         return self.nodes[max(self.nodes)]
 
     async def main(self) -> None:
@@ -110,17 +114,17 @@ class Process(BaseProcess):
             violated("ready means ready", f"wait_ready() returns in {self.name} before it has entry {committed}")
 
     def compute(self, *, busy: bool) -> None:
-        """Let the application begin or cease to compute."""
+        """Start or stop simulating a CPU-bound application."""
         self._cpu_s()
         self.busy = busy
 
     def stop(self) -> None:
-        """End the process in good order, as SIGTERM does."""
+        """Shut the process down gracefully, as SIGTERM would."""
         self.stopped_at = min(self.stopped_at, self.world.now)
         self.do(self._stopping.cancel)
 
     def spawn(self, task: Callable[[Process], Awaitable[object]], then: Callable[[], None] = lambda: None) -> None:
-        """Run a task of the application in the open process. ``then`` is called when it has ended, in whichever way."""
+        """Run an application task in this process, which must be open. Call ``then`` however the task ends."""
 
         async def run() -> None:
             try:
@@ -159,7 +163,7 @@ class Process(BaseProcess):
         )
 
     def _cpu_s(self) -> float:
-        """An application does not compute while its disk hangs."""
+        """Return the simulated CPU time. The application uses none while its disk is hung."""
         now, (then, used_s) = self.current_time(), self._used
         self._used = now, used_s + (now - then) * (self.busy and not self.mount.hangs)
         return self._used[1]

@@ -1,4 +1,4 @@
-"""The rare branches that a sweep has to reach. A clean sweep says nothing about a rule that never ran."""
+"""Rare code paths that a sweep must cover, since a passing sweep proves nothing about a rule that never ran."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ COUNTED_EVENTS: Final = {
     "another cluster uses the backup location": "backup locations taken back",
     "copy refused": "cloned directories refused",
 }
-"""Log events of the peers -> their counters."""
+"""Maps peer log events to the counters that they increment."""
 
 RULES: Final = frozenset(
     {
@@ -49,4 +49,4 @@ RULES: Final = frozenset(
         *("runs of jobs", "runs repeated", "runs recorded as cut off", "runs recorded as not begun"),
     }
 )
-"""The counters that ``simulate --all-rules`` requires to be above zero."""
+"""The counters that ``simulate --all-rules`` requires to be nonzero."""

@@ -1,6 +1,7 @@
-"""Invariants of read leases: a leader's lease ends before the promises behind it, and followers keep those promises.
+"""Read lease invariants: a lease expires before the followers' promises not to vote, and followers keep those promises.
 
-A stale read needs a partition, an election and a read within a tenth of a second. These checks need none of that.
+An actual stale read requires a partition, an election and a read within a tenth of a second. These checks detect the
+underlying bug without that coincidence.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ _SLACK_S: Final = 1e-6
 
 
 class _Promise(NamedTuple):
-    """A follower grants no vote for a later term for so long."""
+    """A follower's promise not to vote in a later term for ``lasts_s`` seconds."""
 
     term: int
     since: float
@@ -27,12 +28,12 @@ class _Promise(NamedTuple):
 
 
 class ReadLeaseInvariants:
-    """Tracks the promises in simulated time."""
+    """Tracks, in simulated time, the followers' promises not to vote."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._promises: dict[str, _Promise] = {}
-        # The terms of elections that a leader has asked for, which the promises do not cover.
+        # The terms of elections triggered by a leadership transfer, which are exempt from the promises.
         self._transfers: set[int] = set()
         self._transferring_terms: set[int] = set()
         self._checked: dict[str, tuple[float, int]] = {}
@@ -45,12 +46,12 @@ class ReadLeaseInvariants:
             self._promises[driver.node_id] = _Promise(message.term, self._world.now, lasts_s)
 
     def binds(self, node_id: str) -> bool:
-        """Return whether a node's last promise still lasts."""
+        """Return whether a node's most recent promise not to vote is still in force."""
         promise = self._promises.get(node_id)
         return promise is not None and self._world.now - promise.since < 0.9 * promise.lasts_s
 
     def sending(self, message: Message) -> None:
-        """Check a vote, or a request for votes, against the promise of its sender, before it waits for the disk."""
+        """Check a vote or vote request against its sender's promise, before the message is delayed by a disk write."""
         if isinstance(message, RequestVote) and message.transfer:
             self._transfers.add(message.term)
         elif isinstance(message, TimeoutNow):
@@ -67,7 +68,7 @@ class ReadLeaseInvariants:
                 violated("promises are kept", f"{message.sender} votes {after_s:.3f} s after it answered a leader")
 
     def check(self, process: BaseProcess, driver: Driver) -> None:
-        """Check a leader's lease whenever it has been extended, or the membership has changed."""
+        """Check a leader's read lease whenever the lease is extended or the membership changes."""
         raft, now = driver.node.raft, self._world.now
         if not raft.lease.holds(0.0) or self._checked.get(raft.id) == (raft.lease.expires, raft.membership_index):
             return
@@ -82,7 +83,7 @@ class ReadLeaseInvariants:
         if abs(clock_s - process.current_time() - process.host.asleep_s) > _SLACK_S:
             violated("read leases are backed", f"the lease clock of {raft.id} has not run while its machine slept")
         left_s = (raft.lease.expires * tick_s - clock_s) / process.host.rate
-        share = 1.0 if self._world.options.drift else 0.9  # the rest is the margin for clocks that drift
+        share = 1.0 if self._world.options.drift else 0.9  # the remainder is the margin for clock drift
         bound = [
             name for name, one in self._promises.items() if one.since + share * one.lasts_s + _SLACK_S >= now + left_s
         ]

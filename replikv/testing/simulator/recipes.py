@@ -1,4 +1,4 @@
-"""Users of the real recipes: locks, leaderships, a queue and a registry of services."""
+"""Simulated clients that exercise the real recipes: locks, leader election, a queue and a service registry."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _TIMEOUT_S: Final = 3.0
 
 
 class QueueLedger:
-    """What the users know about the items of the queue."""
+    """A record of which queue items the clients have offered, enqueued, received and acknowledged."""
 
     def __init__(self) -> None:
         self.offered: set[str] = set()
@@ -32,7 +32,7 @@ class QueueLedger:
         self.acknowledged: set[str] = set()
 
     def check_final_state(self, store: Store) -> None:
-        """Check at the end that no item is lost or doubled, and that no service is left."""
+        """Check, at the end of a run, that no item was lost or duplicated, and that no service is still registered."""
         found = Queue(store, "queue").statistics()
         size = found.waiting + found.held + found.dead + found.delayed
         least, most = len(self.put - self.delivered), len(self.offered - self.acknowledged)
@@ -43,7 +43,7 @@ class QueueLedger:
 
 
 class RecipeUser(Actor):
-    """Uses one recipe after the other."""
+    """A client that exercises a series of randomly chosen recipes."""
 
     stops_with_faults = True
 
@@ -53,7 +53,7 @@ class RecipeUser(Actor):
         self._ttl_s = self.world.options.lease_ttl_s
 
     async def work(self, process: Process) -> None:
-        """As :meth:`Actor.work`."""
+        """See :meth:`Actor.work`."""
         with expected_errors(self.world), trio.move_on_after(_TIMEOUT_S):
             await self.random.choice((*[self._hold] * 3, self._lose_lease, self._use_queue, self._register))(process)
 
@@ -75,13 +75,13 @@ class RecipeUser(Actor):
                     lease_invariants.wrote(name, claim.token, written.revision)
             finally:
                 with trio.CancelScope(shield=True):
-                    await trio.sleep(self.random.choice((0.0, 0.1)))  # a cleanup, which the revocation has to wait for
+                    await trio.sleep(self.random.choice((0.0, 0.1)))  # cleanup that must finish before the revocation
                 if lease_invariants.was_revoked(claim.lease.id) and not process.exited:
                     violated("holders stop in time", f"the lease of {process.name} was revoked while its block ran")
                 held.released = True
 
     async def _lose_lease(self, process: Process) -> None:
-        """Have a lease revoked behind the back of its block, which must end."""
+        """Revoke a lease while its ``async with`` block is running, and check that the block is cancelled."""
         store = process.cluster.store
         async with store.lease(self._ttl_s) as lease:
             self.oracle.lease_invariants.forget_holder(lease.id)

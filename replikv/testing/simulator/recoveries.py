@@ -1,4 +1,7 @@
-"""Disasters that only quorum recovery or a backup gets a cluster out of. docs/deployments.md says what survives."""
+"""Disasters that a cluster can survive only through quorum recovery or a backup.
+
+docs/deployments.md describes which data is preserved.
+"""
 
 from __future__ import annotations
 
@@ -30,11 +33,11 @@ from replikv.testing.simulator.world import EPOCH, Script, violated
 __all__ = ["Recoveries", "check_recovery"]
 
 _LEASE_TTL_S: Final = 120.0
-"""Longer than any wait for a recovery."""
+"""A TTL that is longer than any wait for a quorum recovery."""
 
 
 def check_recovery(site: Site, node: ObservedNode) -> None:
-    """Check the conditions of a quorum recovery that this peer is about to make."""
+    """Check the preconditions of the quorum recovery that ``node`` is about to perform."""
     hosts = {host.node_id: host for host in site.hosts if host.enabled or host.deleted}
     running = _nodes(hosts.values())
     alive = {one.incarnation for one in running if not one.driver.ended} | {node.incarnation}
@@ -42,7 +45,8 @@ def check_recovery(site: Site, node: ObservedNode) -> None:
     newest = max((node, *running), key=lambda one: one.raft.membership_index).raft.membership
     present = {name for name, record in newest.members.items() if record.incarnation in alive}
     quorum = all(2 * len(half & present) > len(half) for half in (newest.voters, newest.outgoing) if half)
-    if quorum and node.raft.log.last_index():  # founders may be waiting in vain for the one that reads the backup
+    # empty initial members may be stuck waiting for the member that restores the backup
+    if quorum and node.raft.log.last_index():
         violated("recovery is the last resort", f"{node.node_id} recovers although {sorted(present)} are a quorum")
     if durable := [name for name in newest.members if name in site.durable]:
         violated("recovery is the last resort", f"{node.node_id} recovers although {durable} are durable")
@@ -61,17 +65,17 @@ def check_recovery(site: Site, node: ObservedNode) -> None:
 
 
 class Recoveries(Disasters):
-    """Adds the disasters that lose a majority, or all members."""
+    """Extends Disasters with scenarios that lose a majority of the members, or all of them."""
 
     def __init__(self, sites: list[Site]) -> None:
         super().__init__(sites)
         self._intervals_behind = 1.5
         self._numbers = itertools.count()
-        # Key -> when its put was acknowledged, and at which revision.
+        # Maps each key to the time and revision at which its put was acknowledged.
         self._acknowledged: dict[str, tuple[float, int]] = {}
 
     def outnumbered(self) -> bool:
-        """A majority of the pods is deleted at once. The survivors recover, with all that any of them has."""
+        """Delete a majority of the pods simultaneously. The survivors must recover all data that any of them holds."""
         site, world, random, options = self._site, self._world, self._random, self._options
         if not options.pods or options.own_limits or options.old_peers or site.durable:
             return False
@@ -111,14 +115,15 @@ class Recoveries(Disasters):
         if (leader := site.leader()) and leader.process.host in survivors:
             self._propose(MembershipChange((MemberChange(ChangeKind.ADD_LEARNER, victims[0].node_id),)))
         waited_s = dns_staleness_max_s(site.settings)
-        world.advance(random.choice((0.0, 0.0, waited_s + 3.0)))  # they are listed, so nobody may recover yet
+        # the victims are still in DNS, so recovery must not start yet
+        world.advance(random.choice((0.0, 0.0, waited_s + 3.0)))
         for stop_writing in writers:
             stop_writing()
         logs = _nodes(survivors)
         kept = self._backed_up(world.now) | {key for key in self._acknowledged if any(_has(node, key) for node in logs)}
         for host in victims:
             if host is victims[0] and not mixed and random.random() < 0.3:
-                host.lose_disk()  # it answers under its old name, but is no voter any more
+                host.lose_disk()  # the host responds under its old node id, but is no longer a voter
                 host.start()
             else:
                 host.delete(gracefully=False)
@@ -128,13 +133,14 @@ class Recoveries(Disasters):
             return True
         for _ in range(random.randint(0, len(victims))):
             site.add_host().enable()
-        if random.random() < 0.4 and not options.in_memory:  # workers are replaced more often than recovery waits
+        # restart the survivors more often than the recovery waiting period
+        if random.random() < 0.4 and not options.in_memory:
             world.play(self._keep_restarting(survivors, until=world.now + 3 * waited_s))
         foreign = (
             BACKUPS / Generation(1000, "f" * 32, 1 << 50, datetime.datetime.fromtimestamp(EPOCH, datetime.UTC)).name
         )
         if planted := options.backup and any(node.raft.log.last_index() for node in logs) and random.random() < 0.4:
-            site.backups.disk.open(foreign, create=True).close()  # as if another cluster had taken the location
+            site.backups.disk.open(foreign, create=True).close()  # as if another cluster had taken over the location
         before = world.counts["quorum recoveries"]
         self._written.clear()
         self._expect_writable(site.enabled_hosts(), self._origin)
@@ -146,7 +152,7 @@ class Recoveries(Disasters):
         return True
 
     def _depose(self, survivors: list[Host]) -> None:
-        """Leave a survivor with a long log of an old term, and keep it from learning the new one."""
+        """Leave one survivor with a long log from an old term, and prevent it from learning the new term."""
         deposed = survivors[0]
         self._spawn([deposed], lambda process: process.cluster.transfer_leadership(deposed.node_id))
         self._world.advance(0.3)
@@ -157,7 +163,7 @@ class Recoveries(Disasters):
             stop_writing()
 
     def _begin_demotion(self, victims: list[Host]) -> None:
-        """Leave the cluster in a joint configuration, of which the survivors are the new half."""
+        """Put the cluster into a joint configuration whose incoming voters are the survivors."""
         changes = tuple(MemberChange(ChangeKind.ADD_LEARNER, host.node_id) for host in victims)
         self._propose(MembershipChange(changes, Transition.JOINT_EXPLICIT))
 
@@ -167,7 +173,7 @@ class Recoveries(Disasters):
                 leader.process.do(leader.driver.node.propose_membership, change)
 
     def _roll_back(self, host: Host) -> None:
-        """Leave a survivor that has noticed a disk rollback, and is about to rejoin."""
+        """Roll back a survivor's disk, and wait until it has detected the rollback and is about to rejoin."""
         copy = host.volume.copy(self._random)
         self._world.advance(0.5)
         host.kill()
@@ -182,7 +188,7 @@ class Recoveries(Disasters):
             await trio.sleep(0.01)
 
     def recreated(self) -> bool:
-        """All machines are replaced, once or twice. The new ones restore the backup."""
+        """Replace all hosts, once or twice, and check that the new hosts restore the backup."""
         site, world, random, options = self._site, self._world, self._random, self._options
         if not options.backup or options.own_limits or options.old_peers or options.start == "members":
             return False
@@ -199,7 +205,7 @@ class Recoveries(Disasters):
                 self._fail_leaders_backups()
             world.advance(random.choice((0.3, 0.3, 3.5)) if again else 4.5)
             if not (again or stepping_in) and options.start == "expect" and options.backup_bytes_per_s > 1000:
-                if idle := random.random() < 0.6:  # then the other cluster gets to write a backup
+                if idle := random.random() < 0.6:  # while this cluster is idle, the staging cluster can write a backup
                     stop_writing()
                     world.advance(2.5)
                 self._start_staging()
@@ -221,7 +227,7 @@ class Recoveries(Disasters):
         return True
 
     def _delete_first_initial_member(self) -> None:
-        """The founder that is to restore the backup is deleted before it has. The others must not start empty."""
+        """Delete the initial member that should restore the backup before it does. The rest must not start empty."""
         site, hosts = self._site, self._site.enabled_hosts()
         site.backups.disk.fail(errno.EIO)
         if self._world.advance_until(lambda: len(_nodes(hosts)) == len(hosts), 10.0):
@@ -230,7 +236,7 @@ class Recoveries(Disasters):
         site.backups.disk.heal()
 
     def _fail_leaders_backups(self) -> None:
-        """Only the leader cannot reach the location, so another voter has to step in."""
+        """Make the backup location unreachable for the leader only, so that another voter has to take over backups."""
         for process in self._site.processes():
             for cluster in filter(None, (process.cluster, process.cluster._host_runner)):
                 if (
@@ -245,7 +251,7 @@ class Recoveries(Disasters):
                     self._intervals_behind = 2.5
 
     def _start_staging(self) -> None:
-        """A second cluster starts from the backup location by mistake. The first one takes the location back."""
+        """Start a second cluster on the same backup location, as if by mistake. The first must reclaim the location."""
         other = Site(self._site.network, "x")
         other.oracle.closed, other.backups = True, self._site.backups
         self._sites.append(other)
@@ -290,7 +296,7 @@ class Recoveries(Disasters):
                 host.start()
 
     def _spawn(self, hosts: list[Host], task: Callable[[Process], Awaitable[None]]) -> Callable[[], None]:
-        """Run a task on one of these machines. Returns a function that cancels it."""
+        """Run a task on one of ``hosts``, and return a function that cancels it."""
         processes = [process for host in hosts for process in host.processes.values() if process.is_open]
         process, scope = self._random.choice(processes), trio.CancelScope()
 
@@ -321,7 +327,7 @@ class Recoveries(Disasters):
         await process.cluster.store.put("staging", 1)
 
     def _backed_up(self, now: float) -> set[str]:
-        """The keys that must be in the backup location by now."""
+        """Return the keys that must have been backed up by ``now``."""
         backups = [process.cluster._host_runner or process.cluster for process in self._site.processes()]
         interval_s = max(
             (
@@ -335,7 +341,7 @@ class Recoveries(Disasters):
         return {key for key, (at, _) in self._acknowledged.items() if self._options.backup and at < now - lag_s}
 
     def _check_data(self, site: Site, kept: set[str], *, renumbered: bool) -> None:
-        """Check every replica, after each has acknowledged a write."""
+        """Check the data on every replica, once each has had a write acknowledged."""
         issued = max((revision for _, revision in self._acknowledged.values()), default=0)
         for process in (process for process in site.processes() if self._written.get(process)):
             keyspace = process.node.replica.keyspace
@@ -351,12 +357,12 @@ class Recoveries(Disasters):
 
 
 def _nodes(hosts: Iterable[Host]) -> list[ObservedNode]:
-    """The peers that hold the data of these machines, in the processes that are running."""
+    """Return the running peers that own the data directories of ``hosts``."""
     return [node for host in hosts for process in host.processes.values() if (node := process.nodes.get(host.node_id))]
 
 
 def _has(node: ObservedNode, key: str) -> bool:
-    """Whether the put of a key is in the replica, or in the durable log."""
+    """Return whether the node has the put for ``key``, either in its replica or in its durable log."""
     log = node.durable
     entries = log.entries(log.first_index(), log.last_index() + 1)
     return node.replica.keyspace.get_value(key) is not None or any(key.encode() in entry.data for entry in entries)

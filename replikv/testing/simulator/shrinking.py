@@ -1,4 +1,4 @@
-"""Simplifies a failing run: fewer faults, fewer clients, less time, while the same invariant fails."""
+"""Shrink a failing run to fewer faults, fewer clients and less time, while the same invariant is still violated."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from replikv.testing.simulator.simulation import Report, run
 __all__ = ["shrink"]
 
 RUNS_MAX = 150
-"""Limit for the runs of one ``shrink``. A simplification that does not fail costs as much as one that does."""
+"""The maximum number of runs per call to ``shrink``. Candidates count toward it whether or not they fail."""
 
 
 def shrink(
     report: Report, *, runs_max: int = RUNS_MAX, report_progress: Callable[[Options], None] | None = None
 ) -> Report:
-    """Return the report of the simplest run found in which the same invariant fails. Greedy and deterministic."""
+    """Return the report of the simplest run that a greedy, deterministic search finds to violate the same invariant."""
     runs = 0
     smaller = True
     while smaller and runs < runs_max:

@@ -1,7 +1,7 @@
-"""One run: a pure function of its options.
+"""A single simulation run, which is a pure function of its options.
 
-Faults, then perhaps the outage of a minority, then calm, then the checks of all records, then a disaster. No
-thread and no wall clock takes part.
+A run injects faults, optionally keeps a minority broken for a while, lets the cluster recover, checks everything it has
+recorded, and optionally ends with a disaster. It uses neither threads nor the wall clock.
 """
 
 from __future__ import annotations
@@ -50,19 +50,26 @@ from replikv.testing.watch_validation import WatchStream, validate
 __all__ = ["EVERYTHING", "Report", "Simulation", "run"]
 
 EVERYTHING: Final = "everything"
-"""The name of the stream with all changes of all keys. It comes from the invariants, not from a process."""
+"""The name of the reference stream of all changes to all keys, which is produced by the oracle instead of a process."""
 
 _CHECK_S: Final = 60.0
-"""Limit for each linearizability check, on the wall clock. Nothing else in a run depends on the wall clock."""
+"""The wall-clock time limit for each linearizability check. Nothing else in a run depends on the wall clock."""
 _WARM_UP_S: Final = 5.0
 _QUIET_S: Final = 1.5
 _PENDING_EVENTS_MAX: Final = 200_000
-"""Events that wait. If frames multiply, simulated time hardly advances, and a run would never end. A sound leader can
-reach 256 * 256 for a follower: where frames overtake each other, each answer to a full window may cause another one."""
+"""The maximum number of pending events.
+
+If frames multiplied without bound, simulated time would barely advance and the run would never finish. A correct leader
+can reach 256 * 256 frames per follower, because when frames are reordered, each response to a full window may trigger
+another full window.
+"""
 
 
 class _RecoveredError(Exception):
-    """The faults have destroyed a majority, and a survivor rightly restarts the log. The invariants end here."""
+    """Raised to stop the run when faults destroyed a majority and a survivor legitimately starts a new log.
+
+    The invariants do not apply beyond that point.
+    """
 
 
 @dataclasses.dataclass(slots=True)
@@ -71,24 +78,27 @@ class Report:
 
     options: Options
     failure: str | None
-    """None for a good run; else the violation, which begins with the name of the invariant."""
+    """A description of the violation that starts with the invariant's name, or None if the run passed."""
     counts: collections.Counter[str]
     simulated_s: float
     transcript: list[str] | None
     history: list[Operation]
-    """The operations of all clients. Those without an answer at the end are unknown, because others may have seen their
-    effect."""
+    """The operations of all clients.
+
+    Operations that are still pending at the end are marked as unknown, because other clients may have seen their
+    effects.
+    """
     streams: list[WatchStream]
-    """The streams of all watchers, and the stream EVERYTHING with the agreed changes, to compare them with."""
+    """Every watcher's streams, plus the reference stream EVERYTHING with the changes that all replicas agree on."""
 
     @property
     def kind(self) -> str | None:
-        """The name of the failed invariant, which is the same in similar runs."""
+        """The name of the violated invariant, which identifies similar failures, or None if the run passed."""
         return None if self.failure is None else self.failure.partition(":")[0]
 
 
 class Simulation(World):
-    """A cluster with its clients and faults."""
+    """A simulated cluster, together with its clients and faults."""
 
     def __init__(self, options: Options, *, transcript: bool = False) -> None:
         super().__init__(options, transcript=transcript, pending_events_max=_PENDING_EVENTS_MAX)
@@ -105,12 +115,12 @@ class Simulation(World):
             RecipeUser(site, f"u{number + 1}", self._ledger)
 
     def whole_history(self) -> list[Operation]:
-        """Return all operations of clients, including those without an answer yet."""
+        """Return all client operations, including those that are still pending."""
         pending = [client.pending() for client in self.clients]
         return [*self.oracle.history, *(one for one in pending if one is not None)]
 
     def run(self) -> None:
-        """Run with faults, then without, then check the results. Raises an exception for any violation."""
+        """Inject faults, let the cluster recover, and check the results. Any violation raises an exception."""
         with self.running(), contextlib.suppress(_RecoveredError):
             chaos = self._chaos = Chaos(self.site)
             if self.options.warm:
@@ -131,14 +141,14 @@ class Simulation(World):
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
-        """Let processes run during a block. Their log lines go to the transcript."""
+        """Context manager within which simulated processes can run. Their log output goes to the transcript."""
 
         def write(_: Logger, level: str, event: str, fields: dict[str, object], error: BaseException | None) -> None:
             if BaseProcess.current is None or BaseProcess.current.exited or level == "debug":
                 return
             if error is not None and not isinstance(error, JobError):
                 self.fail(error)
-            if event.startswith("malformed"):  # a new attempt would hide the cause
+            if event.startswith("malformed"):  # a retry would mask the underlying bug
                 self.fail(InvariantViolationError(f"sound frames: {BaseProcess.current.name} logs {event} {fields}"))
             if event in COUNTED_EVENTS:
                 self.counts[COUNTED_EVENTS[event]] += 1
@@ -154,7 +164,7 @@ class Simulation(World):
             patch.set(Logger, "_write", write)
             if self.options.slow_transfers:
                 patch.set(receiving, "WRITE_BYTES", 256)
-            # Diagnoses compare real clocks, which must not show in a run.
+            # These diagnostics read real clocks, which must not influence a run.
             patch.set(stalls.StallDetector, "watched", lambda *_: contextlib.nullcontext())
             patch.set(health, "wall_offset_s", lambda: 0.0)
             self._replace_wall_clock(patch)
@@ -186,7 +196,7 @@ class Simulation(World):
         self.counts["majorities lost for good"] += 1
 
     def _replace_wall_clock(self, patch: Patch) -> None:
-        """Derive the time of day and the random names of backups and jobs from the seed."""
+        """Derive the wall clock, and the random names used by backups and jobs, from the seed."""
         random = self.random("names")
 
         def time_of_day() -> float:
@@ -207,13 +217,14 @@ class Simulation(World):
         patch.set(schedule, "LATE_S", LATE_S)
 
     def recover(self) -> bool:
-        """Check that everything works again within a time limit; False if the faults have destroyed a majority."""
+        """Check that the cluster fully recovers within the time limit. Return False if faults destroyed a majority."""
         began, options = self.now, self.options
         answered = {client.name: client.answered for client in self.clients}
         reason: str | None = "no client has tried"
-        # The term, and since when everything but leases has been well in it. From then on, leases must expire.
+        # The term, and the time since which everything except leases has been healthy in that term. The deadline for
+        # lease expiry counts from that time.
         healthy_since: tuple[int, float] = (-1, 0.0)
-        # The longest lease time, plus time for users to end, and for the leader to notice the end and to commit it.
+        # The longest TTL, plus time for recipe clients to finish, and for the leader to detect and commit the expiry.
         lease_bound_s = 1.5 * options.lease_ttl_s + 2 * self.site.settings.election_timeout_s + 4.0
         self.advance(min(_QUIET_S, options.calm_s))
         while self.now < began + options.calm_s:
@@ -240,7 +251,7 @@ class Simulation(World):
         return violated("liveness", f"{self.now - began:.1f} s after the last fault: {reason}")
 
     def _abandoned_leases(self, node: ObservedNode) -> set[int]:
-        """Return the leases of a replica, except those of jobs: all other holders stop when the faults end."""
+        """Return a replica's leases, except those held by jobs. All other holders stop when fault injection stops."""
         leases = node.replica.map.leases.table.keys()
         keys = (key for key, _ in node.replica.keyspace.scan() if key.startswith(candidates("job j")[:-1]))
         held = {
@@ -249,7 +260,7 @@ class Simulation(World):
         return leases - ({int(key.rpartition("/")[2], 16) for key in keys} & held)
 
     def _unhealthy_reason(self, leader: ObservedNode, answered: dict[str, int], committed: int) -> str | None:
-        """Return what does not work yet, or None."""
+        """Return the reason why the cluster is not healthy yet, or None if it is."""
         membership = leader.raft.membership
         if membership.joint or leader.raft.pending_membership_index > leader.raft.log.applied:
             return f"{leader.node_id} has not completed a change: {describe(membership)}"
@@ -274,7 +285,7 @@ class Simulation(World):
         return next((f"{name} has got no answer" for name in unanswered), None)
 
     def _check_final_state(self, recovered: bool) -> None:
-        """Check the replicas, leases, watches and operations at the end."""
+        """Check the replicas, leases, watches and client history at the end of a run."""
         digests: dict[int, bytes] = {}
         for node in self.oracle.running():
             keyspace = node.replica.keyspace
@@ -311,7 +322,7 @@ class Simulation(World):
             violated("watches", str(violation))
 
     def _check_increments(self, history: list[Operation], newest: ObservedNode) -> None:
-        """Check that each successful increment counts once, and each unknown one at most once."""
+        """Check that each successful increment was applied once, and each with an unknown outcome at most once."""
         for key in ("n0", "n1"):
             mine = [one for one in history if one.op == "increment" and one.key == key]
             sure = sum(one.status == "ok" for one in mine)
@@ -325,7 +336,7 @@ class Simulation(World):
 
 
 def run(options: Options, *, transcript: bool = False) -> Report:
-    """Run one simulation and return its report. A violation does not raise."""
+    """Run one simulation and return its report. Violations are recorded in the report instead of being raised."""
     simulation = Simulation(options, transcript=transcript)
     failure = None
     try:

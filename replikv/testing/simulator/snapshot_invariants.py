@@ -1,4 +1,4 @@
-"""Checks that a snapshot is a true copy of a replica, at moments when real snapshots are rarely taken."""
+"""Checks that snapshots are faithful copies of a replica, made at moments when real snapshots are rarely taken."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ __all__ = ["SnapshotInvariants"]
 
 
 class SnapshotInvariants:
-    """Keeps one snapshot unread while its replica moves on, as a slow disk would."""
+    """Snapshot checks that leave one snapshot unread while its replica keeps changing, as a slow disk would."""
 
     def __init__(self) -> None:
         self._held: tuple[Replica, Keyspace, list[bytes], Iterator[bytes]] | None = None
         self._ending: set[int] = set()
 
     def sample(self, replica: Replica) -> None:
-        """Read the snapshot that was begun at the last call, and begin another."""
+        """Read and verify the snapshot that the previous call started, and start a new one."""
         if self._held is not None:
             source, keyspace, expected, late = self._held
             if source.keyspace is keyspace and list(late) != expected:
@@ -28,7 +28,7 @@ class SnapshotInvariants:
         self._held = replica, replica.keyspace, list(replica.snapshot()), replica.snapshot()
 
     def applied(self, replica: Replica) -> None:
-        """Restore a copy when a large lease is half revoked: the next leader has to finish that."""
+        """Check that a snapshot preserves a partially revoked lease, so that the next leader can finish revoking it."""
         leases = replica.map.leases
         if leases.ending - self._ending:
             self._ending |= leases.ending

@@ -1,4 +1,4 @@
-"""The StateMachine of an application in simulated peers. Its contract is checked at each call."""
+"""Runs an application's StateMachine in simulated peers, and checks its contract on every call."""
 
 from __future__ import annotations
 
@@ -26,18 +26,18 @@ _CLOCKS: Final = frozenset(
 )
 _OTHERS: Final = frozenset({os.urandom, os.getpid})
 _NOW: Final = frozenset({"now", "utcnow", "today"})
-_GLOBAL_RANDOM: Final = random.getrandbits.__self__  # type: ignore[attr-defined]  # a method of the hidden instance
+_GLOBAL_RANDOM: Final = random.getrandbits.__self__  # type: ignore[attr-defined]  # bound to the global Random instance
 _COMMANDS_PINNED: Final = 5
-"""The chunks of a snapshot are read after so many commands."""
+"""The number of commands to apply between taking a snapshot and reading its chunks."""
 _LOGGERS: Final = frozenset({"logging", "structlog"})
-"""Packages that may read the clock: a log line does not change the state."""
+"""Logging packages, which are allowed to read the clock because logging does not change the state."""
 
 
 class StateMachineFactory:
-    """Makes the machines of all peers in a run, and the commands of its clients."""
+    """Creates the state machine for each peer in a run, and generates the clients' commands."""
 
     def __init__(self, machine: str, commands: str) -> None:
-        """``machine`` and ``commands`` are names, as in ``module:Class``. Raises ValueError if they are wrong."""
+        """Import ``machine`` and ``commands``, given as ``module:name``. Raises ValueError if either is invalid."""
         self._machine_class = _load(machine)
         if not (inspect.isclass(self._machine_class) and issubclass(self._machine_class, StateMachine)):
             raise ValueError(f"{machine} must be a subclass of StateMachine")
@@ -51,54 +51,57 @@ class StateMachineFactory:
                 " name a function with --commands MODULE:FUNCTION"
             )
         try:
-            command = self._commands(random.Random(0))  # noqa: S311  # a first try, before the run
+            command = self._commands(random.Random(0))  # noqa: S311  # a trial call before the run
         except Exception as exc:
             raise ValueError(f"the function for commands raised {type(exc).__name__}: {exc}") from exc
         if type(command) is not bytes:
             raise ValueError(f"the function for commands must return bytes, not {type(command).__name__}")
         self.violation = ""
-        """What a machine has done against its contract, where the peer would take it for an error of a command."""
+        """A description of the state machine's contract violation, if any.
+
+        It is recorded instead of raised, because the peer would treat an exception as a failed command.
+        """
 
     def make(self) -> CheckedStateMachine:
-        """Return a new machine for a process."""
+        """Return a new state machine for a process."""
         return CheckedStateMachine(self, self._machine_class())
 
     def command(self, random: random.Random) -> bytes:
-        """Return the next command of a client."""
+        """Generate the next command for a client."""
         command: bytes = self._commands(random)
         return command
 
 
 class CheckedStateMachine(StateMachine):
-    """Calls the machine of the application, and checks what it does."""
+    """A wrapper that checks the behavior of the application's state machine."""
 
     def __init__(self, machine_factory: StateMachineFactory, machine: StateMachine) -> None:
         self._factory = machine_factory
         self._machine = machine
         self._name = type(machine).__qualname__
         vars(self)["version"] = machine.version
-        # The state at the last snapshot, its chunks, and how many commands may still change them.
+        # The state at the last snapshot, its unread chunks, and the number of commands left before they are verified.
         self._pinned: tuple[bytes, Iterator[bytes], int] | None = None
 
     def __deepcopy__(self, memo: object) -> CheckedStateMachine:
         return self._factory.make()
 
     def activate(self, version: int) -> None:
-        """As the machine does."""
+        """Delegate to the wrapped state machine."""
         self._machine.activate(version)
 
     def digest(self) -> bytes:
-        """As the machine does."""
+        """Return the wrapped state machine's digest."""
         return self._machine.digest()
 
     def content(self) -> bytes:
-        """Return the whole state."""
+        """Return the entire serialized state."""
         return b"".join(self._machine.snapshot())
 
     def apply(self, position: int, command: bytes) -> bytes:
-        """Check that the machine reads no clock and draws no random number, and leaves the last snapshot alone."""
+        """Apply a command, checking that it reads no clock, uses no randomness and does not alter the last snapshot."""
         before, collects = sys.getprofile(), gc.isenabled()
-        gc.disable()  # a collection calls functions of others, which may read the clock
+        gc.disable()  # a collection could run unrelated finalizers that read the clock
         sys.setprofile(self._profile_hook)
         try:
             return self._machine.apply(position, command)
@@ -109,7 +112,7 @@ class CheckedStateMachine(StateMachine):
             self._check_pinned()
 
     def _profile_hook(self, frame: FrameType, event: str, function: Any) -> None:
-        """Called by Python for each call in ``apply``."""
+        """Record any nondeterministic call made during ``apply``. This is a ``sys.setprofile`` hook."""
         if event == "c_call" and not self._factory.violation and (called := _forbidden(function)):
             where = _caller(frame)
             if where is not None:
@@ -119,7 +122,7 @@ class CheckedStateMachine(StateMachine):
                 )
 
     def snapshot(self) -> Iterator[bytes]:
-        """Return a copy of the chunks. The next commands must not change those of the machine."""
+        """Return a copy of the snapshot's chunks, and start checking that later commands do not alter a snapshot."""
         chunks = list(self._machine.snapshot())
         self._pinned = b"".join(chunks), self._machine.snapshot(), _COMMANDS_PINNED
         return iter(chunks)
@@ -136,7 +139,7 @@ class CheckedStateMachine(StateMachine):
             )
 
     def restore(self, chunks: Iterable[bytes]) -> None:
-        """Check that the machine then has the state of the snapshot."""
+        """Restore a snapshot, and check that the resulting state matches it."""
         self._pinned = None
         expected = list(chunks)
         self._machine.restore(iter(expected))
@@ -145,7 +148,7 @@ class CheckedStateMachine(StateMachine):
 
 
 def _load(name: str) -> Any:
-    """Import ``module:name``. Raises ValueError."""
+    """Import and return the object named by ``module:name``. Raises ValueError if that fails."""
     module, colon, attribute = name.partition(":")
     if not colon or not attribute:
         raise ValueError(f"expected MODULE:NAME, as in bank:Bank, not {name!r}")
@@ -159,7 +162,7 @@ def _load(name: str) -> Any:
 
 
 def _forbidden(function: Any) -> str | None:
-    """Return the name of a built-in function that differs from call to call, or None for any other."""
+    """Return a description of ``function`` if it is a nondeterministic built-in, and None otherwise."""
     name, owner = getattr(function, "__name__", ""), getattr(function, "__self__", None)
     if owner is _GLOBAL_RANDOM:
         return "the random module"
@@ -168,13 +171,13 @@ def _forbidden(function: Any) -> str | None:
     try:
         if function in _CLOCKS or function in _OTHERS:
             return f"{function.__module__.replace('posix', 'os')}.{name}()"
-    except TypeError:  # a method of an object without a hash
+    except TypeError:  # a method of an unhashable object
         pass
     return None
 
 
 def _caller(frame: FrameType | None) -> str | None:
-    """Return the line of the application that leads to this frame; None for a call by a logger."""
+    """Return the application's file and line that led to ``frame``, or None if the call came from a logger."""
     while frame is not None:
         module = frame.f_globals.get("__name__", "").partition(".")[0]
         if module in _LOGGERS:

@@ -1,4 +1,4 @@
-"""The transport of a simulated process. Its links, their pauses and the order of the handshake are those of TCP."""
+"""The transport for simulated processes. Its links, reconnect backoff and handshake order match the TCP transport."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _FIELDS: Final = [field.name for field in dataclasses.fields(Hello)]
 
 
 class SimulatedTransport(LinkedTransport):
-    """A transport of the process ``process``."""
+    """A transport that connects ``process`` to the simulated network."""
 
     receiver: Receiver
     settings: Settings
@@ -38,7 +38,8 @@ class SimulatedTransport(LinkedTransport):
         super().__init__()
         self._network = network
         self._process = process
-        # Connections that members have opened -> node id and kind. This peer's own channels have no node id.
+        # Maps each connection to the node id of the member that opened it, and its kind. The node id is empty for
+        # channels that this peer opened.
         self._endpoints: dict[Endpoint, tuple[str, bytes]] = {}
         self._non_member_calls = 0
         self._events, self._next_events = trio.open_memory_channel[Endpoint | Exception](1 << 20)
@@ -54,7 +55,7 @@ class SimulatedTransport(LinkedTransport):
         settings: Settings,
         task_status: trio.TaskStatus[str] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """As :meth:`Transport.run`."""
+        """See :meth:`Transport.run`."""
         self.check_address(listen)
         self.receiver, self.settings = receiver, settings
         if listen in self._network.listeners:
@@ -75,19 +76,19 @@ class SimulatedTransport(LinkedTransport):
                 end.close(trio.BrokenResourceError)
 
     def check_address(self, address: str) -> None:
-        """As :meth:`Transport.check_address`."""
+        """See :meth:`Transport.check_address`."""
         if ":" not in address:
             raise ConfigurationError(f"an address is host:port, not {address!r}")
 
     async def resolve(self, address: str) -> Sequence[str]:
-        """As :meth:`Transport.resolve`."""
+        """See :meth:`Transport.resolve`."""
         await trio.lowlevel.checkpoint()
         if self._network.world.now < self._network.dns_down_until:
             return []
         return self._network.names[address]() if address in self._network.names else [address]
 
     async def open_channel(self, node_id: str) -> Channel:
-        """As :meth:`Transport.open_channel`."""
+        """See :meth:`Transport.open_channel`."""
         if self._nursery is None or node_id not in self._addresses:
             raise OSError(errno.EHOSTUNREACH, f"no channel to {node_id}: its address is unknown")
         try:
@@ -98,7 +99,7 @@ class SimulatedTransport(LinkedTransport):
         return end
 
     async def call(self, address: str, hello: Hello, settings: Settings) -> Channel:
-        """As :meth:`Transport.call`."""
+        """See :meth:`Transport.call`."""
         self.check_address(address)
         try:
             return await self.dial(_CALL, address, hello, settings)
@@ -106,7 +107,10 @@ class SimulatedTransport(LinkedTransport):
             raise OSError(errno.ECONNREFUSED, f"no call to {address}: {exc}") from exc
 
     async def dial(self, kind: bytes, address: str, who: str | Hello, settings: Settings) -> Endpoint:
-        """Connect to the member ``who``, or as the stranger ``who``. Raises PeerConnectionError."""
+        """Connect to the member with node id ``who``, or as a non-member if ``who`` is a hello.
+
+        Raises PeerConnectionError on failure.
+        """
         with (
             trio.move_on_after(settings.connect_timeout_s),
             contextlib.suppress(*_ENDED),
@@ -169,7 +173,7 @@ class SimulatedTransport(LinkedTransport):
 
     async def _serve_member(self, node_id: str, kind: bytes, end: Endpoint) -> None:
         if kind == _LINK:
-            self._hang_up(node_id, (_LINK,))  # an earlier process of this node may have left one open
+            self._hang_up(node_id, (_LINK,))  # the node's previous process may have left a link open
             self._admitted(node_id)
             end.on_frame = functools.partial(self._on_frame, node_id, end)
         self._endpoints[end] = node_id, kind
@@ -182,7 +186,7 @@ class SimulatedTransport(LinkedTransport):
         self._count_received(node_id, 1)
         try:
             self.receiver.receive(node_id, frame)
-        except Exception as exc:  # ``process`` raises it
+        except Exception as exc:  # re-raised by ``run``
             self._events.send_nowait(exc)
 
     def _hang_up(self, node_id: str, kinds: Sequence[bytes] = (_LINK, _CHANNEL)) -> None:
@@ -195,7 +199,7 @@ class SimulatedTransport(LinkedTransport):
 
 
 class _SimulatedLink(Link):
-    """Its outbox is empty again as soon as time passes."""
+    """A simulated link, whose outbox drains as soon as simulated time advances."""
 
     def __init__(self, transport: SimulatedTransport, node_id: str) -> None:
         random = transport._network.random_of(f"dials from {transport._process.name} to {node_id}")

@@ -1,4 +1,4 @@
-"""Watchers with random options over the real watches of a process."""
+"""Simulated watchers, which use the real watch API with random options."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ _KINDS: Final = (None, None, None, ("put",), ("delete", "expire"), ("expire",))
 
 
 class Watcher(Actor):
-    """Reads one watch after the other, each from the end of the previous one, and records their events."""
+    """A client that opens a series of watches, each resuming where the last one stopped, and records their events."""
 
     def __init__(self, site: Site, name: str) -> None:
         super().__init__(site, name)
@@ -46,13 +46,13 @@ class Watcher(Actor):
         self._buffer = self.world.options.watch_buffer
         self._slow = random.choice((0.0, 0.0, 0.1, 0.4))
         self._bookmark: int | None = None
-        """The revision up to which everything was received; None at the start, and after a CompactedError."""
+        """The revision up to which all events have been received, or None initially and after a CompactedError."""
         self._process: Process | None = None
         self._watch: Watch | None = None
         self._stream: WatchStream | None = None
 
     async def work(self, process: Process) -> None:
-        """As :meth:`Actor.work`."""
+        """See :meth:`Actor.work`."""
         snapshot = self._bookmark is None and self.random.random() < 0.5
         arguments = {"prefix": "", "key": None, "start": None, "stop": None, **self._key_filter}
         arguments |= {"kinds": self._kinds, "previous": self._previous, "snapshot": snapshot}
@@ -63,7 +63,7 @@ class Watcher(Actor):
             ) as watch:
                 self._process, self._watch = process, watch
                 await self._read(process, watch, arguments)
-        except CompactedError:  # at its opening
+        except CompactedError:  # raised while opening the watch
             self.world.counts["watches compacted"] += 1
             self._bookmark = None
         finally:
@@ -119,13 +119,13 @@ class Watcher(Actor):
             )
         )
         if revision > stream.since:
-            self._bookmark = revision - 1  # the revision may have more changes
+            self._bookmark = revision - 1  # more changes may follow in the same revision
 
     def finish(self) -> WatchStream | None:
-        """Return the stream of a watch that waits for more changes, or None if there is none.
+        """Return the current watch's stream if the watch is waiting for more changes, and None otherwise.
 
-        At the end of a run, such a watch has received everything that its process has published. A final progress event
-        in the stream says so.
+        At the end of a run, a waiting watch has received everything that its process has published. A final progress
+        event is appended to the stream to record this.
         """
         process, watch, stream = self._process, self._watch, self._stream
         if process is None or watch is None or stream is None or not watch._sleepers or watch._ready:
@@ -139,7 +139,7 @@ class Watcher(Actor):
 
 
 def history_of(changes: dict[int, Changes | None]) -> ChangeHistory:
-    """Return the agreed changes of all replicas, in the form of watch events."""
+    """Return the changes that all replicas agree on, in the form of watch events."""
     return ChangeHistory(
         HistoryChange(
             revision,

@@ -1,7 +1,7 @@
-"""The code of the worker processes for many simulations.
+"""Entry points for the worker processes that run simulations in parallel.
 
-It is not in ``__main__``, which processes that are not forked cannot import. That is the case on Windows and macOS, and
-on all systems from Python 3.14 on.
+They cannot live in ``__main__``, because only forked workers can import that module. Workers are not forked on Windows
+or macOS, or on any platform from Python 3.14 onward.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ __all__ = ["init_worker", "run_seed"]
 
 
 def init_worker() -> None:
-    """Prepare a worker: only the parent handles Ctrl-C, and garbage collection skips the imported modules."""
+    """Set up a worker so that it leaves Ctrl-C to the parent, and garbage collection skips the imported modules."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     gc.freeze()
     gc.set_threshold(20_000)
 
 
 def run_seed(seed: int, values: dict[str, str], bug: str | None) -> Report:
-    """Run one simulation, with the planted bug ``bug`` if there is one."""
+    """Run the simulation for one seed, with ``bug`` planted if it is not None."""
     with planted(bug):
         report = run(Options.draw(seed).with_values(values))
     return dataclasses.replace(report, history=[], streams=[])  # too large to send between processes

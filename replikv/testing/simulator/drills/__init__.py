@@ -1,7 +1,7 @@
-"""Drills: one event at a time in a healthy cluster, with the outcome and the time limit that the manual states.
+"""Drills, which trigger one event at a time in a healthy cluster and check the documented outcome and time limit.
 
-Random faults show that nothing bad happens. They rarely show that the right thing happens, because some later restart
-or election repairs what a broken rule has left undone. In a drill, nothing else happens.
+Random faults show that nothing bad happens. They rarely show that the right thing happens, because a later restart or
+election tends to repair whatever a broken rule left undone. In a drill, nothing else happens that could mask the bug.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ __all__ = ["run_drills"]
 
 
 def run_drills(site: Site) -> None:
-    """Run as many drills as the options say."""
+    """Run the number of drills that the ``drills`` option specifies."""
     cluster = DrillCluster(site)
     kinds = (
         *[lambda cluster: AbsenceDrill(cluster).run()] * 7,

@@ -1,4 +1,4 @@
-"""Calls that are under way during a drill."""
+"""Client calls that are in flight during a drill."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ __all__ = ["InFlightCalls"]
 
 
 class InFlightCalls:
-    """Reads, writes and renewals from several machines, spread over half an election timeout."""
+    """A batch of reads, writes and lease renewals from up to two hosts, spread over half an election timeout."""
 
     def __init__(self, cluster: DrillCluster, hosts: list[Host], lease: int) -> None:
         self._cluster = cluster
@@ -39,7 +39,7 @@ class InFlightCalls:
         self._open -= 1
 
     def expect_answers(self, timeouts: float = 0.9) -> None:
-        """Check that all calls return, now that there is a leader. They fail only after ``request_timeout_s``."""
+        """Check that all calls return now that there is a leader. They may fail only after ``request_timeout_s``."""
         cluster = self._cluster
         in_time = cluster.world.now + cluster.timeout_s < self._began + cluster.options.request_timeout_s
         cluster.expect(lambda: not self._open, "calls are still waiting", timeouts * cluster.timeout_s)

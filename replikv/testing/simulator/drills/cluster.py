@@ -1,4 +1,4 @@
-"""The steps that drills are made of, and what a healthy cluster looks like between them."""
+"""The building blocks of drills, and the health check that runs between drills."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ from replikv.testing.simulator.world import violated
 __all__ = ["LIMIT_S", "DrillCluster", "runtime_of"]
 
 LIMIT_S: Final = 12.0
-"""The time for a step that has no limit of its own: enough for two dead connections to time out."""
+"""The default time limit for a step, which is long enough for two dead connections to time out."""
 
 
 def runtime_of(host: Host) -> Runtime:
-    """Return the runtime of the process on a machine."""
+    """Return the runtime of a host's process."""
     return host.processes[0].cluster._open_peer().supervisor.runtime
 
 
 class DrillCluster:
-    """A cluster without faults, with one process on each machine."""
+    """A cluster with one process per host and no random faults."""
 
     def __init__(self, site: Site) -> None:
         self.site = site
@@ -43,47 +43,50 @@ class DrillCluster:
         site.has_operator = False
         site.initial_hosts[0].joins |= (
             len(site.initial_hosts) == 1
-        )  # alone on its list, it would have no address to join at
+        )  # its members= list contains no other address through which it could rejoin
 
     def begin(self, drill: str) -> None:
-        """Name the drill that follows."""
+        """Set the name of the current drill, for the transcript and for failure messages."""
         self._drill = drill
         self.world.log(f"drill: {drill}")
 
     def fail(self, description: str) -> None:
-        """Report a wrong outcome."""
+        """Fail the current drill with the given description."""
         violated("drills", f"{description} ({self._drill})")
 
     def expect(self, condition: Callable[[], object], description: str, limit_s: float = LIMIT_S) -> None:
-        """Let time pass until the condition holds, which it must within the limit."""
+        """Advance time until ``condition`` holds, and fail the drill if that takes longer than ``limit_s``."""
         if not self.world.advance_until(condition, limit_s, min(0.05, limit_s / 20)):
             self.fail(f"after {limit_s:g} s, {description}")
 
     def up(self, *without: Host) -> list[Host]:
-        """Return the machines that run."""
+        """Return the running hosts, except those in ``without``."""
         return [host for host in self.site.enabled_hosts() if not host.down and host not in without]
 
     def voters(self, *without: Host) -> list[Host]:
-        """Return those of them that vote."""
+        """Return the running hosts that are voters, except those in ``without``."""
         return [host for host in self.up(*without) if host.node_id in self.site.oracle.membership.voters]
 
     def leader(self) -> Host:
-        """Return the machine of the leader, as soon as there is one."""
+        """Wait until there is a leader, and return its host."""
         self.expect(self.site.leader, "there is no leader")
         return next(host for host in self.site.hosts if host.node is self.site.leader())
 
     def isolate(self, host: Host) -> Callable[[], None]:
-        """Isolate a machine, also from those that are added before :meth:`heal`. Returns what ends the present cut."""
+        """Isolate a host from all others, including any that are added before :meth:`heal`.
+
+        Returns a function that reconnects it to the hosts that exist now.
+        """
         self._isolated.append(host)
         return self.site.network.partition(between([host], self.site.hosts), 1000.0, "drill")
 
     def heal(self) -> None:
-        """End all cuts."""
+        """Heal all partitions."""
         self._isolated.clear()
         self.site.network.heal()
 
     def call(self, host: Host, description: str, call: Callable[[Cluster], Awaitable[object]]) -> None:
-        """Make a call, and repeat it until it succeeds."""
+        """Make an API call on ``host``, retrying until it succeeds."""
         done: list[object] = []
 
         async def repeat(process: Process) -> None:
@@ -98,7 +101,7 @@ class DrillCluster:
         self.expect(lambda: done, f"{host.name} cannot {description}")
 
     def write(self, host: Host, times: int) -> None:
-        """Append some entries."""
+        """Perform ``times`` writes through ``host``, to append entries to the log."""
         for _ in range(times):
             self.call(host, "write", lambda cluster: cluster.store.put("drill", self.world.now))
 
@@ -113,39 +116,39 @@ class DrillCluster:
         return leases[0]
 
     def compact(self, hosts: list[Host]) -> None:
-        """Make these machines drop their logs."""
+        """Make ``hosts`` take snapshots and compact their logs."""
         self.write(hosts[0], 3)
         for host in hosts:
             self.call(host, "take a snapshot", lambda cluster: cluster.snapshot())
 
     def make_leader(self, host: Host) -> None:
-        """Transfer leadership, if the machine votes."""
+        """Transfer leadership to ``host`` if it is a voter."""
         if host in self.voters():
             self.call(host, "lead", lambda cluster: cluster.transfer_leadership(host.node_id))
 
     def remove(self, host: Host, *away: Host) -> None:
-        """Ask some other member to remove this one."""
+        """Remove ``host`` from the cluster by sending the request through another member that is not in ``away``."""
         requester = self.random.choice(self.up(host, *away))
         self.call(requester, f"remove {host.node_id}", lambda cluster: cluster.remove_member(host.node_id))
 
     def expect_exit(self, host: Host) -> list[ReplikvError]:
-        """Return a list for the error that the process is expected to end with. The machine then stays down."""
+        """Return a list that will receive the error that the host's process exits with. The host then stays down."""
         host.errors = []
         return host.errors
 
     def expect_removed(self, host: Host, errors: list[ReplikvError], limit_s: float) -> None:
-        """Check that a running process ends with RemovedError."""
+        """Check that a running process exits with RemovedError."""
         self.expect(lambda: errors, f"{host.name} runs on after its removal", limit_s)
         if not isinstance(errors[0], RemovedError):
             self.fail(f"{host.name} is removed, and ends with {errors[0]!r}")
 
     def start(self, host: Host) -> None:
-        """Start a machine that is down."""
+        """Start a host that is down."""
         host.down = False
         host.start()
 
     def grow(self) -> Host:
-        """Add a machine, and return it once it is ready."""
+        """Add a host, and return it once it is ready."""
         host = next((host for host in self.site.hosts if not host.enabled), None) or self.site.add_host()
         host.learner = len(self.voters()) >= 3 and self.random.random() < 0.25
         for other in self._isolated:
@@ -155,7 +158,7 @@ class DrillCluster:
         return host
 
     def resize(self) -> None:
-        """Keep three to five machines that may vote, and six at most."""
+        """Add or remove hosts so that there are enough potential voters (at least three), and at most six hosts."""
         self.begin("resize")
         while sum(not host.learner for host in self.up()) < max(3, self.options.peers + self.options.spares - 1):
             self.grow()
@@ -164,7 +167,7 @@ class DrillCluster:
         self.expect(lambda: not self._unhealthy_reason(), "the cluster has not grown")
 
     def restore_arguments(self) -> None:
-        """Leave only processes with the usual arguments, which disasters expect."""
+        """Restart or remove any process with unusual arguments, because disaster scenarios expect the usual ones."""
         self.begin("rolling restart")
         for host in self.up():
             if host.learner:
@@ -181,7 +184,7 @@ class DrillCluster:
         host.delete(gracefully=False)
 
     def settle(self) -> None:
-        """Check that the cluster heals, and that every process then gets its answers at once."""
+        """Heal all partitions, then check that the cluster recovers and serves every process's requests promptly."""
         self.heal()
         if not self.world.advance_until(lambda: not self._unhealthy_reason(), LIMIT_S, 0.1):
             self.fail(f"after {LIMIT_S:g} s, {self._unhealthy_reason()}")

@@ -1,4 +1,4 @@
-"""Drills for the leader: it is lost in each way that docs/membership.md lists, or fails at something."""
+"""Drills in which the leader is lost in each of the ways that docs/membership.md lists, or one of its tasks fails."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ __all__ = ["fail_transfer", "interrupt_snapshot", "load_leader", "lose_frames", 
 
 
 def lose_leader(cluster: DrillCluster) -> None:
-    """A successor is elected in time, and all calls that were made meanwhile return at once."""
+    """Check that a lost leader is replaced in time, and that calls made during the failover then return promptly."""
     world, random, site, timeout_s = cluster.world, cluster.random, cluster.site, cluster.timeout_s
     ways = ("stopped", "killed", "killed", "cut off", *(() if cluster.options.in_memory else ("hung", "full")))
     way, host = random.choice(ways), cluster.leader()
@@ -25,7 +25,7 @@ def lose_leader(cluster: DrillCluster) -> None:
     cluster.begin(f"the leader {host.name} is {way}")
     lease = cluster.grant(others[0])
     if random.random() < 0.4:
-        world.advance(3.5 * timeout_s)  # the followers rest
+        world.advance(3.5 * timeout_s)  # let the followers quiesce
     elif random.random() < 0.6:
         lagging = random.choice(sorted(cluster.voters(host), key=lambda one: one.node_id)[:2])
         reconnect = site.network.partition(between([lagging], [host]), LIMIT_S, "lagging")
@@ -44,7 +44,8 @@ def lose_leader(cluster: DrillCluster) -> None:
         host.volume.disk.fail(errno.ENOSPC, "pwrite")
     calls = InFlightCalls(cluster, others, lease)
     prompt = way == "stopped" or (way == "killed" and not cluster.options.lease_reads)
-    waits_s = timeout_s * (way == "stopped" and cluster.options.disposable)  # for a learner that may succeed it
+    # time to wait for a learner to replace the leader
+    waits_s = timeout_s * (way == "stopped" and cluster.options.disposable)
     limit_s = waits_s + (0.75 if prompt else 8) * timeout_s
     cluster.expect(lambda: site.leader() not in (None, old), "nobody else leads", limit_s)
     calls.expect_answers()
@@ -57,7 +58,7 @@ def lose_leader(cluster: DrillCluster) -> None:
 
 
 def fail_transfer(cluster: DrillCluster) -> None:
-    """A transfer to a voter that is cut off blocks writes for an election timeout, and no longer."""
+    """Check that a leadership transfer to a partitioned voter blocks writes for no longer than an election timeout."""
     host, random = cluster.leader(), cluster.random
     successor = random.choice(cluster.voters(host))
     cluster.begin(f"{host.name} transfers leadership to {successor.name}, which is cut off")
@@ -77,7 +78,7 @@ def fail_transfer(cluster: DrillCluster) -> None:
 
 
 def interrupt_snapshot(cluster: DrillCluster) -> None:
-    """A follower catches up by a snapshot, whatever happens to either side meanwhile."""
+    """Check that a follower catches up from a snapshot, even if the transfer is interrupted on either side."""
     world, random, leader = cluster.world, cluster.random, cluster.leader()
     host = random.choice(cluster.up(leader))
     for _ in range(3):
@@ -102,7 +103,7 @@ def interrupt_snapshot(cluster: DrillCluster) -> None:
 
 
 def lose_frames(cluster: DrillCluster) -> None:
-    """Requests or answers are lost while the connection lasts. They are repeated."""
+    """Check that requests are retried if they or their responses are lost while the connection stays open."""
     leader = cluster.leader()
     host = cluster.random.choice(cluster.up(leader))
     cluster.begin(f"frames between {host.name} and the leader are lost")
@@ -114,7 +115,7 @@ def lose_frames(cluster: DrillCluster) -> None:
 
 
 def renew_late(cluster: DrillCluster) -> None:
-    """A renewal that arrives while the revocation waits for slow disks is not granted."""
+    """Check that a lease renewal is rejected if it arrives while the revocation is waiting for slow disks."""
     world, host, ttl_s = cluster.world, cluster.leader(), cluster.timeout_s / 2
     cluster.begin("a lease is renewed while it is being revoked")
     lease, lease_invariants, notified = cluster.grant(host, ttl_s), cluster.site.oracle.lease_invariants, trio.Event()
@@ -125,7 +126,7 @@ def renew_late(cluster: DrillCluster) -> None:
         with contextlib.suppress(LeaseExpiredError):
             sent = world.now
             lease_invariants.record_grant(lease, await process.cluster.store.keep_alive(lease), sent)
-            while True:  # a question is no renewal
+            while True:  # querying the TTL must not renew the lease
                 await process.cluster.store.time_to_live(lease)
                 await trio.sleep(ttl_s / 4)
         notified.set()
@@ -137,7 +138,10 @@ def renew_late(cluster: DrillCluster) -> None:
 
 
 def split(cluster: DrillCluster) -> None:
-    """Two members that are no quorum are cut off together. They neither recover nor serve, whatever they list."""
+    """Partition off two members that are not a quorum, and check that they neither serve nor start a quorum recovery.
+
+    This must hold even if their ``join=`` arguments list only each other.
+    """
     world, site, random = cluster.world, cluster.site, cluster.random
     leader, voters = cluster.leader(), cluster.voters()
     partners = [host for host in cluster.up(leader) if host not in voters or len(voters) >= 5]
@@ -159,7 +163,10 @@ def split(cluster: DrillCluster) -> None:
 
 
 def load_leader(cluster: DrillCluster) -> None:
-    """The application computes wherever the leader is. Leadership moves, unless the user has placed it, and rests."""
+    """Make every leader CPU-bound, and check that leadership moves away without returning to an earlier leader.
+
+    Leadership must not move at all if the user chose the leader.
+    """
     world, first, voters = cluster.world, cluster.leader(), cluster.voters()
     pinned = cluster.random.random() < 0.25
     cluster.begin(f"the leader is busy{', and chosen by the user' * pinned}")

@@ -1,4 +1,4 @@
-"""Drills for members that end, move, or are replaced."""
+"""Drills in which members stop, change address or are replaced."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ __all__ = ["end_holder", "move_two", "replace_members"]
 
 
 def end_holder(cluster: DrillCluster) -> None:
-    """The leases of a process last while it runs, and end with it: at once, or after their TTL if it is gone."""
+    """Check that a process's leases last while it runs, and end when it stops.
+
+    They must end promptly, unless the process is killed and stays down, in which case they expire after their TTL.
+    """
     world, random, options, timeout_s = cluster.world, cluster.random, cluster.options, cluster.timeout_s
     host, leases = random.choice((cluster.leader(), random.choice(cluster.up()))), set[int]()
     way = random.choice(("stopped", "stopped", "removed", "gone", "gone" if options.in_memory else "restarted"))
@@ -28,7 +31,7 @@ def end_holder(cluster: DrillCluster) -> None:
     async def hold(process: Process) -> None:
         with contextlib.suppress(ClusterClosedError, LeaseExpiredError):
             async with process.cluster.store.lease(ttl_s) as lease:
-                for _ in range(3):  # more keys than one command deletes
+                for _ in range(3):  # attach more keys than a single command can delete
                     await process.cluster.store.update({f"{next(keys)}": 1 for _ in range(4)}, lease=lease)
                 leases.add(lease.id)
                 cleanup_s = random.choice((0.0, 0.05)) * random.random()
@@ -42,7 +45,7 @@ def end_holder(cluster: DrillCluster) -> None:
         leader = cluster.site.leader()
         return leases if leader is None else leases & leader.replica.map.leases.table.keys()
 
-    for _ in range(3):  # a job is a task of the peer, and outlasts the application's block
+    for _ in range(3):  # like jobs, these run as peer tasks, which outlive the application's ``async with`` block
         process.do(process.cluster._open_peer().start_soon, partial(hold, process), "holder")
     process.spawn(hold)
     cluster.expect(lambda: len(leases) == 4, "no lease is granted")
@@ -71,7 +74,10 @@ def end_holder(cluster: DrillCluster) -> None:
 
 
 def move_two(cluster: DrillCluster) -> None:
-    """Two followers restart at new addresses, with nothing but their directories. The others introduce them."""
+    """Restart two followers at new addresses with only their data directories.
+
+    They must learn each other's new address from the remaining members.
+    """
     if not cluster.options.in_memory:
         hosts = cluster.random.sample(cluster.up(cluster.leader()), 2)
         cluster.begin(f"{hosts[0].name} and {hosts[1].name} move")
@@ -85,7 +91,7 @@ def move_two(cluster: DrillCluster) -> None:
 
 
 def replace_members(cluster: DrillCluster) -> None:
-    """One change replaces up to two voters, which end. They join again at their next start."""
+    """Replace up to two voters in a single change. The removed voters must exit, and rejoin when they are restarted."""
     random, oracle = cluster.random, cluster.site.oracle
     leader = cluster.leader()
     old = random.sample(cluster.voters(leader), random.choice((0, 1))) + [leader] * (random.random() < 0.7)

@@ -1,4 +1,4 @@
-"""Drills for requests that must be refused, and for joint configurations."""
+"""Drills for requests that must be rejected, and for joint configurations."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ __all__ = ["risk_quorum", "stay_joint", "take_address"]
 
 
 def risk_quorum(cluster: DrillCluster) -> None:
-    """A change is refused if it needs a member that is cut off, or whose disk hangs."""
+    """Check that a membership change is rejected if it depends on a member that is partitioned or has a hung disk."""
     world, random, leader = cluster.world, cluster.random, cluster.leader()
     voters = cluster.voters(leader)
     host = random.choice([one for one in cluster.up(leader) if one not in voters] or voters)
     hangs = not cluster.options.in_memory and random.random() < 0.5
     if cluster.options.pods and not hangs and host in voters:
-        return  # it would lose its vote before the leader has lost its patience
-    # Either a learner is promoted, or only the leader and this voter would be left.
+        return  # the voter would be demoted automatically before the request timed out
+    # Either promote the faulty learner, or remove every voter except the leader and the faulty one.
     promote, remove = (
         ([], [one.node_id for one in voters if one is not host]) if host in voters else ([host.node_id], [])
     )
@@ -39,7 +39,7 @@ def risk_quorum(cluster: DrillCluster) -> None:
             errors.append(exc)
 
     before = cluster.site.oracle.membership.ids
-    for asked in (leader, random.choice(cluster.up(host))):  # the second finds the first under way
+    for asked in (leader, random.choice(cluster.up(host))):  # the second request overlaps with the first
         asked.processes[0].spawn(change)
         world.advance(0.1)
     cluster.expect(lambda: len(errors) == 2, "the requests have no answer", 3.5 * cluster.timeout_s)
@@ -49,7 +49,10 @@ def risk_quorum(cluster: DrillCluster) -> None:
 
 
 def take_address(cluster: DrillCluster) -> None:
-    """A new machine gets the address of a dead pod, which is removed; or asks for the node id of a running member."""
+    """Start a new host with a dead pod's address or a running member's node id.
+
+    In the first case, the dead pod must be removed. In the second, the new host must be rejected.
+    """
     site, options = cluster.site, cluster.options
     old: Host = cluster.random.choice(cluster.up(cluster.leader()))
     new = site.add_host()
@@ -76,7 +79,10 @@ def take_address(cluster: DrillCluster) -> None:
 
 
 def stay_joint(cluster: DrillCluster) -> None:
-    """In a joint configuration, reads and writes need both majorities. It ends even if a transfer gets in the way."""
+    """Check that reads and writes work in a joint configuration, where they need both majorities.
+
+    The leader must also leave the joint configuration even if a leadership transfer interferes.
+    """
     random, host = cluster.random, cluster.leader()
     others, process = cluster.voters(host), host.processes[0]
     explicit = random.random() < 0.6

@@ -1,4 +1,7 @@
-"""A member goes away, the cluster changes, and the member returns. docs/membership.md says what becomes of it."""
+"""Drills in which a member goes offline, the cluster changes, and the member returns.
+
+docs/membership.md describes the expected outcomes.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ __all__ = ["AbsenceDrill"]
 
 
 class AbsenceDrill:
-    """One such drill."""
+    """A drill in which one member goes offline and later returns."""
 
     def __init__(self, cluster: DrillCluster) -> None:
         self._cluster = cluster
@@ -30,7 +33,7 @@ class AbsenceDrill:
         host.start_mode = random.choice(("usual", "usual", "join", "usual" if self._disk == "empty" else "directory"))
 
     def run(self) -> None:
-        """Run the drill, and then the remedy that an error calls for."""
+        """Run the drill. If the member exits with an error, apply the remedy that the error recommends."""
         cluster, host, began = self._cluster, self._host, self._world.now
         cluster.begin(
             f"{host.name} is {'cut off' if self._alive else 'down'}, removal: {self._removal}, change: {self._change},"
@@ -55,7 +58,7 @@ class AbsenceDrill:
             self._restore_previous_disk(previous_disk)
 
     def _leave(self) -> Volume | None:
-        """Returns a copy of the disk, if there is one."""
+        """Take the member offline, and return a copy of its disk, or None if it has no disk."""
         cluster, host, oracle = self._cluster, self._host, self._site.oracle
         if self._disk == "old":
             cluster.make_leader(cluster.voters(host)[0])
@@ -81,7 +84,7 @@ class AbsenceDrill:
         cluster, host, options = self._cluster, self._host, self._options
         self._world.advance(self._random.choice((0.0, 0.3, 2.5)) * cluster.timeout_s)
         if self._removal != "none" or self._change != "none":
-            cluster.write(cluster.up(host)[0], 1)  # through a new leader, if this one led
+            cluster.write(cluster.up(host)[0], 1)  # this waits for a new leader if the absent member was the leader
         if self._removal == "request":
             cluster.remove(host)
         if self._removal == "silence":
@@ -91,7 +94,7 @@ class AbsenceDrill:
         elif self._change == "restart" and not options.in_memory:
             others = cluster.up(host)
             cluster.compact(others)
-            # No protocol helps a removed peer whose addresses are all out of date.
+            # A removed peer cannot recover if every address it knows is stale.
             moves = self._removal == "none" and not options.remove_after_s and self._random.random() < 0.5
             for other in others:
                 other.kill()
@@ -106,7 +109,7 @@ class AbsenceDrill:
             self._await_removal()
 
     def _renew_member(self) -> Host | None:
-        """Perhaps let another member rejoin with a new incarnation."""
+        """Randomly make another member rejoin with a new incarnation. Return its host, or None if none rejoined."""
         cluster = self._cluster
         if len(voters := cluster.voters(self._host)) < 3 or self._random.random() < 0.4:
             return None
@@ -128,12 +131,15 @@ class AbsenceDrill:
             self._world.advance(after_s + 1.5)
 
     def _is_removable(self) -> bool:
-        """A silent member is removed, unless it is durable and one of three voters."""
+        """Return whether the member can be removed as unresponsive. A durable voter stays if there are only three."""
         voters = self._site.oracle.membership.voters
         return self._options.disposable or len(voters) > 3 or self._host.node_id not in voters
 
     def _expected_outcomes(self, away_s: float) -> set[str]:
-        """What may become of the member. Members that have compacted their logs may differ in what they remember."""
+        """Return the acceptable outcomes for the returning member.
+
+        There can be several, because members that have compacted their logs may have forgotten its removal.
+        """
         host, options, oracle = self._host, self._options, self._site.oracle
         replaces = host.start_mode == "usual" and options.start != "members" and not host.learner
         if host.node_id in oracle.membership.ids:
@@ -158,7 +164,7 @@ class AbsenceDrill:
         self._world.counts["returns after a forgotten removal"] += False in memories
         outcomes = {outcome(remembered=remembered) for remembered in memories}
         if self._alive and options.remove_after_s and away_s > options.remove_after_s - 5 * self._cluster.timeout_s:
-            outcomes.add("rejoins")  # by its own clock, it may have been removed for its silence
+            outcomes.add("rejoins")  # by its own clock, it may have been away long enough to be removed
         return outcomes
 
     def _add(self, *, learner: bool) -> None:
@@ -182,7 +188,7 @@ class AbsenceDrill:
         return outcome
 
     def _interrupt(self, errors: list[ReplikvError]) -> None:
-        """Perhaps kill the process at some point of its attempt to join."""
+        """Randomly kill and restart the process while it is trying to join."""
         if self._random.random() < 0.4:
             self._world.advance(self._random.choice((0.03, 0.15)) * self._random.random())
             if not (errors or self._host.ready):
@@ -203,7 +209,7 @@ class AbsenceDrill:
 
 
 def _outcome(host: Host, errors: list[ReplikvError], incarnation: str) -> str:
-    """What has become of a member; empty while that is open."""
+    """Return the outcome of a member's return, or an empty string if it is not decided yet."""
     if errors:
         return type(errors[0]).__name__
     if not host.ready:

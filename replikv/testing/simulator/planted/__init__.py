@@ -1,14 +1,14 @@
-"""Planted bugs: the simulator must detect them, or its clean runs would prove nothing.
+"""Planted bugs that the simulator must detect, since otherwise its passing runs would prove nothing.
 
-Each bug is a function with the decorator :func:`bug`, which states within how many seeds the simulator detects it, and
-with which options if it needs any. Its docstring says what is wrong. It :func:`replaces` one function of the real code,
-or changes more by a :class:`~replikv.testing.simulator.patching.Patch`. :func:`planted` puts a bug into the code for a
-block::
+Each bug is a function decorated with :func:`bug`, which specifies how many seeds the simulator may need to detect it,
+and any options that this requires. The function's docstring describes the defect. A bug either :func:`replaces` one
+function in the real code, or makes several changes through a :class:`~replikv.testing.simulator.patching.Patch`. The
+:func:`planted` context manager activates a bug::
 
     with planted("vote-twice"):
         assert find("vote-twice", range(50)) is not None
 
-Each module has the bugs of one part of a peer.
+Each module contains the bugs for one component of a peer.
 """
 
 from __future__ import annotations

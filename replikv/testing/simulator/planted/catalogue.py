@@ -1,4 +1,4 @@
-"""The catalogue of planted bugs: how to enter a bug, to put it into the code, and to search for it."""
+"""The catalogue of planted bugs, with functions to register a bug, activate it, and find a seed that detects it."""
 
 from __future__ import annotations
 
@@ -16,33 +16,33 @@ __all__ = ["CATALOGUE", "LAGGING", "NO_FAULTS", "SMALL", "Bug", "Original", "bug
 
 Plant: TypeAlias = Callable[[Patch], None]
 Original: TypeAlias = Callable[..., Any]
-"""The function of the product that a bug replaces."""
+"""The real function that a planted bug replaces."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Bug:
-    """An entry of the catalogue."""
+    """An entry in the catalogue of planted bugs."""
 
     name: str
     description: str
     seeds: int
-    """The simulator detects the bug with one of this many seeds, from 1 on."""
+    """The number of seeds, starting from 1, within which the simulator detects the bug."""
     options: dict[str, str]
-    """The options that replace those of the seeds; empty if the default seeds detect the bug."""
+    """The option overrides needed to detect the bug. Empty if the default options suffice."""
     plant: Plant
 
 
 CATALOGUE: Final[dict[str, Bug]] = {}
-"""Name -> bug."""
+"""Maps each planted bug's name to its entry."""
 
 NO_FAULTS: Final[dict[str, object]] = dict.fromkeys(sorted(set().union(*FAULT_GROUPS)), 0)
-"""No faults at all: for bugs that need few kinds of faults in a cluster without others."""
+"""Options that disable all faults, as a starting point for bugs that need a few specific faults in isolation."""
 
 SMALL: Final = NO_FAULTS | {"peers": 3, "spares": 0, "clients": 2, "holders": 0, "chaos_s": 8, "election_heartbeats": 5}
-"""The same, in a short run of a small cluster."""
+"""Like NO_FAULTS, but for a short run on a small cluster."""
 
 LAGGING: Final = SMALL | {"snapshot_log_entries": 8, "trailing_entries": 1, "think_s": 0.1, "partitions": 0.7}
-"""The same, with followers that need snapshots."""
+"""Like SMALL, but with followers that fall far enough behind to need snapshots."""
 
 _TUNED_BASE: Final = {
     **dict.fromkeys(("warm", "deploys", "ambushes", "straggler", "late_mounts", "own_timing", "backup", "jobs"), 0),
@@ -57,13 +57,13 @@ _TUNED_BASE: Final = {
     "users": 0,
     "calm_s": 25,
 }
-"""The base of tuned options. Most bugs that need any need a cluster with disks that works most of the time."""
+"""The base options for bugs with overrides. Most such bugs need a cluster that has disks and is usually available."""
 
 
 def bug(options: dict[str, object] | None = None, /, *, seeds: int = 60, **others: object) -> Callable[[Plant], Plant]:
-    """Enter a function in the catalogue, by its name with hyphens; its docstring says what is wrong.
+    """Decorator that registers a planted bug under the function's name, with hyphens in place of underscores.
 
-    Give options only if the default seeds miss the bug.
+    The function's docstring describes the defect. Pass options only if the default seeds miss the bug.
     """
     tuned = {**_TUNED_BASE, **(options or {}), **others} if options or others else {}
 
@@ -77,7 +77,10 @@ def bug(options: dict[str, object] | None = None, /, *, seeds: int = 60, **other
 
 
 def replaces(owner: object, name: str) -> Callable[[Callable[..., object]], Plant]:
-    """Make a bug of a function that takes the place of ``owner.name``. Its first argument is the replaced function."""
+    """Decorator that turns a function into a bug that replaces ``owner.name``.
+
+    The function receives the original implementation as its first argument.
+    """
 
     def make(replacement: Callable[..., object]) -> Plant:
         @functools.wraps(replacement)
@@ -93,7 +96,7 @@ def replaces(owner: object, name: str) -> Callable[[Callable[..., object]], Plan
 
 @contextlib.contextmanager
 def planted(name: str | None) -> Iterator[Bug | None]:
-    """Put a bug into the code for a block, unless the name is None. Raises KeyError if it is not in the catalogue."""
+    """Context manager that activates the named bug, if any. Raises KeyError if the name is not in the catalogue."""
     entry = None if name is None else CATALOGUE[name]
     with Patch() as patch:
         if entry is not None:
@@ -102,7 +105,7 @@ def planted(name: str | None) -> Iterator[Bug | None]:
 
 
 def find(name: str, seeds: Iterable[int] | None = None) -> Report | None:
-    """The first run that detects the bug; None if no seed does."""
+    """Return the report of the first run that detects the bug, or None if no seed does."""
     entry = CATALOGUE[name]
     with planted(name):
         for seed in seeds if seeds is not None else range(1, entry.seeds + 1):

@@ -1,4 +1,4 @@
-"""Bugs of peers that join, return, move or are removed."""
+"""Planted bugs in how peers join, rejoin, change address and are removed."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from replikv.transport.refusals import Refused
 
 @bug()
 def admit_a_peer_that_has_lost_its_disk(patch: Patch) -> None:
-    """A member with an empty disk votes and acknowledges under its old node id."""
+    """A member with an empty disk votes and acknowledges entries under its old node id."""
 
     def replacement(self: Admission, hello: Hello) -> str | None:
         reason: str | None = original(self, hello)
@@ -34,14 +34,14 @@ def admit_a_peer_that_has_lost_its_disk(patch: Patch) -> None:
 @bug(SMALL, spares=2, changes=1, cuts_in_writes=1, loss=0.1)
 @replaces(disk.DiskStorage, "draw_incarnation")
 def draw_an_incarnation_at_each_start(original: Original, self: disk.DiskStorage) -> str:
-    """A peer that has crashed while it joined is a stranger with the node id of a member."""
+    """A peer that crashed while joining restarts with a new incarnation, so the cluster no longer recognizes it."""
     remove_incarnation(self._filesystem, self._directory)
     return original(self)
 
 
 @bug()
 def send_a_newcomer_any_snapshot(patch: Patch) -> None:
-    """The first snapshot of a new member may be older than the entry that adds it."""
+    """A new member's first snapshot may predate the entry that adds the member."""
     original: Original = patch.set(
         Runtime, "send_first_snapshot", lambda self, channel, node_id, index: original(self, channel, node_id, 1)
     )
@@ -49,37 +49,37 @@ def send_a_newcomer_any_snapshot(patch: Patch) -> None:
 
 @bug()
 def dial_only_recorded_addresses(patch: Patch) -> None:
-    """Members that have all moved do not find each other by their arguments."""
+    """If all members change address, they do not use the addresses in their arguments to find each other."""
     patch.set(AddressBook, "dial_discovered", lambda self, hello: None)
 
 
 @bug()
 def overlook_an_old_disk(patch: Patch) -> None:
-    """A peer does not notice that it lacks entries that it has acknowledged."""
+    """A peer does not notice that it has lost entries that it acknowledged."""
     patch.set(RollbackCheck, "inspect", lambda self, message: None)
 
 
 @bug()
 def end_after_a_removal_for_silence(patch: Patch) -> None:
-    """A member that was only cut off ends, instead of joining again."""
+    """A member that was removed only because it was partitioned exits instead of rejoining."""
     patch.set(rejoining, "decide_on_removal", lambda situation, message: RemovedError(message))
 
 
 @bug()
 def run_on_after_a_removal(patch: Patch) -> None:
-    """A removed peer neither ends nor joins again."""
+    """A removed peer neither exits nor rejoins."""
     patch.set(rejoining, "decide_on_removal", lambda situation, message: None)
 
 
 @bug()
 def remove_members_with_disks_unasked(patch: Patch) -> None:
-    """A silent member with a disk is removed, although the settings do not allow that."""
+    """An unresponsive member with a disk is removed even though the settings do not allow it."""
     patch.set(voters, "removal_after_s", lambda settings, volatile: 2 * settings.election_timeout_s)
 
 
 @bug()
 def remove_one_of_three_voters(patch: Patch) -> None:
-    """A silent voter with a disk is removed, although only two remain."""
+    """An unresponsive voter with a disk is removed even though that leaves only two voters."""
     patch.set(voters, "VOTERS_MIN", 1)
 
 

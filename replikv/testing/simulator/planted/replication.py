@@ -1,4 +1,4 @@
-"""Bugs of the log, of its replication, and of the commit index."""
+"""Planted bugs in the log, log replication and the commit index."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from replikv.testing.simulator.planted.catalogue import SMALL, Original, bug, re
 @bug()
 @replaces(replication, "maybe_commit")
 def commit_earlier_terms_by_counting(original: Original, raft: Raft) -> bool:
-    """A leader commits entries of earlier terms when a majority has them (paper, figure 8; logcabin#44)."""
+    """A leader commits entries from earlier terms once a majority has them (paper, figure 8; logcabin#44)."""
     index = raft.tracker.committed_index()
     if index <= raft.log.committed:
         return False
@@ -34,7 +34,7 @@ def commit_earlier_terms_by_counting(original: Original, raft: Raft) -> bool:
 def skip_the_log_matching_check(
     original: Original, self: RaftLog, index: int, term: int, entries: Any, committed: int
 ) -> int | None:
-    """A follower appends entries without a check of the previous term (5.3)."""
+    """A follower appends entries without checking the previous entry's term (5.3)."""
     if self.first_index() - 1 <= index <= self.last_index():
         term = self.term(index)
     return original(self, index, term, entries, committed)
@@ -43,8 +43,8 @@ def skip_the_log_matching_check(
 @bug()
 @replaces(RaftLog, "find_conflict")
 def truncate_without_a_conflict(original: Original, self: RaftLog, entries: Any) -> int:
-    """A late AppendEntries truncates the log without a conflict (5.3; akka-raft#66)."""
-    # The first entry counts as one that conflicts, unless it is committed.
+    """A delayed AppendEntries truncates the log even though there is no conflict (5.3; akka-raft#66)."""
+    # Treat the first uncommitted entry as a conflict.
     return next((entry.index for entry in entries if entry.index > self.committed), 0)
 
 
@@ -53,7 +53,7 @@ def truncate_without_a_conflict(original: Original, self: RaftLog, entries: Any)
 def truncate_on_a_reordered_append(
     original: Original, self: RaftLog, index: int, term: int, entries: Any, committed: int
 ) -> int | None:
-    """A follower truncates its log after the last entry of a message, also if later entries came first (5.3)."""
+    """A follower truncates its log after a message's last entry, even if later entries arrived first (5.3)."""
     last: int | None = original(self, index, term, entries, committed)
     if last is not None and entries and self.committed < last < self.last_index():
         self.append(entries[-1:])
@@ -62,7 +62,7 @@ def truncate_on_a_reordered_append(
 
 @bug()
 def append_after_step_down(patch: Patch) -> None:
-    """A leader appends proposals a moment later, even if it has lost leadership by then (camunda#5360)."""
+    """A leader appends proposals after a short delay, even if it has lost leadership by then (camunda#5360)."""
     waiting: dict[Raft, list[tuple[bytes, EntryKind]]] = {}
 
     def replacement(raft: Raft, data: bytes, kind: EntryKind) -> int:
@@ -85,7 +85,7 @@ def append_after_step_down(patch: Patch) -> None:
 @bug()
 @replaces(Unstable, "truncate_and_append")
 def write_nothing_twice(original: Original, self: Unstable, entries: Any) -> None:
-    """Entries that replace others during their write are never written (etcd: offsetInProgress)."""
+    """Entries that overwrite others whose write is in progress are never persisted (etcd: offsetInProgress)."""
     given = self.offset_in_progress
     original(self, entries)
     self.offset_in_progress = max(self.offset_in_progress, min(given, self.offset + len(self.entries)))
@@ -94,7 +94,7 @@ def write_nothing_twice(original: Original, self: Unstable, entries: Any) -> Non
 @bug()
 @replaces(progress, "joint_committed_index")
 def count_half_as_a_majority(original: Original, voters: Any, outgoing: Any, match: Any) -> int:
-    """The majority is one voter too small (openraft#1802)."""
+    """The commit quorum is one voter short of a majority (openraft#1802)."""
     acknowledged = sorted((match.get(voter, 0) for voter in voters), reverse=True)
     return int(acknowledged[max(len(acknowledged) // 2 - 1, 0)])
 
@@ -102,7 +102,7 @@ def count_half_as_a_majority(original: Original, voters: Any, outgoing: Any, mat
 @bug()
 @replaces(replication, "append")
 def acknowledge_alone_before_the_sync(original: Original, raft: Raft, data: bytes, kind: EntryKind) -> int:
-    """A cluster of one commits entries before they are durable (etcd#14370)."""
+    """A single-node cluster commits entries before they are durable (etcd#14370)."""
     index: int = original(raft, data, kind)
     if raft.membership.voters == {raft.id} and not raft.membership.outgoing:
         raft.tracker.progress[raft.id].maybe_update(index)
@@ -130,7 +130,7 @@ def let_the_commit_index_go_back(original: Original, self: RaftLog, index: int) 
 @bug()
 @replaces(Progress, "maybe_update")
 def let_match_go_back(original: Original, self: Progress, index: int) -> bool:
-    """A late acknowledgement lowers the match index (PySyncObj#167)."""
+    """A delayed acknowledgement lowers the match index (PySyncObj#167)."""
     if index < self.match:
         self.match = index
     return bool(original(self, index))
@@ -141,14 +141,14 @@ def let_match_go_back(original: Original, self: Progress, index: int) -> bool:
 def take_a_rejection_for_an_acknowledgement(
     original: Original, raft: Raft, known: Progress, message: AppendEntriesResponse
 ) -> None:
-    """A leader handles a rejection as an acknowledgement (5.3)."""
+    """A leader treats a rejection as an acknowledgement (5.3)."""
     leader._handle_acknowledgement(raft, known, message)
 
 
 @bug()
 @replaces(leader, "step")
 def send_again_for_proposals_only(original: Original, raft: Raft, message: Message) -> None:
-    """After the answer to a heartbeat, a leader does not repeat a lost probe (etcd#13951)."""
+    """A leader does not resend a lost probe when it receives a heartbeat response (etcd#13951)."""
     known = raft.tracker.progress.get(message.sender)
     if isinstance(message, HeartbeatResponse) and known is not None:
         known.recent_active = True
@@ -187,7 +187,7 @@ def send_what_is_left_of_a_purged_log(original: Original, raft: Raft, node_id: s
 @bug()
 @replaces(Raft, "restore")
 def take_an_older_snapshot(original: Original, self: Raft, snapshot: SnapshotMetadata) -> bool:
-    """A snapshot replaces a log that is already further (section 7)."""
+    """A snapshot replaces a log that is already ahead of it (section 7)."""
     if self.role is not Role.FOLLOWER or self.id not in snapshot.membership.ids:
         return False
     self.log.committed = min(self.log.committed, snapshot.index)
@@ -206,7 +206,7 @@ def apply_before_it_is_durable(original: Original, self: RaftLog) -> int:
 
 @bug()
 def drop_proposals_in_a_transfer(patch: Patch) -> None:
-    """A leader drops proposals during a transfer without an error, and they never expire (etcd#8975)."""
+    """A leader silently drops proposals during a leadership transfer, and they never time out (etcd#8975)."""
 
     def replacement(raft: Raft, data: bytes, kind: EntryKind) -> int:
         if raft.transferee != NO_NODE:

@@ -1,4 +1,4 @@
-"""Bugs in the rules that go beyond the Raft paper. Each of them was in replikv."""
+"""Planted bugs in the rules that go beyond the Raft paper. Each one reproduces a real replikv bug."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from replikv.transport.base import Hello
 @bug()
 @replaces(LeaderPlacement, "check")
 def insist_on_a_successor_that_hangs(original: Original, self: LeaderPlacement, successor: object) -> None:
-    """A busy leader transfers leadership to an idle voter again and again, although that one's disk hangs."""
+    """A busy leader keeps trying to transfer leadership to an idle voter whose disk is hung."""
     self._committed, self._backoff_until = 0, -math.inf
     original(self, successor)
 
 
 @bug(seeds=100)
 def bootstrap_on_a_stale_report(patch: Patch) -> None:
-    """Any empty member starts an election once it has heard that the others are empty, and they vote for it."""
+    """Any empty member starts an election after hearing that the others are empty, and they vote for it."""
     patch.set(StaticBootstrap, "first", property(lambda self: True))
     patch.set(StaticBootstrap, "accepts", lambda self, message, admitted_by: True)
 
@@ -31,7 +31,7 @@ def bootstrap_on_a_stale_report(patch: Patch) -> None:
 @bug()
 @replaces(Admission, "admit")
 def lease_reads_among_other_heartbeats(original: Original, self: Admission, hello: Hello) -> object:
-    """A leader uses its read lease although followers with longer ticks have promised less."""
+    """A leader uses its read lease even though followers with longer heartbeat intervals promised a shorter one."""
     reason = original(self, hello)
     self.vote_leases_match = True
     return reason
@@ -39,5 +39,5 @@ def lease_reads_among_other_heartbeats(original: Original, self: Admission, hell
 
 @bug(seeds=100)
 def count_a_voter_whose_disk_hangs(patch: Patch) -> None:
-    """A leader proposes a change whose quorum needs a voter that answers heartbeats, but stores nothing."""
+    """A leader proposes a change whose quorum depends on a voter that answers heartbeats but cannot write to disk."""
     patch.set(MembershipChanges, "_probe", lambda self: 1)

@@ -1,4 +1,4 @@
-"""Bugs of the write-ahead log, of snapshots, and of the calls to the disk."""
+"""Planted bugs in the write-ahead log, snapshots and disk I/O."""
 
 from __future__ import annotations
 
@@ -33,25 +33,25 @@ LONG_WRITES: Final[dict[str, object]] = {
     "reads": 0.1,
     "entry_bytes_max": 1 << 20,
 }
-"""Many large writes at once: a power cut may tear their frames, which have several sectors."""
+"""Options that produce large write batches, whose frames span several sectors and can be torn by a power failure."""
 
 
 @bug()
 def skip_the_sync_of_the_log(patch: Patch) -> None:
-    """A write to the log counts as durable without a sync (etcd#14370)."""
+    """A log write is treated as durable without an fsync (etcd#14370)."""
     patch.set(wal_module, "sync", lambda file: None)
 
 
 @bug()
 def skip_a_directory_sync(patch: Patch) -> None:
-    """The directory entries of new segments and snapshots are not durable."""
+    """The directory entries for new segments and snapshots are never fsynced."""
     patch.set(SimulatedDisk, "sync_directory", lambda self, path: None)
 
 
 @bug(SMALL, failing_syncs=1, seeds=30)
 @replaces(Wal, "write")
 def retry_a_failed_sync(original: Original, self: Wal, writes: Any) -> None:
-    """After a failed sync the write is repeated, as if nothing was lost (fsyncgate)."""
+    """After a failed fsync, the write is retried as if nothing had been lost (fsyncgate)."""
     for _ in range(3):
         try:
             original(self, writes)
@@ -65,7 +65,7 @@ def retry_a_failed_sync(original: Original, self: Wal, writes: Any) -> None:
 @bug()
 @replaces(SnapshotCoordinator, "start_if_due")
 def delete_segments_before_the_snapshot_is_durable(original: Original, self: SnapshotCoordinator) -> None:
-    """The log is compacted when a snapshot begins, not when it is durable (canonical/raft#199)."""
+    """The log is compacted when a snapshot starts, instead of once it is durable (canonical/raft#199)."""
     busy = self.taker.busy
     original(self)
     if self.taker.busy and not busy and isinstance(self._storage, DiskStorage):
@@ -75,21 +75,21 @@ def delete_segments_before_the_snapshot_is_durable(original: Original, self: Sna
 @bug()
 @replaces(DiskStorage, "write")
 def lose_the_hard_state(original: Original, self: DiskStorage, writes: Any) -> None:
-    """Only entries are written; term and vote stay in memory (PySyncObj)."""
+    """Only entries are persisted, while the term and vote stay in memory (PySyncObj)."""
     original(self, [Write(None, write.entries, write.snapshot) for write in writes])
 
 
 @bug()
 @replaces(recovery, "classify_tail")
 def refuse_a_torn_tail(original: Original, *arguments: Any) -> Tail:
-    """An incomplete last frame after a power cut counts as damage (etcd#5230)."""
+    """A final frame that was torn by a power failure is treated as corruption (etcd#5230)."""
     return Tail.CLEAN if classify_tail(*arguments) is Tail.CLEAN else Tail.DAMAGED
 
 
 @bug(SMALL, bit_flips=2, segment_bytes=16384, snapshot_log_entries=100000, think_s=0.2, seeds=30)
 @replaces(recovery, "classify_tail")
 def take_damage_for_a_torn_tail(original: Original, *arguments: Any) -> Tail:
-    """A damaged frame that was synced is removed, with all later ones, as if it were incomplete (pebble#453)."""
+    """A synced but corrupt frame is mistaken for a torn one, and dropped with all later frames (pebble#453)."""
     return Tail.CLEAN if classify_tail(*arguments) is Tail.CLEAN else Tail.TORN
 
 
@@ -103,7 +103,7 @@ def write_the_hard_state_apart(original: Original, self: DiskStorage, writes: An
 
 @bug()
 def begin_a_segment_without_the_vote(patch: Patch) -> None:
-    """A new segment lacks term and vote, and the old segments are deleted (PySyncObj)."""
+    """A new segment omits the term and vote, which are lost when the old segments are deleted (PySyncObj)."""
     patch.set(
         wal_module,
         "encode_header_records",
@@ -113,7 +113,7 @@ def begin_a_segment_without_the_vote(patch: Patch) -> None:
 
 @bug()
 def publish_a_snapshot_before_it_is_whole(patch: Patch) -> None:
-    """A snapshot has its final name before it is complete, and a crash leaves it so (etcd#18055, logcabin#174)."""
+    """A snapshot is written under its final name, so a crash leaves a partial snapshot (etcd#18055, logcabin#174)."""
 
     def replacement(self: Snapshotter, metadata: SnapshotMetadata) -> SnapshotWriter:
         path = self._directory / snapshotter._name(metadata)
@@ -131,7 +131,7 @@ def publish_a_snapshot_before_it_is_whole(patch: Patch) -> None:
 @bug()
 @replaces(ChunkFileWriter, "finish")
 def rename_a_snapshot_before_it_is_synced(original: Original, self: ChunkFileWriter, extra: bytes = b"") -> None:
-    """A snapshot gets its final name before its data is durable."""
+    """A snapshot is renamed to its final name before its data is durable."""
     with Patch() as inner:
         inner.set(type(self._file), "fsync", lambda file: None)
         original(self, extra)
@@ -139,7 +139,7 @@ def rename_a_snapshot_before_it_is_synced(original: Original, self: ChunkFileWri
 
 @bug(full_disks=0.5, segment_bytes=2048, clients=8, think_s=0.1, crashes=0, cuts_in_writes=0)
 def never_recover_from_a_full_disk(patch: Patch) -> None:
-    """After the disk was full once, the log accepts no more writes (arcadedb#5345)."""
+    """Once the disk has been full, the log never accepts writes again (arcadedb#5345)."""
     full: set[Wal] = set()
 
     def replacement(self: Wal, writes: Any) -> None:
@@ -156,13 +156,13 @@ def never_recover_from_a_full_disk(patch: Patch) -> None:
 
 @bug()
 def leave_a_torn_tail(patch: Patch) -> None:
-    """The rest of an incomplete frame stays in the file after a shorter new frame (amelie#17)."""
+    """The remains of a torn frame stay in the file, following a shorter new frame (amelie#17)."""
     patch.set(recovery, "wipe", lambda file, start, end: None)
 
 
 @bug(LAGGING, partitions=0, peers=5, chaos_s=20, heartbeat_s=0.1, snapshot_log_entries=25, cuts_in_writes=2, seeds=60)
 def go_on_with_a_log_that_the_snapshot_contradicts(patch: Patch) -> None:
-    """After a power cut, a peer continues with a log that lacks the snapshot it had received (canonical/raft#199)."""
+    """After a power failure, a peer keeps a log that does not match the snapshot it received (canonical/raft#199)."""
     patch.set(disk_module, "assemble", lambda *arguments: assemble(*arguments)._replace(log_matches=True))
 
 
@@ -171,7 +171,7 @@ def go_on_with_a_log_that_the_snapshot_contradicts(patch: Patch) -> None:
 def remove_the_old_snapshot_before_the_new_one_is_durable(
     original: Original, self: Snapshotter, *arguments: Any
 ) -> None:
-    """A crash between the two steps leaves no snapshot."""
+    """The old snapshot is deleted before the new one is durable, so a crash in between leaves no snapshot."""
     for path in self._paths():
         self._filesystem.unlink(path)
     original(self, *arguments)
@@ -180,6 +180,6 @@ def remove_the_old_snapshot_before_the_new_one_is_durable(
 @bug(hanging_disks=0.3)
 @replaces(Driver, "tick")
 def let_no_time_pass_while_the_disk_writes(original: Original, self: Driver) -> None:
-    """A peer ignores ticks during a write, so operations do not time out while its disk hangs."""
+    """A peer ignores ticks during a write, so operations do not time out while its disk is hung."""
     if not self.persister.outstanding:
         original(self)

@@ -1,7 +1,7 @@
-"""An invariant for each rule that goes beyond the Raft paper, checked where the rule acts.
+"""Invariants for the rules that go beyond the Raft paper, each checked at the point where the rule is applied.
 
-Most faults in these rules have consequences only after two or three further accidents. So each check wraps the
-function that makes a decision, and compares the decision with what the simulator knows to be true.
+Most bugs in these rules cause visible harm only after two or three further faults. Each check therefore wraps the
+function that makes a decision, and compares that decision with the simulator's ground truth.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ __all__ = ["check_rules"]
 
 
 def check_rules(world: World, patch: Patch) -> None:
-    """Check all rules for as long as the patch lasts."""
+    """Install the checks for all rules. They stay active until ``patch`` is undone."""
     for checks in (
         AdmissionChecks,
         PeerStateChecks,

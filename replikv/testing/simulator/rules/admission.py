@@ -1,4 +1,4 @@
-"""Checks of the bootstrap, of hellos, and of whom a peer listens to."""
+"""Checks for bootstrap, hellos, and which senders a peer accepts frames from."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ __all__ = ["AdmissionChecks"]
 
 
 class AdmissionChecks(Checks):
-    """The checks of one run."""
+    """The bootstrap and admission checks for one run."""
 
     def install(self) -> None:
-        """As :meth:`Checks.install`."""
-        # For a process that looks for the others: address -> the start of the last round in which it answered.
+        """See :meth:`Checks.install`."""
+        # For each process in discovery, maps an address to the start time of the last round in which it responded.
         self._last_replies: dict[ExpectBootstrap, dict[str, float]] = {}
         self._round_began: dict[ExpectBootstrap, float] = {}
         self._before(ExpectBootstrap, "_call_all", self._record_round_start)
@@ -58,7 +58,7 @@ class AdmissionChecks(Checks):
         silent: Sequence[str],
         result: object,
     ) -> None:
-        """With ``expect=``, the first by name bootstraps, when all listed processes report the same view."""
+        """Check that with ``expect=``, only the lowest node id bootstraps, once all listed processes share one view."""
         own = bootstrap.hello()
         others = {hello.incarnation: hello for hello in hellos if hello.incarnation != own.incarnation}.values()
         agreed = all(hello.attributes.get(VIEW) == own.attributes[VIEW] for hello in others)
@@ -81,7 +81,7 @@ class AdmissionChecks(Checks):
             violated("agreed bootstrap", f"{process.name} bootstraps: {agreed=}, {first=}, {enough=}, {answered=}")
 
     def _check_bootstrap(self, process: Process, runtime: Runtime, **_: object) -> None:
-        """With ``members=``, the first election needs all of them, or a majority and half of the timeout."""
+        """Check that with ``members=``, the first election needs all members, or a majority and half the timeout."""
         bootstrap, first, oracle = runtime.bootstrap, host_of(process).site.initial_hosts, process.oracle
         if bootstrap is None or runtime.driver.bootstrapping or self._options.start == "expect":
             return
@@ -97,7 +97,7 @@ class AdmissionChecks(Checks):
             violated("agreed bootstrap", f"{process.name} bootstraps with {started} of {len(first)} members")
 
     def _check_empty_member(self, process: Process, runtime: Runtime, *_: object, **__: object) -> None:
-        """With ``join=``, an emptied member would answer no candidate, whoever has greeted it."""
+        """Check that with ``join=``, a wiped member would ignore all candidates, whichever hellos it has received."""
         node, bootstrap = node_of(runtime.driver), runtime.bootstrap
         record = process.oracle.membership.members.get(node.node_id)
         if bootstrap is None or self._options.start != "both" or not (runtime.unused and record and record.bound_index):
@@ -111,7 +111,7 @@ class AdmissionChecks(Checks):
                     violated("lost disks do not vote", f"{process.name} has lost its data, and would answer {request}")
 
     def _check_hello(self, process: Process, connections: Connections, result: Hello) -> None:
-        """What a hello says about its sender is true: others vote, heal and recover by it."""
+        """Check that a hello describes its sender accurately, since voting, repair and recovery all depend on it."""
         node, attributes = node_of(connections._runtime().driver), result.attributes
         log, membership = node.raft.log, node.driver.admission.membership
         commit = attributes.get(REJOINS, "").partition(" ")[0]
@@ -133,7 +133,7 @@ class AdmissionChecks(Checks):
 
     @staticmethod
     def _is_one_of_two(node: ObservedNode, partner: str) -> bool:
-        """Whether the node and this incarnation are the only voters, and no entry in its log would change that."""
+        """Return whether the node and ``partner`` are the only voters, and no entry in its log would change that."""
         membership, changes = node.driver.admission.membership, changes_after(node.image, node.driver.applier.index)
         voters = {membership.members[node_id].incarnation for node_id in membership.voters - {node.node_id}}
         promotes = any(one.kind is ChangeKind.ADD_VOTER for change in changes for one in change.changes)
@@ -156,7 +156,7 @@ class AdmissionChecks(Checks):
                 )
 
     def _check_frame(self, process: Process, driver: Driver, sender: str, _: bytes) -> None:
-        """A peer adopts the origin of the first sender, and never takes a frame from another cluster."""
+        """Check that a peer adopts the first sender's origin, and never accepts a frame from another cluster."""
         admission = driver.admission
         if (hello := admission.hello_of(sender)) is None:
             return

@@ -1,4 +1,4 @@
-"""Attaches checks to methods of the peers."""
+"""Hooks that attach checks to the methods of peer classes."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ __all__ = ["Checks", "host_of", "node_of"]
 
 
 class Checks(abc.ABC):
-    """A group of checks. Each is called with the process, and then with the arguments of its method.
+    """A group of checks, each of which is called with the current process followed by the wrapped method's arguments.
 
-    A check is skipped in a killed process, and where the compiled build has no method to wrap. No peer can handle
-    its failure.
+    Checks are skipped in killed processes, and for methods that cannot be wrapped in the compiled build. A failed check
+    stops the run directly, so that the peer cannot catch the exception.
     """
 
     in_disasters: ClassVar[bool] = False
-    """Whether the checks go on when the invariants of a single log have ended."""
+    """Whether these checks keep running during disasters, when the single-log invariants no longer apply."""
 
     def __init__(self, world: World, patch: Patch) -> None:
         self._world = world
@@ -35,7 +35,7 @@ class Checks(abc.ABC):
 
     @abc.abstractmethod
     def install(self) -> None:
-        """Attach the checks."""
+        """Attach the checks to the methods that they wrap."""
 
     def _before(self, owner: object, name: str, check: Callable[..., object]) -> None:
         def call(*arguments: Any, **named: Any) -> Any:
@@ -46,7 +46,10 @@ class Checks(abc.ABC):
             method = self._patch.set(owner, name, call)
 
     def _after(self, owner: object, name: str, check: Callable[..., object]) -> None:
-        """The check also gets ``result``. For an async method, call this before :meth:`_before`."""
+        """Run ``check`` after the method, passing its return value as ``result``.
+
+        For an async method, call this before :meth:`_before`.
+        """
 
         def call(*arguments: Any, **named: Any) -> Any:
             self._run(check, *arguments, result=(result := method(*arguments, **named)))
@@ -76,6 +79,6 @@ def node_of(driver: Driver) -> ObservedNode:
 
 
 def host_of(process: BaseProcess) -> Host:
-    """Return the machine of a process."""
+    """Return the host that a process runs on."""
     assert isinstance(process.host, Host)
     return process.host

@@ -1,4 +1,4 @@
-"""Checks of a leader's tenure, and of its answers about leases."""
+"""Checks for how a leader gains and keeps leadership, and for its responses to lease requests."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ __all__ = ["LeaderChecks"]
 
 
 class LeaderChecks(Checks):
-    """The checks of one run."""
+    """The leadership checks for one run."""
 
     def install(self) -> None:
-        """As :meth:`Checks.install`."""
-        # (asker, number of its questions) -> the cluster's commit index when they first arrived.
+        """See :meth:`Checks.install`."""
+        # Maps (requester, request batch number) to the cluster's commit index when the batch first arrived.
         self._commit_at_request: dict[tuple[str, int], int] = {}
         self._last_contact_at: dict[Driver, float] = {}
         if not (self._options.drift or self._options.clock_jumps) and self._options.think_s >= 0.3:
@@ -54,7 +54,7 @@ class LeaderChecks(Checks):
         }
 
     def _check_leader_silence(self, process: Process, driver: Driver, **_: object) -> None:
-        """A follower counts the silence of its leader truly, also across a rest."""
+        """Check that a follower correctly measures the time since it heard from its leader, even after quiescing."""
         node, options = node_of(driver), self._options
         if node.raft.role is not Role.FOLLOWER or not node.raft.leader or driver.outdated or driver.bootstrapping:
             return
@@ -69,14 +69,14 @@ class LeaderChecks(Checks):
             )
 
     def _check_demoted_leader(self, _: Process, driver: Driver, *__: object, **___: object) -> None:
-        """A leader without a vote names a successor, and would not outlast its next check of the quorum."""
+        """Check that a demoted leader picks a successor, and would step down at its next quorum check."""
         raft = driver.node.raft
         demoted = raft.role is Role.LEADER and not raft.membership.is_voter(raft.id)
         if demoted and (raft.transferee not in raft.membership.voters or leader._still_leading(raft)):
             violated("check quorum", f"{raft.id} has lost its vote, and would go on leading")
 
     def _check_read_quorum(self, process: Process, owner: ReadQueue | ReadLease, position: int) -> None:
-        """Reads and read leases rest on the answers of a majority."""
+        """Check that reads and read leases are confirmed by responses from a majority."""
         raft = next(
             node.raft for node in process.nodes.values() if owner is node.raft.reads or owner is node.raft.lease
         )
@@ -87,7 +87,7 @@ class LeaderChecks(Checks):
             )
 
     def _check_campaign(self, process: Process, raft: Raft) -> None:
-        """A candidate has applied every change that it knows to be committed, and does not wait for a bootstrap."""
+        """Check that a candidate has applied all membership changes known to be committed, and is past bootstrap."""
         known = [index for index in process.oracle.memberships if raft.membership_index < index <= raft.log.committed]
         if known and raft.role is Role.FOLLOWER:
             violated("elected by a majority", f"{raft.id} campaigns before it has applied the change at {known[0]}")
@@ -95,7 +95,10 @@ class LeaderChecks(Checks):
             violated("agreed bootstrap", f"{raft.id} campaigns while it waits for the other members")
 
     def _check_vote_commit(self, _: Process, raft: Raft, message: RequestVoteResponse, **__: object) -> None:
-        """A voter may be the only one to know that its own removal is committed."""
+        """Check that a candidate learns the commit index from a vote response.
+
+        A voter may be the only node that knows that its own removal has been committed.
+        """
         if raft.log.committed < message.commit and raft.log.matches(message.commit, message.commit_term):
             violated(
                 "commits spread", f"{raft.id} has not learned from {message.sender} that {message.commit} is committed"
@@ -114,7 +117,7 @@ class LeaderChecks(Checks):
     def _check_lease_responses(
         self, process: Process, server: LeaseServer, *_: object, result: list[tuple[str, LeaseResponses]]
     ) -> None:
-        """An answer reflects all entries that were committed before its question arrived."""
+        """Check that a lease response reflects all entries that were committed before its request arrived."""
         node = _node_with(process, server)
         for asker, answers in result:
             if node.driver.applier.index < (committed := self._commit_at_request[asker, answers.number]):

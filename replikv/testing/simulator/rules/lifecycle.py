@@ -1,4 +1,4 @@
-"""Checks of how a peer catches up, rests, holds leases, rejoins and shuts down."""
+"""Checks for how a peer catches up, quiesces, holds leases, rejoins and shuts down."""
 
 from __future__ import annotations
 
@@ -25,13 +25,14 @@ __all__ = ["LifecycleChecks"]
 
 
 class LifecycleChecks(Checks):
-    """The checks of one run."""
+    """The peer lifecycle checks for one run."""
 
     def install(self) -> None:
-        """As :meth:`Checks.install`."""
-        # Peer that is shutting down -> whether all other machines were ready when it began to.
+        """See :meth:`Checks.install`."""
+        # Maps each peer that is shutting down to whether all other hosts were ready when its shutdown started.
         self._shutting_down: dict[ObservedNode, bool] = {}
-        # Process -> when the cluster last answered a block before its peer began to stop, which restarts the time.
+        # Maps each process to when its application last got a response from the cluster before its peer started to
+        # stop. Each such response restarts the shutdown timeout.
         self._answered_at: dict[Process, float] = {}
         self._before(ShutdownDeadline, "answered", self._record_response)
         self._after(Decisions, "caught_up", self._check_caught_up)
@@ -53,7 +54,7 @@ class LifecycleChecks(Checks):
             violated("ready means ready", f"{process.name} lacks writes from before its start, and counts as caught up")
 
     def _check_quiescence(self, process: Process, quiescence: Quiescence, **_: object) -> None:
-        """A quiescent follower wakes before an election timeout has passed without a message from its leader."""
+        """Check that a quiescent follower wakes up within an election timeout of its leader's last message."""
         silent_s = process.current_time() - quiescence.last_heartbeat_at
         self._world.counts["followers that rest"] += silent_s > 0
         paused = process.stalled_until > self._world.now - silent_s - 1 or self._options.clock_jumps
@@ -87,7 +88,10 @@ class LifecycleChecks(Checks):
     def _check_heartbeat_commit(
         self, process: Process, check: RollbackCheck, message: Message, result: str | None
     ) -> None:
-        """A heartbeat cannot commit entries of earlier terms: on an old disk, they may have been replaced since."""
+        """Check that a heartbeat does not commit entries from earlier terms.
+
+        After a disk rollback, the follower's copies of those entries may be ones that have since been overwritten.
+        """
         raft = check._raft
         commits = type(message) is Heartbeat and message.term >= raft.term and message.commit > raft.log.committed
         if commits and result is None and raft.log.last_entry_id()[1] != message.term:
@@ -115,7 +119,7 @@ class LifecycleChecks(Checks):
             node.volume.outdated_incarnation = node.incarnation
 
     def _is_steady(self, process: Process) -> bool:
-        """Whether nothing but this process keeps the cluster from working."""
+        """Return whether the cluster is healthy apart from this process."""
         host = host_of(process)
         others = [other for other in host.site.hosts if other is not host and (other.enabled or other.deleted)]
         return self._options.undisturbed and len(others) >= 2 and all(other.ready for other in others)

@@ -1,7 +1,7 @@
-"""Checks of what a peer believes, and of what it would do, whenever its membership changes and as time passes.
+"""Checks for a peer's view of the cluster and the decisions it would make, run periodically and on membership changes.
 
-Most of these answers are needed only at rare moments, such as a shutdown in the middle of a change. They have no side
-effects, so they can be checked at all others too.
+Most of these decisions matter only at rare moments, such as a shutdown in the middle of a membership change. They have
+no side effects, so they can also be checked at any other time.
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ __all__ = ["PeerStateChecks"]
 
 
 class PeerStateChecks(Checks):
-    """The checks of one run."""
+    """The peer state checks for one run."""
 
     def install(self) -> None:
-        """As :meth:`Checks.install`."""
+        """See :meth:`Checks.install`."""
         self._known: dict[Runtime, Membership] = {}
         self._after(Runtime, "_follow_membership", self._on_membership_change)
         self._after(Runtime, "_poll", self._on_tick)
@@ -61,7 +61,7 @@ class PeerStateChecks(Checks):
             )
 
     def _check_start(self, process: Process, runtime: Runtime) -> None:
-        """The peer begins as its arguments ask."""
+        """Check that a peer's initial state matches the arguments it was started with."""
         given, options, raft = process.arguments, self._options, runtime.driver.node.raft
         situation, told, own = runtime.decisions._situation(), runtime.admission.hello().attributes, runtime.identity
         both = "members" in given and "join" in given
@@ -92,7 +92,10 @@ class PeerStateChecks(Checks):
             self._check_situation(process, runtime)
 
     def _check_dialing(self, runtime: Runtime) -> None:
-        """A voter dials all members, a learner the voters and its leader; all of them when it has had none for long."""
+        """Check that a voter dials every member, and that a learner dials at least the voters.
+
+        A learner that has been without a leader for a long time must dial every member too.
+        """
         membership, own, raft = runtime.admission.membership, runtime.identity.node_id, runtime.driver.node.raft
         lost = raft.role is not Role.LEADER and raft.leader_contact_elapsed > 6 * runtime.settings.election_ticks
         needed = membership.ids if membership.is_voter(own) or lost else membership.voters | membership.outgoing
@@ -100,7 +103,7 @@ class PeerStateChecks(Checks):
             violated("members find each other", f"{own} does not dial {sorted(missing)} of {describe(membership)}")
 
     def _check_records(self, runtime: Runtime) -> None:
-        """As the next leader, a peer would record hellos without losing what the cluster has granted."""
+        """Check that, if this peer became leader, recording hellos would preserve attributes set by the cluster."""
         admission, change = runtime.admission, runtime.admission.unrecorded()
         for one in change.changes if change else ():
             record, hello = admission.membership.members[one.node_id], admission.hello_of(one.node_id)
@@ -113,7 +116,7 @@ class PeerStateChecks(Checks):
                 violated("true records", f"{runtime.identity.node_id} would change {record} by {one}")
 
     def _check_shutdown(self, runtime: Runtime, membership: Membership) -> None:
-        """A member that is connected to all voters would stay until it has no vote, and cannot get one."""
+        """Check that a member connected to all voters would delay shutdown until it is a non-promotable learner."""
         own = runtime.identity.node_id
         others = membership.voters - {own}
         if others and all(map(runtime.address_book.connected, others)) and not runtime.driver.bootstrapping:
@@ -126,7 +129,7 @@ class PeerStateChecks(Checks):
             violated("graceful shutdown", f"the only voter {own} would stop before one of {candidates} votes")
 
     def _check_readiness(self, runtime: Runtime, membership: Membership) -> None:
-        """``wait_ready()`` would return only if any voter may stop."""
+        """Check that, with voters down, ``wait_ready()`` would return only if one more voter could safely stop."""
         own, voters = runtime.identity.node_id, sorted(membership.voters)
         for down in range(len(voters)) if own in voters and not membership.joint else ():
             spare = not down or 2 * (len(voters) - down - 1) > len(voters)
@@ -134,7 +137,7 @@ class PeerStateChecks(Checks):
                 violated("ready means ready", f"wait_ready() is wrong while {down} of {len(voters)} voters are down")
 
     def _check_situation(self, process: Process, runtime: Runtime) -> None:
-        """The facts by which a peer decides to stay, rejoin or stop are true."""
+        """Check the facts that a peer uses to decide whether to stay, rejoin or stop."""
         node, oracle, settings = node_of(runtime.driver), process.oracle, runtime.settings
         situation, timeout_s = runtime.decisions._situation(), settings.election_timeout_s
         running_s = self._world.now - node.began_at

@@ -1,4 +1,4 @@
-"""Checks of quorum recovery and of continuous backup."""
+"""Checks for quorum recovery and continuous backup."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ __all__ = ["RecoveryChecks"]
 
 
 class RecoveryChecks(Checks):
-    """The checks of one run."""
+    """The quorum recovery and backup checks for one run."""
 
     in_disasters = True
 
     def install(self) -> None:
-        """As :meth:`Checks.install`."""
+        """See :meth:`Checks.install`."""
         self._survivors: dict[Runtime, list[ObservedNode]] = {}
         self._log_ends: dict[Runtime, int] = {}
         self._after(QuorumRecovery, "_leaderless_s", self._check_leaderless_time)
@@ -41,7 +41,7 @@ class RecoveryChecks(Checks):
         self._after(ContinuousBackup, "_save", self._check_backup_saved)
 
     def _check_leaderless_time(self, process: Process, recovery: QuorumRecovery, result: float) -> None:
-        """The time without a leader, with what earlier processes have noted, is never more than the true one."""
+        """Check that a peer never overestimates its time without a leader, including time from earlier processes."""
         driver = recovery._runtime().driver
         true_s = self._world.now - process.oracle.settled_at[node_of(driver).incarnation]
         lag_s = 1.5 * driver.settings.election_timeout_s
@@ -64,7 +64,10 @@ class RecoveryChecks(Checks):
         self._log_ends[runtime] = runtime.replica.position + commands
 
     def _check_chosen_state(self, process: Process, _: object, runtime: Runtime, result: Replica) -> None:
-        """Entries that are not known to be committed may have been acknowledged. Only a backup can refute them."""
+        """Check that recovery keeps entries that are not known to be committed, since they may have been acknowledged.
+
+        Only a backup can override them.
+        """
         if not self._options.backup and result.position != self._log_ends[runtime]:
             violated("recovery keeps the newest data", f"{process.name} recovers without the end of its log")
 
@@ -78,7 +81,7 @@ class RecoveryChecks(Checks):
         voters: set[str],
         records: Mapping[str, MemberRecord],
     ) -> None:
-        """The new log outranks all old ones. Survivors with data vote, and workers stay members."""
+        """Check that the new log supersedes all old ones, survivors with data are voters, and workers stay members."""
         if (survivors := self._survivors.pop(runtime, None)) is None:
             return
         own, before = runtime.identity.node_id, runtime.admission.membership.members
@@ -107,7 +110,7 @@ class RecoveryChecks(Checks):
             )
 
     def _check_backup_saved(self, process: Process, backup: ContinuousBackup, wanted: int, **_: object) -> None:
-        """When a peer is content, the cluster's newest backup is in the location."""
+        """Check that when a peer considers a backup complete, the backup location really is up to date."""
         origin, wanted = backup._runtime().admission.origin, min(wanted, backup._position())
         site = host_of(process).site
         if wanted and backup.location.files.volume is site.backups:  # type: ignore[attr-defined]

@@ -1,7 +1,7 @@
-"""Checks of the pure decisions, on variations of a running peer's state.
+"""Checks for pure decision functions, using random variations of a running peer's state.
 
-A run reaches few of the combinations that these rules tell apart, so each is also asked what it would decide if a few
-facts were different. The checks state what docs/membership.md promises.
+A run reaches only a few of the input combinations that these rules distinguish, so each rule is also evaluated with
+some of its inputs changed. The checks encode the guarantees in docs/membership.md.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ __all__ = ["VariationChecks"]
 
 
 class VariationChecks(Checks):
-    """The checks of one run."""
+    """The state variation checks for one run."""
 
     def install(self) -> None:
-        """As :meth:`Checks.install`."""
+        """See :meth:`Checks.install`."""
         self._random = self._world.random("variations")
         self._after(Runtime, "_follow_membership", self._vary)
 
@@ -88,7 +88,7 @@ class VariationChecks(Checks):
             violated("one cluster", f"{it} is wrong about a peer of another cluster ({recognized=})")
 
     def _check_rollback(self, runtime: Runtime) -> None:
-        """The peer would notice each sign of an entry that it has acknowledged and lost, and raise no false alarm."""
+        """Check that the peer would detect every sign of losing an acknowledged entry, with no false positives."""
         raft = runtime.driver.node.raft
         last, last_term = raft.log.last_entry_id()
         own, term, check = raft.id, raft.term, RollbackCheck(raft)
@@ -111,7 +111,7 @@ class VariationChecks(Checks):
                 violated("old disks do not vote", f"{own}, whose log ends at {last}, would misjudge {message}")
 
     def _check_first_votes(self, runtime: Runtime) -> None:
-        """With ``join=``, an empty peer votes, and starts the cluster, only as ``bootstrap.py`` argues."""
+        """Check that with ``join=``, an empty peer votes and bootstraps only as ``bootstrap.py`` describes."""
         random, own, membership = self._random, runtime.identity.node_id, runtime.admission.membership
         if own not in membership.voters:
             return
@@ -139,7 +139,7 @@ class VariationChecks(Checks):
         if bootstrap.can_start != (asked and own == first and empty == {*others}):
             violated("agreed bootstrap", f"{own} would be wrong to start or to wait: {states}, {asked=}")
 
-    # -- the leader. Times are in election timeouts --------------------------------------------------------------------
+    # -- leader decisions (times are in election timeouts) -------------------------------------------------------------
 
     def _varied(self, state: MemberState) -> MemberState:
         random = self._random

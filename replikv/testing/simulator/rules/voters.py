@@ -1,4 +1,4 @@
-"""Checks of a leader's decisions: who votes, who is removed, and who leads next."""
+"""Checks for a leader's decisions about who votes, who is removed and who leads next."""
 
 from __future__ import annotations
 
@@ -34,19 +34,19 @@ def _silent_s(leader: ObservedNode, node_id: str) -> float:
 
 
 class VoterChecks(Checks):
-    """The checks of one run."""
+    """The voter management checks for one run."""
 
     def install(self) -> None:
-        """As :meth:`Checks.install`."""
-        # Leader -> its term, and its commit index at each of its last ticks.
+        """See :meth:`Checks.install`."""
+        # Maps each leader to its term and its commit index at each recent tick.
         self._commits: dict[ObservedNode, tuple[int, collections.deque[int]]] = {}
-        # Leader -> the index of its last membership change that was checked.
+        # Maps each leader to the index of its last checked membership change.
         self._checked: dict[ObservedNode, int] = {}
         # The peers that have asked to give up their votes because they are shutting down.
         self._demoted: set[ObservedNode] = set()
-        # Busy leader -> the term and the time of its last attempt to move leadership.
+        # Maps each busy leader to the term and time of its last attempt to transfer leadership.
         self._moved: dict[ObservedNode, tuple[int, float]] = {}
-        # Leader -> its first tick in its present term.
+        # Maps each leader to its first tick in its current term.
         self._first_ticks: dict[ObservedNode, int] = {}
         self._transferee = ""
         self._before(VoterManager, "tick", self._before_tick)
@@ -56,7 +56,7 @@ class VoterChecks(Checks):
         self._after(LeaderPlacement, "check", self._check_transfer)
 
     def _proposal(self, leader: ObservedNode) -> tuple[MembershipChange, Membership]:
-        """The change that a leader has just proposed, and the membership that it leads to."""
+        """Return the change that a leader has just proposed, and the resulting membership."""
         index = leader.raft.pending_membership_index
         change = MembershipChange.decode(leader.raft.log.slice(index, index + 1)[0].data)
         return change, apply_change(leader.raft.membership, change, index)
@@ -93,7 +93,7 @@ class VoterChecks(Checks):
         self._check_removals(leader, change, after)
 
     def _probe_removals(self, leader: ObservedNode, manager: VoterManager) -> None:
-        """Operators rarely ask at the wrong moment, so check what the leader would say to each removal."""
+        """Check how the leader would respond to each possible removal, since real requests rarely hit a bad moment."""
         voters, stored = leader.raft.membership.voters, self._commits[leader][1][0]
         timeout_s, progress = leader.driver.settings.election_timeout_s, leader.raft.tracker.progress
         working = {
@@ -106,7 +106,7 @@ class VoterChecks(Checks):
                 )
 
     def _probe_shutdowns(self, leader: ObservedNode, manager: VoterManager) -> None:
-        """If a voter stopped now, a learner would succeed it, and a dead pod would not cost the quorum."""
+        """Check that if a voter stopped now, a learner would replace it and a dead pod would not cost the quorum."""
         before, settings, progress = leader.raft.membership, leader.driver.settings, leader.raft.tracker.progress
         alive = {one for one in before.ids if _silent_s(leader, one) < settings.election_timeout_s / 2}
         willing = {one for one in before.learners if LEARNER not in before.members[one].attributes}
@@ -191,7 +191,7 @@ class VoterChecks(Checks):
             self._check_quorum(process, leader, after, hung_s=3 * leader.driver.settings.election_timeout_s)
 
     def _check_quorum(self, process: Process, leader: ObservedNode, after: Membership, *, hung_s: float) -> None:
-        """Majorities of the old and of the new voters must work: they answer, and their disks do not hang."""
+        """Check that majorities of both the old and the new voters are responsive and have working disks."""
 
         def works(node_id: str) -> bool:
             node = process.oracle.nodes.get(node_id)
@@ -217,7 +217,7 @@ class VoterChecks(Checks):
                 violated("voters are chosen well", f"{node_id} is promoted, but is silent or lags behind")
 
     def _is_behind(self, leader: ObservedNode, node_id: str) -> bool:
-        """Whether a member lacks entries that were committed an election timeout ago."""
+        """Return whether a member is missing entries that were committed an election timeout ago."""
         term, commits = self._commits.get(leader, (0, collections.deque()))
         return term == leader.raft.term and leader.raft.tracker.progress[node_id].match < commits[0]
 
@@ -225,7 +225,7 @@ class VoterChecks(Checks):
         self._transferee = placement._node.raft.transferee
 
     def _check_transfer(self, process: Process, placement: LeaderPlacement, *_: object, **__: object) -> None:
-        """A busy leader moves leadership to an idle voter, and does not insist if that fails."""
+        """Check that a busy leader transfers leadership only to an idle voter, and backs off if the transfer fails."""
         leader = process.nodes[placement._node.raft.id]
         raft, now, timeout_s = leader.raft, self._world.now, leader.driver.settings.election_timeout_s
         if raft.transferee == self._transferee:
