@@ -1,7 +1,8 @@
-"""The command ``replikv demo``: three processes share a map, the leader is killed, and no acknowledged write is lost.
+"""The ``replikv demo`` command: three processes share a map, the leader is killed, and no acknowledged write is lost.
 
-``story`` has the steps, ``processes`` starts and kills the processes, ``member`` is the program of each process, and
-``pipes`` has the messages between them. No other module needs this package, and it uses only the public API.
+``story`` defines the steps, ``processes`` starts and kills the child processes, ``member`` is the program that each
+child runs, and ``pipes`` defines the messages between parent and children. No other module depends on this package, and
+it uses only the public API.
 """
 
 from __future__ import annotations
@@ -25,18 +26,18 @@ from replikv.demo.story import Story
 __all__ = ["run_demo"]
 
 TIME_MAX_S: Final = 60.0
-"""The demo takes about 6 s. This is for a machine that is ten times slower."""
+"""The demo normally takes about 6 s. This timeout allows for a host that is ten times slower."""
 
 
 def run_demo() -> int:
-    """Run the demo, and describe each step on standard output. It never leaves a process or a file behind.
+    """Run the demo, describing each step on stdout. No process or file is left behind.
 
-    Returns the exit code: 0, or 1 after a failure, with the reason on standard error, or 128 plus the number of the
-    signal that ended it.
+    Returns the exit code: 0 on success, 1 on failure (the reason is printed to stderr), or 128 plus the signal number
+    if a signal interrupted the demo.
     """
     try:
         return trio.run(_run)
-    except KeyboardInterrupt:  # before the first step, or after the last
+    except KeyboardInterrupt:  # raised before the first step or after the last one
         return 128 + signal.SIGINT
 
 
@@ -71,14 +72,17 @@ async def _run() -> int:
 def _fail(reason: str, failures: Sequence[BaseException] = ()) -> int:
     sys.stderr.write(f"replikv demo: failed: {reason}\n")
     if any(isinstance(failure, BrokenPipeError) for failure in failures):
-        # The reader of the pipe has ended (``replikv demo | head -3``): else the interpreter's last flush would fail.
+        # The pipe's reader has exited (``replikv demo | head -3``). Redirect stdout so that the final flush succeeds.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
     return 1
 
 
 @contextlib.contextmanager
 def _temporary_directory() -> Iterator[Path]:
-    """A directory that is removed at the end. The member processes remove it, too, in case this process is killed."""
+    """Create a temporary directory and remove it on exit.
+
+    The member processes also remove it, in case this process is killed.
+    """
     root = tempfile.mkdtemp(prefix="replikv-demo-")
     try:
         yield Path(root)

@@ -1,11 +1,11 @@
-"""One process of the demo: an application with a peer, which executes requests from its standard input.
+"""A demo process: an application with an embedded peer that executes requests read from stdin.
 
-``python -m replikv.demo.member OPTIONS``, with the options as JSON: ``root`` (the directory of the whole demo),
-``node_id``, ``members`` (null when the process restarts with the data on its disk), ``since`` (the revision from which
-on it reports changes).
+Run it as ``python -m replikv.demo.member OPTIONS``, where OPTIONS is a JSON object with the keys ``root`` (the demo's
+top-level directory), ``node_id``, ``members`` (null when restarting from existing data) and ``since`` (the revision
+after which changes are reported).
 
-The process ends when its standard input is closed, also if the parent was killed. Then it removes ``root``, because a
-killed parent cannot.
+The process exits when its stdin is closed, which also happens if the parent is killed. It removes ``root`` on exit,
+because a killed parent cannot clean up.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ __all__ = ["main"]
 
 KEYS: Final = "demo/"
 POLL_INTERVAL_S: Final = 0.01
-"""The time between two looks at the leader: the precision of the times that the demo shows."""
+"""How often to poll for the current leader. This limits the precision of the times that the demo prints."""
 
 
 def main() -> int:
-    """Run one process of the demo. Returns the exit code."""
+    """Run one demo process and return its exit code."""
     options = json.loads(sys.argv[1])
-    # This is an application, so it configures its log: to standard error, which the parent has redirected to a file.
+    # As an application, this process configures logging. It logs to stderr, which the parent redirects to a file.
     structlog.configure(
         wrapper_class=structlog.make_filtering_bound_logger(logging.INFO),
         logger_factory=structlog.PrintLoggerFactory(sys.stderr),
@@ -46,13 +46,13 @@ def main() -> int:
         return 1
     finally:
         if member.stopping:
-            # Each process does this after it has closed its own files: so the last one removes everything.
+            # Each process does this after closing its own files, so the last one to exit removes everything.
             shutil.rmtree(member.root, ignore_errors=True)
     return 0
 
 
 class Member:
-    """The peer of this process, and its reports to the parent."""
+    """Runs this process's peer and reports its state to the parent."""
 
     def __init__(self, root: str, node_id: str, members: dict[str, str] | None, since: int) -> None:
         self.root = root
@@ -65,7 +65,7 @@ class Member:
             self._cluster = Cluster(node_id, members=members, data_dir=directory)
 
     async def run(self) -> None:
-        """Run until standard input ends."""
+        """Run until stdin is closed."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._run_peer)
             await self._serve_requests(nursery)
@@ -123,12 +123,12 @@ class Member:
 
 
 def send_line(line: Line) -> None:
-    """Send a line to the parent. The parent always reads, so this never blocks; but the parent may have ended."""
+    """Send a line to the parent, if it is still running. This never blocks, because the parent keeps reading."""
     try:
         sys.stdout.buffer.write(encode_line(line))
         sys.stdout.buffer.flush()
     except BrokenPipeError:
-        # Standard input is closed, too, and ends this process.
+        # The parent is gone, so stdin is closed too, which will make this process exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 

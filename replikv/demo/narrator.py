@@ -1,4 +1,4 @@
-"""The output of the demo: lines of plain text that begin with the time."""
+"""The demo's output: plain text lines prefixed with the elapsed time."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ import trio
 __all__ = ["Narrator", "duration"]
 
 INDENT: Final = " " * 11
-"""The width of the time."""
+"""Padding as wide as the timestamp column."""
 
 
 class Narrator:
-    """Writes to standard output. Times count from the creation of this object."""
+    """Prints the demo's progress to stdout. Times are relative to when this object was created."""
 
     def __init__(self) -> None:
         self._began = trio.current_time()
 
     def title(self, text: str) -> None:
-        """Write the title of the demo."""
+        """Print the demo's title."""
         self._write(text, "")
 
     def report(self, text: str, *details: str) -> None:
-        """Write an event that has happened just now."""
+        """Print an event that just happened, with the elapsed time."""
         elapsed_s = trio.current_time() - self._began
         self._write(f"{elapsed_s:6.2f} s   {text}", *(INDENT + detail for detail in details))
 
@@ -34,5 +34,5 @@ class Narrator:
 
 
 def duration(seconds: float) -> str:
-    """The duration with three digits, in seconds or milliseconds."""
+    """Format a duration in seconds or milliseconds, with three significant digits."""
     return f"{seconds:.2f} s" if seconds >= 1 else f"{1000 * seconds:.3g} ms"

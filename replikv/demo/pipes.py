@@ -1,7 +1,7 @@
-"""The messages between the demo and its processes: one JSON object per line, over standard input and output.
+"""The protocol between the demo and its child processes: one JSON object per line, over stdin and stdout.
 
-The demo sends requests: ``{"id": 7, "do": "put", ...}``. The processes send answers, ``{"id": 7, "result": ...}`` or
-``{"id": 7, "error": "..."}``, and news, ``{"news": "change", ...}``.
+The demo sends requests such as ``{"id": 7, "do": "put", ...}``. A child sends responses (``{"id": 7, "result": ...}``
+or ``{"id": 7, "error": "..."}``) and notifications (``{"news": "change", ...}``).
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ _READ_BYTES: Final = 64 * 1024
 
 
 def encode_line(line: Line) -> bytes:
-    """The line as bytes."""
+    """Encode a message as one line of JSON."""
     return json.dumps(line, separators=(",", ":")).encode() + b"\n"
 
 
 async def read_lines(stream: AsyncIterable[bytes | bytearray]) -> AsyncGenerator[Line]:
-    """The lines until the other side closes the pipe. An incomplete last line of a killed process is dropped."""
+    """Yield decoded lines until the pipe is closed. A partial last line left by a killed process is dropped."""
     partial = b""
     async for data in stream:
         *lines, partial = (partial + data).split(b"\n")
@@ -36,7 +36,10 @@ async def read_lines(stream: AsyncIterable[bytes | bytearray]) -> AsyncGenerator
 
 
 async def read_standard_input() -> AsyncGenerator[bytes]:
-    """The data until standard input is closed. Read in a thread: on Windows, trio can wait only for its own pipes."""
+    """Yield data from stdin until it is closed.
+
+    Reads run in a thread, because on Windows trio can only wait on pipes that it created.
+    """
     descriptor = sys.stdin.fileno()
     while data := await trio.to_thread.run_sync(os.read, descriptor, _READ_BYTES, abandon_on_cancel=True):
         yield data

@@ -1,4 +1,4 @@
-"""Free ports for peers that are killed and started again on the same port."""
+"""Finds free ports for peers that are killed and restarted on the same port."""
 
 from __future__ import annotations
 
@@ -14,18 +14,20 @@ __all__ = ["HOST", "free_ports"]
 HOST: Final = "127.0.0.1"
 
 CANDIDATES: Final = range(20_000, 32_000)
-"""Below the ports that operating systems use for outgoing connections (Linux: 32768 and up). So no connection takes the
-port of a peer that is down, and a peer that dials it cannot connect to itself."""
+"""A range below the ephemeral ports (32768 and up on Linux). This way no outgoing connection can take the port of a
+peer that is down, and a peer dialing that port cannot connect to itself."""
 
 STRIDE: Final = 7417
-"""By the golden ratio of the candidates, so that processes with close ids begin far from each other."""
+"""The size of the port range divided by the golden ratio, so that processes with similar PIDs start far apart."""
 
 _tried = itertools.count()
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports that are free now. Bind them soon, before another process does. Later calls of this process return other
-    ports, and so do calls of processes that were started at about the same time."""
+    """Return ``count`` ports that are currently free. Bind them soon, before another process does.
+
+    Later calls return different ports, as do calls in other processes that started at about the same time.
+    """
     ports: list[int] = []
     with contextlib.ExitStack() as held:
         for port in _candidates():
@@ -39,6 +41,6 @@ def free_ports(count: int) -> list[int]:
 
 
 def _candidates() -> Iterator[int]:
-    """All candidates once, from a place that depends on the process and on its former calls."""
+    """Yield each candidate port once, starting at an offset that depends on the PID and on earlier calls."""
     for _ in CANDIDATES:
         yield CANDIDATES[(os.getpid() * STRIDE + next(_tried)) % len(CANDIDATES)]

@@ -1,4 +1,4 @@
-"""The processes of the demo, as their parent sees them: start, requests, kill, and their reports."""
+"""Parent-side handles for the demo's child processes: starting, killing, sending requests and reading reports."""
 
 from __future__ import annotations
 
@@ -20,45 +20,46 @@ from replikv.demo.pipes import Line, encode_line, read_lines
 __all__ = ["DemoError", "MemberProcess", "Notifier", "ObservedChange"]
 
 EXIT_TIMEOUT_S: Final = 2.0
-"""The time that a process has to end by itself after its standard input was closed."""
+"""How long a process is given to exit after its stdin is closed."""
 
 KILLED: Final = -signal.SIGKILL if hasattr(signal, "SIGKILL") else 1
-"""The exit code of a killed process. Windows has no such signal, and no special exit code."""
+"""The exit code of a killed process. Windows has neither SIGKILL nor a special exit code for this."""
 
 NEW_GROUP: Final[dict[str, Any]] = (
     {"creationflags": subprocess.CREATE_NEW_PROCESS_GROUP}
     if hasattr(subprocess, "CREATE_NEW_PROCESS_GROUP")
     else {"process_group": 0}
 )
-"""Starts a process in a new process group: so Ctrl-C reaches only the parent, which then ends its processes."""
+"""Arguments that start a child in a new process group, so that Ctrl-C reaches only the parent, which then stops its
+children."""
 
 LOG_LINES: Final = 5
-"""The number of log lines that are shown of a process that has ended unexpectedly."""
+"""The number of log lines to show when a process exits unexpectedly."""
 
 
 class DemoError(Exception):
-    """A check of the demo has failed; the message has the reason."""
+    """One of the demo's checks failed. The message gives the reason."""
 
 
 class Notifier:
-    """Wakes tasks that wait for reports of the processes."""
+    """Wakes up tasks that are waiting for reports from the child processes."""
 
     def __init__(self) -> None:
         self._arrival = trio.Event()
 
     def notify(self) -> None:
-        """A report has arrived."""
+        """Wake up all waiting tasks because a report has arrived."""
         arrival, self._arrival = self._arrival, trio.Event()
         arrival.set()
 
     async def wait_until(self, condition: Callable[[], bool]) -> None:
-        """Return when the condition holds. It is checked after each report."""
+        """Wait until the condition is true, rechecking it after each report."""
         while not condition():
             await self._arrival.wait()
 
 
 class ObservedChange(NamedTuple):
-    """A change that the watch of a process has received."""
+    """A change received by a process's watch."""
 
     revision: int
     key: str
@@ -72,7 +73,7 @@ class _Request:
 
 
 class MemberProcess:
-    """One process of the demo."""
+    """A handle for one of the demo's child processes."""
 
     def __init__(
         self,
@@ -84,37 +85,37 @@ class MemberProcess:
     ) -> None:
         self.node_id = node_id
         self.is_open = False
-        """Whether its peer listens and its watch runs."""
+        """Whether the process's peer is listening and its watch is running."""
         self.term = 0
         self.leader: str | None = None
-        """The leader that the process has reported last; ``term`` is its term."""
+        """The leader that the process most recently reported. ``term`` is that leader's term."""
         self.seen = list(history)
-        """The changes that its watch has received, in order, after those of the process that it replaces."""
+        """The changes received by the process's watch, in order, including those received before a restart."""
         self.seen_at = 0.0
-        """When the last change was reported, by trio's clock."""
+        """When the last change was reported, according to trio's clock."""
         self._options = {"root": str(root), "node_id": node_id, "members": members, "since": self.position}
         self._log = root / f"{node_id}.log"
         self._notifier = notifier
         self._requests: dict[int, _Request] = {}
         self._ids = itertools.count(1)
         self._ending = False
-        """Whether its end is wanted."""
+        """Whether the process is expected to exit."""
         self._output_closed = trio.Event()
-        """Set when everything it has said was read."""
+        """Set once all of the process's output has been read."""
         self._process: trio.Process
 
     @property
     def pid(self) -> int:
-        """Its process id."""
+        """The process ID."""
         return self._process.pid
 
     @property
     def position(self) -> int:
-        """The last revision that its watch has received."""
+        """The last revision that the process's watch received."""
         return self.seen[-1].revision if self.seen else 0
 
     async def run(self, *, task_status: trio.TaskStatus[None]) -> None:
-        """Run the process until cancelled. Raises DemoError if it ends by itself."""
+        """Run the process until cancelled. Raise DemoError if it exits unexpectedly."""
         with self._log.open("ab") as log:
             self._process = await trio.lowlevel.open_process(
                 [sys.executable, "-m", "replikv.demo.member", json.dumps(self._options)],
@@ -132,11 +133,11 @@ class MemberProcess:
             await self._end()
 
     async def call(self, do: str, **arguments: Any) -> Any:
-        """Send a request to the process, and return its result. Raises DemoError if the request failed."""
+        """Send a request to the process and return the result. Raise DemoError if the request fails."""
         number, request = next(self._ids), _Request()
         self._requests[number] = request
         assert self._process.stdin is not None
-        with contextlib.suppress(trio.BrokenResourceError):  # the process has ended: run() raises the error
+        with contextlib.suppress(trio.BrokenResourceError):  # the process has exited, which run() reports
             await self._process.stdin.send_all(encode_line({"id": number, "do": do, **arguments}))
         await request.done.wait()
         if "error" in request.answer:
@@ -144,7 +145,10 @@ class MemberProcess:
         return request.answer["result"]
 
     async def kill(self) -> None:
-        """``kill -9``. Returns when the process has ended and all its reports were read. Raises DemoError."""
+        """Kill the process with SIGKILL, and wait until it has exited and all its reports have been read.
+
+        Raises DemoError if the process had already exited for another reason.
+        """
         self._ending = True
         self._process.kill()
         code = await self._process.wait()
@@ -152,7 +156,7 @@ class MemberProcess:
         if code != KILLED:
             raise DemoError(f"{self.node_id} ended with exit code {code} before it was killed")
 
-    # -- its reports ---------------------------------------------------------------------------------------------------
+    # -- reports -------------------------------------------------------------------------------------------------------
 
     async def _listen(self) -> None:
         assert self._process.stdout is not None
@@ -183,10 +187,10 @@ class MemberProcess:
             lines = log.read().splitlines()[-LOG_LINES:]
         return " / ".join(lines) or "its log is empty"
 
-    # -- its end -------------------------------------------------------------------------------------------------------
+    # -- shutdown ------------------------------------------------------------------------------------------------------
 
     async def _end(self) -> None:
-        """Close its standard input, which ends it. Kill it if it does not end in time."""
+        """Close the process's stdin so that it exits, and kill it if it does not exit in time."""
         self._ending = True
         process = self._process
         assert process.stdin is not None

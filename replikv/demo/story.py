@@ -1,4 +1,4 @@
-"""The steps of the demo. Each step is checked before it is reported; a failed check ends the demo."""
+"""The steps of the demo. Each step is verified before it is reported, and a failed check aborts the demo."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ __all__ = ["Story"]
 NODE_IDS: Final = ("a", "b", "c")
 
 PUT_PAUSE_S: Final = 0.02
-"""The pause between two puts of the writer: so the numbers stay small enough to read."""
+"""The writer's pause between puts, which keeps the printed numbers small enough to read easily."""
 
 PUTS_PER_STEP: Final = 20
-"""The demo waits for so many puts before it reports that puts go on."""
+"""The number of puts to wait for before reporting that writes are making progress."""
 
 POLL_INTERVAL_S: Final = 0.05
-"""The time between two checks whether the replicas have reached the same position."""
+"""How often to check whether the replicas have reached the same position."""
 
 
 class Writer:
-    """Puts one key after the other through one process, and keeps the acknowledged puts."""
+    """Writes keys sequentially through one process and records the acknowledged puts."""
 
     def __init__(self, process: MemberProcess, notifier: Notifier) -> None:
         self.acknowledged: list[ObservedChange] = []
@@ -38,7 +38,7 @@ class Writer:
         self._stopped = trio.Event()
 
     async def run(self) -> None:
-        """Put until stopped. Raises DemoError if a put fails."""
+        """Write keys until stopped. Raise DemoError if a put fails."""
         number = 0
         while not self._stopping:
             number += 1
@@ -51,18 +51,18 @@ class Writer:
         self._stopped.set()
 
     async def wait_more(self) -> None:
-        """Return when ``PUTS_PER_STEP`` more puts were acknowledged."""
+        """Wait until another ``PUTS_PER_STEP`` puts have been acknowledged."""
         wanted = len(self.acknowledged) + PUTS_PER_STEP
         await self._notifier.wait_until(lambda: len(self.acknowledged) >= wanted)
 
     async def stop(self) -> None:
-        """Stop, and return when the last put is acknowledged."""
+        """Stop writing and wait for the last put to be acknowledged."""
         self._stopping = True
         await self._stopped.wait()
 
 
 class Story:
-    """The three processes, and the steps of the demo. ``step`` describes the present step, for error messages."""
+    """Runs the demo's steps on three processes. ``step`` describes the current step, for use in error messages."""
 
     def __init__(self, root: Path, narrator: Narrator) -> None:
         self.step = "the demo was starting"
@@ -75,7 +75,7 @@ class Story:
         self._nursery: trio.Nursery
 
     async def run(self) -> None:
-        """Run all steps. Raises an exception group with DemoError if a check fails."""
+        """Run all steps. Raise an exception group containing DemoError if a check fails."""
         self._narrator.title("replikv demo: three processes share a map, and the leader is killed")
         async with trio.open_nursery() as self._nursery:
             await self._start()
@@ -138,7 +138,7 @@ class Story:
         return writer
 
     async def _kill(self, writer: Writer) -> MemberProcess:
-        """Kill the leader. Returns its process."""
+        """Kill the leader and return its process."""
         leader, term, _ = await self._wait_leader(above_term=0)
         self.step = f"a new leader was being elected after the end of {leader}"
         expect(leader != writer.node_id, f"{leader} was elected although no peer had failed: this machine is too busy")
@@ -175,7 +175,7 @@ class Story:
         await writer.stop()
 
     async def _compare(self, acknowledged: list[ObservedChange]) -> None:
-        """Check that each watch has received exactly the acknowledged puts, in order, and each replica has them."""
+        """Check that every watch received exactly the acknowledged puts, in order, and that every replica has them."""
         self.step = "the replicas were being compared"
         newest = acknowledged[-1].revision
         await self._notifier.wait_until(lambda: all(process.position >= newest for process in self._running()))
@@ -206,15 +206,15 @@ class Story:
         return process
 
     def _running(self) -> list[MemberProcess]:
-        """The running processes, in the order of their ids."""
+        """Return the running processes, ordered by node id."""
         return [self._processes[node_id] for node_id in NODE_IDS if node_id in self._processes]
 
     def _follower(self, leader: str) -> MemberProcess:
-        """A follower: the same one at each call, as long as it and the leader run."""
+        """Return a follower. Every call returns the same follower as long as both it and the leader are running."""
         return next(process for process in self._running() if process.node_id != leader)
 
     async def _wait_leader(self, above_term: int) -> tuple[str, int, float]:
-        """The leader, its term, and the seconds until all running processes agreed on them."""
+        """Wait until all running processes agree on a leader. Return the leader, its term and the seconds waited."""
         began = trio.current_time()
 
         def agreed() -> bool:
@@ -231,6 +231,6 @@ class Story:
 
 
 def expect(holds: bool, otherwise: str) -> None:
-    """Raise DemoError with the sentence ``otherwise`` unless the condition holds."""
+    """Raise DemoError with the message ``otherwise`` if the condition is false."""
     if not holds:
         raise DemoError(otherwise)

@@ -1,30 +1,30 @@
-"""Test tools: for your own implementations, for the processes of your application, and for replikv itself.
+"""Tools for testing your application, your implementations of replikv's interfaces, and replikv itself.
 
 To test an application under faults:
 
-- :mod:`~replikv.testing.peers`: the peers of a cluster in one event loop. :mod:`~replikv.testing.pytest_plugin` makes a
-  fixture of them
-- :mod:`~replikv.testing.thread_peers`: the same for programs on asyncio and on threads
+- :mod:`~replikv.testing.peers`: runs all peers of a cluster in one event loop. :mod:`~replikv.testing.pytest_plugin`
+  provides them as a fixture
+- :mod:`~replikv.testing.thread_peers`: the equivalent for asyncio and threaded programs
 
-To hold your own implementation to its contract, subclass a suite:
+To check that your implementation of an interface meets its contract, subclass a test suite:
 
-- :mod:`~replikv.testing.machine_suite`: a state machine
-- :mod:`~replikv.testing.transport_suite`: a transport
-- :mod:`~replikv.testing.storage_suite`: a storage within replikv; a Cluster takes no other
+- :mod:`~replikv.testing.machine_suite`: for state machines
+- :mod:`~replikv.testing.transport_suite`: for transports
+- :mod:`~replikv.testing.storage_suite`: for replikv's own storage backends (Cluster does not accept custom ones)
 
 To inject faults into your own tests:
 
 - :mod:`~replikv.testing.proxy`: TCP proxies that delay, block or drop the traffic between processes
-- :mod:`~replikv.testing.simulated_disk`: a disk in memory that loses power and returns errors
+- :mod:`~replikv.testing.simulated_disk`: an in-memory disk that simulates power loss and I/O errors
 
 To run clusters under faults (``python -m replikv.testing simulate`` and ``chaos``):
 
-- :mod:`~replikv.testing.simulator`: whole clusters in one thread, as a function of a seed
+- :mod:`~replikv.testing.simulator`: simulates whole clusters deterministically from a seed, in a single thread
 - :mod:`~replikv.testing.chaos`: clusters of real processes
 
-To judge what a run has recorded:
+To check the data recorded during a run:
 
-- :mod:`~replikv.testing.linearizability`: the operations of clients
-- :mod:`~replikv.testing.watch_validation`: the events of watches
-- :mod:`~replikv.testing.traces`: the steps of Raft cores, against etcd's TLA+ specification
+- :mod:`~replikv.testing.linearizability`: checks client operations
+- :mod:`~replikv.testing.watch_validation`: checks watch events
+- :mod:`~replikv.testing.traces`: checks the steps of Raft cores against etcd's TLA+ specification
 """

@@ -1,8 +1,8 @@
-"""``python -m replikv.testing COMMAND``: run replikv's own tests under faults.
+"""``python -m replikv.testing COMMAND``: run replikv's own fault injection tests.
 
-- ``simulate``: many simulated clusters on all cores, with a summary
-- ``chaos``: a cluster of real processes
-- ``check-trace``: a trace of Raft cores, against etcd's specification
+- ``simulate``: run many simulated clusters on all CPU cores and print a summary
+- ``chaos``: run a cluster of real processes
+- ``check-trace``: check a Raft trace against etcd's specification
 """
 
 from __future__ import annotations
@@ -35,22 +35,23 @@ from replikv.testing.watch_validation import write_streams
 __all__ = ["main"]
 
 _NAMED: Final = ("machine", "commands")
-"""Options of a run that have a command-line option of their own."""
+"""Simulation options that have a dedicated command-line flag."""
 _FAILURES_MAX: Final = 10
-"""Failures to print. The others are only counted."""
+"""The maximum number of failures to print. Further failures are only counted."""
 _LINES: Final = 40
-"""Lines of the transcript to print below a failure."""
+"""The number of transcript lines to print below a failure."""
 _OPERATION: Final = "operation "
-"""The prefix of the counts of operations."""
+"""The name prefix of the operation counters."""
 _BAR: Final = 30
 """Width of the progress bar."""
 _SEEDS_AHEAD: Final = 8
-"""Seeds to submit in advance per process, so that a long run does not hold up the results of others."""
+"""The number of seeds to queue per worker process, so that one slow run does not hold up the others."""
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the command, and return its exit code: 0 for success, 1 for a violation, 2 for wrong arguments, 130 after
-    Ctrl-C.
+    """Run the command and return its exit code.
+
+    The code is 0 for success, 1 for a violation, 2 for invalid arguments, and 130 after Ctrl-C.
     """
     parser = argparse.ArgumentParser(prog="python -m replikv.testing", description="Test replikv under faults.")
     commands = parser.add_subparsers(required=True, metavar="COMMAND", dest="command")
@@ -168,7 +169,7 @@ def _setting(text: str) -> tuple[str, str]:
 
 
 def command_of(options: Options, bug: str | None = None) -> str:
-    """Return the command that repeats a run, with its transcript."""
+    """Return the command line that reproduces a run and prints its transcript."""
     words = ["python", "-m", "replikv.testing", "simulate", "--seeds", str(options.seed)]
     for name, value in options.differences().items():
         words += [f"--{name}", value] if name in _NAMED else ["--set", f"{name}={value}"]
@@ -178,7 +179,7 @@ def command_of(options: Options, bug: str | None = None) -> str:
 
 
 def _write_runs(seeds: range, values: dict[str, str], options: argparse.Namespace) -> int:
-    """Run seeds one after the other, and write their transcripts and the files of the first one."""
+    """Run the seeds sequentially, printing their transcripts and writing the output files for the first seed."""
     files = bool(options.history or options.watches or options.trace)
     failed = False
     for seed in seeds if options.transcript else seeds[:1]:
@@ -200,7 +201,7 @@ def _run_seed(seed: int, values: dict[str, str], options: argparse.Namespace, dr
 
 
 def _run_with_files(seed: int, values: dict[str, str], options: argparse.Namespace) -> Report:
-    """Run one seed, and write its files. They are opened before the run, so that a wrong path fails at once."""
+    """Run one seed and write its output files. The files are opened first, so that an invalid path fails early."""
     with contextlib.ExitStack() as stack:
         history, watches, trace = (
             None if path is None else stack.enter_context(Path(path).open("w", encoding="utf-8"))
@@ -279,7 +280,7 @@ def _simulate(seeds: range, values: dict[str, str], options: argparse.Namespace)
 
 @contextlib.contextmanager
 def _interruptions() -> Iterator[list[int]]:
-    """Record Ctrl-C instead of raising KeyboardInterrupt, which could leave a lock of the process pool taken."""
+    """Record Ctrl-C instead of raising KeyboardInterrupt, which could leave one of the process pool's locks held."""
     signals: list[int] = []
     before = signal.signal(signal.SIGINT, lambda number, _: signals.append(number))
     try:
@@ -330,7 +331,7 @@ def _print_summary(
 
 
 def _grouped(counts: collections.Counter[str]) -> dict[str, list[str]]:
-    """Group the names of counts into operations, faults, rules and others. Rules are listed even at zero."""
+    """Group counter names into operations, faults, rules and others. Rules are listed even if their count is zero."""
     operations = sorted(name for name in counts if name.startswith(_OPERATION))
     faults = sorted(name for name in counts if name in FAULTS)
     others = sorted(counts.keys() - FAULTS - RULES - set(operations))

@@ -1,4 +1,4 @@
-"""Forwards to :mod:`replikv.testing.thread_peers`, for programs that import these classes from here."""
+"""Re-exports the classes in :mod:`replikv.testing.thread_peers` for programs that import them from this module."""
 
 from replikv.testing.thread_peers import AsyncioPeers, ThreadPeers
 

@@ -1,4 +1,4 @@
-"""The contract of a state machine, as tests: subclass ``MachineSuite`` to run them on your own machine.
+"""Contract tests for state machines. Subclass ``MachineSuite`` to run them against your own state machine.
 
 ::
 
@@ -9,9 +9,9 @@
         def commands(self):
             return [b"deposit 5", b"withdraw 7", b"nonsense"]
 
-The tests find what makes replicas differ: a result that depends on more than the commands, a snapshot that changes with
-later commands, a restore that stops half-way. They test only what your commands reach: give many, also commands that
-your machine rejects.
+The tests detect bugs that make replicas diverge, such as a result that depends on something other than the commands, a
+snapshot that is affected by later commands, or a restore that fails halfway. They only cover the code that your
+commands exercise, so provide plenty, including commands that your state machine rejects.
 """
 
 # ruff: noqa: SIM300 - assertions read expected == actual
@@ -38,66 +38,67 @@ __all__ = ["MachineSuite"]
 _FINGERPRINT: Final = "from replikv.testing.machine_suite import print_fingerprint; print_fingerprint()"
 _HASH_SEEDS: Final = ("1", "2")
 _REPEATS: Final = 3
-"""Measurements of each step. The fastest one counts, so that a busy computer does not fail a test."""
+"""How many times each step is timed. Only the fastest run counts, so that a busy host does not fail the test."""
 
 Answer = tuple[str, bytes]
-"""The outcome of a command: the name of its exception, or an empty string; and the result."""
+"""A command's outcome: the name of the exception that it raised (or an empty string), and its result."""
 
 
-class Interrupted(Exception):  # noqa: N818  # raised by a test's own source, not an error of replikv
-    """The source of a snapshot failed."""
+class Interrupted(Exception):  # noqa: N818  # raised by the suite itself, not a replikv error
+    """Simulates a failure while snapshot chunks are being read."""
 
 
 class MachineSuite(abc.ABC):
-    """Tests of the contract of :class:`~replikv.StateMachine`."""
+    """Tests that a state machine meets the :class:`~replikv.StateMachine` contract."""
 
     step_s_max: ClassVar[float] = 0.01
-    """Longest time for one command or one chunk of a snapshot. The process does nothing else meanwhile."""
+    """The time limit for applying one command or producing one snapshot chunk, since both block the event loop."""
     chunk_bytes_max: ClassVar[int] = 1024 * 1024
-    """Largest chunk of a snapshot. 64 KiB is a good size."""
+    """The maximum size of a snapshot chunk. 64 KiB is a good size to aim for."""
 
     @abc.abstractmethod
     def make_machine(self) -> StateMachine:
-        """Return a new machine, as each peer creates one."""
+        """Return a new state machine, created the same way as on each peer."""
 
     @abc.abstractmethod
     def commands(self) -> Sequence[bytes]:
-        """Return commands that reach all code of the machine, rejected ones included.
+        """Return commands that exercise all of the state machine's code, including commands that it rejects.
 
-        Each call must return the same commands, a few hundred at most.
+        Every call must return the same commands. Keep the list to a few hundred at most.
         """
 
     def make_former_machine(self) -> StateMachine | None:
-        """Return the machine of the previous version, if there is one. A new machine must behave like it until
-        activated.
+        """Return an instance of the state machine's previous version, or None if there is none.
+
+        The new version must behave like the previous one until it is activated.
         """
         return None
 
     # -- determinism ---------------------------------------------------------------------------------------------------
 
     def test_equal_commands_make_equal_machines(self) -> None:
-        """Results, exceptions and snapshots are functions of the commands."""
+        """Results, exceptions and snapshots depend only on the commands."""
         one, other = self.make_machine(), self.make_machine()
         for position, command in enumerate(self.commands(), 1):
             assert answer(one, position, command) == answer(other, position, command), f"command {position} differs"
         assert content(one) == content(other)
 
     def test_another_process_comes_to_the_same(self) -> None:
-        """Another process has other string hashes: the order of a set must not show in a result or a snapshot."""
+        """Results and snapshots do not depend on set order, which varies with each process's hash seed."""
         if "<locals>" in type(self).__qualname__:
             pytest.skip("the suite's class is defined in a function: another process cannot import it")
         found = {seed: fingerprint_elsewhere(type(self), seed) for seed in _HASH_SEEDS}
         assert {fingerprint(self)} == set(found.values()), "the result of the commands depends on the process"
 
     def test_results_are_bytes(self) -> None:
-        """A peer answers any other type with an error."""
+        """Results must be bytes, because a peer turns a result of any other type into an error."""
         machine = self.make_machine()
         for position, command in enumerate(self.commands(), 1):
             _, result = answer(machine, position, command)
             assert bytes is type(result), f"the result of command {position}"
 
     def test_a_command_that_raises_changes_nothing(self) -> None:
-        """The caller gets the exception, and the machine is unchanged."""
+        """If a command raises, the caller receives the exception and the state is unchanged."""
         machine = self.make_machine()
         before = content(machine)
         for position, command in enumerate(self.commands(), 1):
@@ -109,7 +110,7 @@ class MachineSuite(abc.ABC):
     # -- snapshots -----------------------------------------------------------------------------------------------------
 
     def test_a_snapshot_is_pinned_when_it_is_taken(self) -> None:
-        """Commands that are applied before or while the chunks are read do not change them."""
+        """A snapshot is not affected by commands that are applied before or while its chunks are read."""
         commands = self.commands()
         for taken_at in sample_positions(len(commands)):
             machine, still = self.make_machine(), self.make_machine()
@@ -126,7 +127,7 @@ class MachineSuite(abc.ABC):
             )
 
     def test_a_snapshot_changes_nothing(self) -> None:
-        """This also holds for a snapshot that is read in part."""
+        """Taking a snapshot does not change the state, even if the snapshot is only partially read."""
         machine, still = self.make_machine(), self.make_machine()
         for position, command in enumerate(self.commands(), 1):
             next(machine.snapshot(), None)
@@ -134,7 +135,7 @@ class MachineSuite(abc.ABC):
         assert content(still) == content(machine)
 
     def test_a_restored_machine_is_equal(self) -> None:
-        """The restored machine has the same snapshot and digest, and answers later commands alike."""
+        """A restored state machine has the same snapshot, digest and later results as the original."""
         commands = self.commands()
         for taken_at in sample_positions(len(commands)):
             machine, restored = self.make_machine(), self.make_machine()
@@ -149,7 +150,7 @@ class MachineSuite(abc.ABC):
             assert machine.digest() == restored.digest()
 
     def test_restore_takes_any_chunks(self) -> None:
-        """The bytes are those of the snapshot, but the chunks may have any size, down to one byte."""
+        """``restore`` accepts a snapshot's bytes in chunks of any size, down to a single byte."""
         machine = self.make_machine()
         run(machine, self.commands())
         data = content(machine)
@@ -159,7 +160,7 @@ class MachineSuite(abc.ABC):
             assert data == content(restored), f"restored from chunks of {size} bytes"
 
     def test_restore_replaces_everything(self) -> None:
-        """Nothing remains of the machine's earlier state."""
+        """After a restore, nothing remains of the previous state."""
         commands = self.commands()
         for taken_at in sample_positions(len(commands)):
             source, target = self.make_machine(), self.make_machine()
@@ -170,7 +171,7 @@ class MachineSuite(abc.ABC):
             assert source.digest() == target.digest()
 
     def test_a_restore_that_fails_changes_nothing(self) -> None:
-        """An error of the source of chunks reaches the caller, at any position, and the machine is unchanged."""
+        """If reading a chunk fails at any point, the error reaches the caller and the state is unchanged."""
         commands = self.commands()
         source = self.make_machine()
         run(source, commands)
@@ -190,7 +191,7 @@ class MachineSuite(abc.ABC):
     # -- time and size -------------------------------------------------------------------------------------------------
 
     def test_no_step_takes_long(self) -> None:
-        """Each command and each chunk stays below ``step_s_max`` in the fastest of several measurements."""
+        """Each command and each chunk takes at most ``step_s_max``, using the best of several runs."""
         commands = self.commands()
         applied: list[list[float]] = []
         made: list[list[float]] = []
@@ -204,7 +205,7 @@ class MachineSuite(abc.ABC):
             assert {} == slow, f"each {what} listed here took more than {self.step_s_max} s"
 
     def test_chunks_are_small(self) -> None:
-        """Chunks are bytes, and small enough to hold up the loop only briefly."""
+        """Snapshot chunks are bytes, and are small enough to block the event loop only briefly."""
         machine = self.make_machine()
         run(machine, self.commands())
         for number, chunk in enumerate(machine.snapshot(), 1):
@@ -214,7 +215,7 @@ class MachineSuite(abc.ABC):
     # -- versions ------------------------------------------------------------------------------------------------------
 
     def test_a_machine_that_was_told_nothing_keeps_to_version_1(self) -> None:
-        """Without ``activate``, a machine behaves like version 1: other peers may not know a later one."""
+        """A state machine acts as version 1 until ``activate`` is called, since other peers may not be upgraded yet."""
         activated, not_activated = self.make_machine(), self.make_machine()
         activated.activate(1)
         for position, command in enumerate(self.commands(), 1):
@@ -222,7 +223,7 @@ class MachineSuite(abc.ABC):
         assert content(activated) == content(not_activated)
 
     def test_every_version_is_the_same_on_every_machine(self) -> None:
-        """A machine activated between two commands and one activated before a restore behave alike."""
+        """Activating a version between two commands has the same effect as activating it before a restore."""
         commands = self.commands()
         middle = len(commands) // 2
         for version in range(1, self.make_machine().version + 1):
@@ -237,7 +238,7 @@ class MachineSuite(abc.ABC):
             assert one.digest() == restored.digest()
 
     def test_a_new_version_waits_for_its_activation(self) -> None:
-        """Until its activation, a machine has the results and the state of the former machine."""
+        """Until it is activated, a new version produces the same results and state as the previous version."""
         previous, machine = self.make_former_machine(), self.make_machine()
         if previous is None:
             pytest.skip("make_former_machine returns no machine")
@@ -251,7 +252,7 @@ class MachineSuite(abc.ABC):
         machine.restore(previous.snapshot())
 
 
-# -- driving a machine -------------------------------------------------------------------------------------------------
+# -- driving a state machine -------------------------------------------------------------------------------------------
 
 
 def answer(machine: StateMachine, position: int, command: bytes) -> Answer:
@@ -265,36 +266,36 @@ def answer(machine: StateMachine, position: int, command: bytes) -> Answer:
 
 
 def run(machine: StateMachine, commands: Sequence[bytes]) -> None:
-    """Apply all commands, from position 1 on."""
+    """Apply all commands, starting at position 1."""
     for position, command in enumerate(commands, 1):
         answer(machine, position, command)
 
 
 def content(machine: StateMachine) -> bytes:
-    """Return the whole state."""
+    """Return the state machine's full snapshot as bytes."""
     return b"".join(machine.snapshot())
 
 
 def sample_positions(count: int) -> list[int]:
-    """Return positions to test among ``count`` commands: both ends, and some between."""
+    """Return the positions to test among ``count`` commands: the first, the last and a few in between."""
     return sorted({0, 1, count // 3, count // 2, count - 1, count} & set(range(count + 1)))
 
 
 def interrupted(pieces: Iterable[bytes]) -> Iterator[bytes]:
-    """Yield the pieces, then raise an error."""
+    """Yield the pieces, then raise Interrupted."""
     yield from pieces
     raise Interrupted
 
 
 def seconds(machine: StateMachine, position: int, command: bytes) -> float:
-    """Measure one command."""
+    """Return how many seconds it takes to apply one command."""
     began = time.perf_counter()
     answer(machine, position, command)
     return time.perf_counter() - began
 
 
 def chunk_seconds(snapshot: object) -> Iterator[float]:
-    """Measure each chunk; the first measurement includes the call of ``snapshot``."""
+    """Yield the time taken to produce each chunk. The first value includes the call to ``snapshot``."""
     assert callable(snapshot)
     began = time.perf_counter()
     for _ in snapshot():
@@ -307,7 +308,7 @@ def chunk_seconds(snapshot: object) -> Iterator[float]:
 
 
 def fingerprint(suite: MachineSuite) -> str:
-    """Return a digest of all results, and of the state after each command."""
+    """Return a digest of every command's result and of the state after each command."""
     machine = suite.make_machine()
     digest = hashlib.sha256()
     for position, command in enumerate(suite.commands(), 1):
@@ -319,8 +320,8 @@ def fingerprint(suite: MachineSuite) -> str:
 
 
 def fingerprint_elsewhere(suite: type[MachineSuite], hash_seed: str) -> str:
-    """Compute the fingerprint in another process."""
-    done = subprocess.run(  # noqa: S603  # this interpreter, and a suite that it has already loaded
+    """Compute the fingerprint in a subprocess with the given hash seed."""
+    done = subprocess.run(  # noqa: S603  # runs this interpreter on an already loaded suite
         [sys.executable, "-c", _FINGERPRINT, inspect.getfile(suite), suite.__qualname__],
         env={**os.environ, "PYTHONHASHSEED": hash_seed, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
         capture_output=True,
@@ -332,7 +333,7 @@ def fingerprint_elsewhere(suite: type[MachineSuite], hash_seed: str) -> str:
 
 
 def print_fingerprint() -> None:
-    """Print the fingerprint: the program of the other process. Its arguments are a suite's file and class."""
+    """Print a suite's fingerprint. This is the subprocess's entry point; its arguments are the file and class name."""
     path, name = sys.argv[1:]
     spec = importlib.util.spec_from_file_location("machine_under_test", path)
     assert spec is not None

@@ -1,4 +1,4 @@
-"""The peers of a cluster in one event loop, with faults: for the tests of an application.
+"""Runs all peers of a cluster in one event loop, with fault injection, for testing applications.
 
 ::
 
@@ -8,7 +8,7 @@
             async with peers.kill(leader):
                 await peers.others(leader)[0].store.put("key", "value")
 
-With pytest, the fixture ``replikv_cluster`` gives such peers to a test.
+With pytest, use the ``replikv_cluster`` fixture to get these peers.
 """
 
 from __future__ import annotations
@@ -46,24 +46,24 @@ __all__ = ["Peers"]
 
 PEERS_MAX: Final = len(string.ascii_lowercase)
 SEEDS: Final = 1_000_000
-"""Seeds are drawn below this number, so that they are easy to type."""
+"""The upper bound for random seeds, which keeps them easy to type."""
 SEGMENT_BYTES: Final = 64 * 1024
-"""A log segment is filled with zeros before it is used. A short one saves time."""
+"""Log segments are zero-filled before use, so small segments make tests faster."""
 
 
 class Peers(Mapping[str, Cluster]):
-    """The peers of one cluster, by node id: ``"a"``, ``"b"``, ``"c"`` and so on.
+    """The peers of a test cluster, as a mapping keyed by node id (``"a"``, ``"b"``, ``"c"`` and so on).
 
-    Each peer is a :class:`~replikv.Cluster` with a disk in memory. All of them run in the event loop of the caller, and
-    are connected by ``network``. They use no thread, no file and no socket, so trio's mock clock works with them. The
-    block begins when the peers follow a leader. At its end, all peers and their tasks are killed.
+    Each peer is a :class:`~replikv.Cluster` with an in-memory disk. All peers run in the caller's event loop and are
+    connected by ``network``. They use no threads, files or sockets, so they work with trio's mock clock. Entering the
+    ``async with`` block waits until the peers have a leader. On exit, all peers and their tasks are killed.
 
     Args:
-        count: how many peers there are.
-        seed: determines the election timeouts, the random faults of ``network``, ``random``, and the order in which
-            trio runs tasks. By default a new one is drawn.
-        settings: the settings of all peers.
-        machine: makes the StateMachine of a peer. It is called at each start of a peer.
+        count: the number of peers.
+        seed: determines the election timeouts, the random faults in ``network``, the values from ``random``, and the
+            order in which trio runs tasks. Chosen at random by default.
+        settings: the settings for all peers.
+        machine: a factory for each peer's StateMachine. It is called every time a peer starts.
     """
 
     def __init__(
@@ -77,22 +77,22 @@ class Peers(Mapping[str, Cluster]):
         if not 1 <= count <= PEERS_MAX:
             raise ValueError(f"count must be between 1 and {PEERS_MAX}, not {count}")
         self.seed = SystemRandom().randrange(SEEDS) if seed is None else seed
-        """The same seed repeats a run, if the test makes its own random choices with ``random``."""
-        self.random = Random(f"test {self.seed}")  # noqa: S311  # a function of the seed
-        """A random generator for the test."""
+        """The seed. Reusing it reproduces a run, as long as the test uses ``self.random`` for its random choices."""
+        self.random = Random(f"test {self.seed}")  # noqa: S311  # must be reproducible from the seed
+        """A seeded random number generator for the test to use."""
         self.network = MemoryNetwork(self.seed)
-        """The network between the peers, for further faults."""
+        """The network between the peers. Use it to inject other kinds of faults."""
         self._settings = settings or Settings()
         self._machine = machine
         self._hosts = {node_id: _Host(node_id, self.seed) for node_id in string.ascii_lowercase[:count]}
         self._manager: contextlib.AbstractAsyncContextManager[trio.Nursery] | None = None
-        # All peers and their tasks run here. None outside the block.
+        # The nursery for all peers and their tasks. None outside the ``async with`` block.
         self._nursery: trio.Nursery | None = None
 
     # -- the peers -----------------------------------------------------------------------------------------------------
 
     def __getitem__(self, node_id: str) -> Cluster:
-        """The peer since its last start. If it was killed, using it raises ClusterClosedError."""
+        """Return the peer's most recently started instance. If it was killed, using it raises ClusterClosedError."""
         return self._hosts[node_id].current_process()
 
     def __iter__(self) -> Iterator[str]:
@@ -102,14 +102,14 @@ class Peers(Mapping[str, Cluster]):
         return len(self._hosts)
 
     def others(self, *node_ids: str) -> list[Cluster]:
-        """The running peers except these."""
+        """Return all running peers except the given ones."""
         return [self[node_id] for node_id in self._running() if node_id not in node_ids]
 
     def _running(self) -> list[str]:
         return [node_id for node_id, host in self._hosts.items() if host.is_running]
 
     async def leader(self) -> str:
-        """Wait until a majority of the peers follows a leader that it can reach, and return the leader's node id."""
+        """Wait until a majority of the peers follow a leader that they can reach, and return the leader's node id."""
         while True:
             running = self._running()
             followed = {node_id: self[node_id].status().leader for node_id in running}
@@ -125,9 +125,10 @@ class Peers(Mapping[str, Cluster]):
         return self.network.reaches(one, other) and self.network.reaches(other, one)
 
     def start_soon(self, node_id: str, function: Callable[..., Awaitable[object]], *args: object) -> None:
-        """Run ``function(cluster, *args)`` as the application in the process of a peer: a kill ends it, too.
+        """Run ``function(cluster, *args)`` as an application task on a peer. Killing the peer cancels the task.
 
-        An exception of the function is raised by the block of the peers, unless the peer was killed before.
+        An exception from the function propagates out of the ``async with Peers(...)`` block, unless the peer had
+        already been killed.
         """
         process = self._hosts[node_id].current_process()
         if self._nursery is None or not process.is_open:
@@ -138,10 +139,10 @@ class Peers(Mapping[str, Cluster]):
 
     @contextlib.contextmanager
     def partition(self, *groups: Collection[str]) -> Iterator[None]:
-        """Cut the connections between groups of peers during a block.
+        """Partition the network into groups of peers for the duration of the ``with`` block.
 
-        ``partition("a")`` isolates a from all others, and ``partition("ab", "cd")`` separates these two groups. Peers
-        that are not named form another group.
+        ``partition("a")`` isolates peer a from all others, and ``partition("ab", "cd")`` separates those two groups.
+        Any peers that are not listed form one additional group.
         """
         named = frozenset(itertools.chain(*groups))
         if unknown := named - self.keys():
@@ -151,11 +152,13 @@ class Peers(Mapping[str, Cluster]):
 
     @contextlib.asynccontextmanager
     async def kill(self, *node_ids: str) -> AsyncIterator[None]:
-        """End peers as ``kill -9`` does, and start them again at the end of the block, unless :meth:`start` has.
+        """Kill peers as if by ``kill -9``, and restart them when the ``async with`` block exits.
 
-        A killed peer sends nothing more: it neither hands leadership over nor revokes leases. Its disk is kept. The
-        tasks of :meth:`start_soon` are cancelled, and not started again. Their clean-up runs, but cannot reach the
-        cluster.
+        Peers that were already restarted with :meth:`start` are left running.
+
+        A killed peer sends no further messages, so it neither transfers leadership nor revokes its leases. Its disk is
+        preserved. Tasks started with :meth:`start_soon` are cancelled and are not restarted. Their cleanup code runs,
+        but cannot reach the cluster.
         """
         for node_id in node_ids:
             with self.partition(node_id):
@@ -167,9 +170,9 @@ class Peers(Mapping[str, Cluster]):
 
     @contextlib.asynccontextmanager
     async def stop(self, *node_ids: str) -> AsyncIterator[None]:
-        """Stop peers in good order, one after the other, and start them again at the end of the block, as :meth:`kill`.
+        """Shut peers down gracefully, one at a time, and restart them on exit, as :meth:`kill` does.
 
-        The tasks of :meth:`start_soon` are cancelled first, and can still use the cluster in their clean-up.
+        Tasks started with :meth:`start_soon` are cancelled first, so their cleanup code can still use the cluster.
         """
         for node_id in node_ids:
             await self._hosts[node_id].current_process().stop()
@@ -180,7 +183,10 @@ class Peers(Mapping[str, Cluster]):
 
     @contextlib.contextmanager
     def slow_disk(self, node_id: str, write_s: float) -> Iterator[None]:
-        """Let each write to the disk of a peer take so many seconds during a block; ``math.inf`` lets it hang."""
+        """Make each of a peer's disk writes take ``write_s`` seconds within the ``with`` block.
+
+        Pass ``math.inf`` to make writes hang.
+        """
         host = self._hosts[node_id]
         before = host.write_s
         host.set_write_s(write_s)
@@ -189,10 +195,10 @@ class Peers(Mapping[str, Cluster]):
         finally:
             host.set_write_s(before)
 
-    # -- start and end -------------------------------------------------------------------------------------------------
+    # -- startup and shutdown ------------------------------------------------------------------------------------------
 
     async def start(self, node_id: str) -> Cluster:
-        """Start a peer that was killed or shut down, with the data on its disk. Does nothing if it is running."""
+        """Restart a killed or stopped peer from the data on its disk. Does nothing if the peer is already running."""
         assert self._nursery is not None, "use the peers inside their 'async with' block"
         host = self._hosts[node_id]
         if not host.is_running:
@@ -208,7 +214,7 @@ class Peers(Mapping[str, Cluster]):
         return self[node_id]
 
     async def _start_all(self, node_ids: Iterable[str]) -> None:
-        """Start peers at the same time: a peer that starts asks the others."""
+        """Start the peers concurrently, because each one queries the others during startup."""
         try:
             async with trio.open_nursery() as nursery:
                 for node_id in node_ids:
@@ -243,23 +249,23 @@ class Peers(Mapping[str, Cluster]):
         try:
             if isinstance(error, trio.Cancelled):
                 return bool(await self._manager.__aexit__(kind, error, traceback))
-            await self._manager.__aexit__(None, None, None)  # it would wrap other errors in a group
+            await self._manager.__aexit__(None, None, None)  # passing other errors would wrap them in a group
         except BaseExceptionGroup as group:
             raise sole_error(group) from (None if error is None or is_cancellation(error) else error)
         return False
 
 
 class _Host:
-    """The machine of a peer: what is left when its process ends."""
+    """A peer's simulated host, which holds the state that outlives the peer's process."""
 
     def __init__(self, node_id: str, seed: int) -> None:
         self.node_id = node_id
-        self.random = Random(f"peer {node_id} of {seed}")  # noqa: S311  # a function of the seed
+        self.random = Random(f"peer {node_id} of {seed}")  # noqa: S311  # must be reproducible
         self.disk = SimulatedDisk(Random(self.random.getrandbits(64)))  # noqa: S311  # likewise
         self.leases: dict[int, None] = {}
-        """The leases that blocks of the process hold, as the file ``leases`` of a data directory has them."""
+        """The leases held by the process's context managers. Stands in for the data directory's ``leases`` file."""
         self.process: _Process | None = None
-        """The newest process."""
+        """The most recently started process."""
         self.write_s = 0.0
         """How long a write to the disk takes."""
         self.write_s_changed = trio.Event()
@@ -280,14 +286,14 @@ class _Host:
 
 
 class _Process(Cluster):
-    """One process of a peer. It can be killed."""
+    """A simulated process that runs a peer and can be killed."""
 
     def __init__(self, host: _Host, config: ClusterConfig) -> None:
         super().__init__(host.node_id, machine=config.machine, settings=config.settings)
         self.host = host
         self.killed = False
         self._startup = _Startup(host, config)
-        # The tasks of the application, each with the event of its end.
+        # Maps each application task's cancel scope to an event that is set when the task finishes.
         self._tasks: dict[trio.CancelScope, trio.Event] = {}
 
     @property
@@ -295,7 +301,7 @@ class _Process(Cluster):
         return self._peer is not None
 
     async def kill(self) -> None:
-        """End the process, and return when it has ended. Tasks that clean up are not waited for."""
+        """Kill the process and wait for it to stop, without waiting for application tasks to finish their cleanup."""
         self.killed = True
         for scope in self._tasks:
             scope.cancel()
@@ -303,7 +309,7 @@ class _Process(Cluster):
         self.host.disk.kill()
 
     async def stop(self) -> None:
-        """End the tasks of the application, then the peer."""
+        """Cancel the application's tasks, wait for them, then shut down the peer."""
         tasks = dict(self._tasks)
         for scope in tasks:
             scope.cancel()
@@ -312,7 +318,7 @@ class _Process(Cluster):
         await self.shutdown()
 
     async def run_task(self, function: Callable[..., Awaitable[object]], arguments: tuple[object, ...]) -> None:
-        """Run a task of the application in this process. Errors after a kill have no effect."""
+        """Run an application task in this process. Exceptions raised after the process is killed are ignored."""
         scope = trio.CancelScope()
         ended = self._tasks[scope] = trio.Event()
         try:
@@ -327,35 +333,35 @@ class _Process(Cluster):
 
 
 class _Startup(Startup):
-    """Opens the disk of the host instead of a directory."""
+    """Opens the host's simulated disk instead of a real data directory."""
 
     def __init__(self, host: _Host, config: ClusterConfig) -> None:
         super().__init__(config)
         self._host = host
 
     async def open_storage(self) -> Storage:
-        """The storage; initialized."""
+        """Open the storage, initializing it if necessary."""
         storage = _Storage(self._host)
         if storage.identity is None:
             self._initialize(storage)
         return storage
 
     def make_peer(self, storage: Storage) -> Peer:
-        """The peer with this storage."""
+        """Create a peer that uses this storage."""
         assert isinstance(storage, _Storage)
         assert self._transport is not None
         config = PeerConfig(
             settings=self._config.settings, listen=own_identity(storage).listen, addresses=self._config.other_addresses
         )
         system = System(
-            random=lambda: Random(self._host.random.getrandbits(64)),  # noqa: S311  # a function of the seed
+            random=lambda: Random(self._host.random.getrandbits(64)),  # noqa: S311  # must be reproducible
             persister=_Persister,
         )
         return _Peer(_Supervisor(storage, self._transport, config, machine=self._config.machine, system=system))
 
 
 class _Storage(DiskStorage):
-    """The files on the disk in memory. Calls run in the event loop, because a mock clock does not wait for threads."""
+    """Storage on the in-memory disk. Calls run in the event loop, because a mock clock does not wait for threads."""
 
     blocking = False
 
@@ -380,7 +386,7 @@ class _Supervisor(Supervisor):
 
 
 class _Peer(Peer):
-    """Keeps its lease notes in the simulated host instead of a file."""
+    """A peer that records its leases on the simulated host instead of in a file."""
 
     def __init__(self, supervisor: _Supervisor) -> None:
         super().__init__(supervisor)
@@ -388,21 +394,21 @@ class _Peer(Peer):
         self._orphaned_leases = tuple(self._host.leases)
 
     async def hold_lease(self, lease: int) -> None:
-        """As :meth:`Replicator.hold_lease`."""
+        """Implement :meth:`Replicator.hold_lease`."""
         self._host.leases[lease] = None
 
     def lease_revoked(self, lease: int) -> None:
-        """As :meth:`Replicator.lease_revoked`."""
+        """Implement :meth:`Replicator.lease_revoked`."""
         self._host.leases.pop(lease, None)
 
     @property
     def orphaned_leases(self) -> tuple[int, ...]:
-        """The leases that the killed process has not revoked."""
+        """The leases that the killed process did not revoke."""
         return self._orphaned_leases
 
 
 class _Persister(Persister):
-    """Writes in the event loop. Each write takes the time of its disk, by trio's clock."""
+    """A persister that writes in the event loop and simulates disk latency using trio's clock."""
 
     _storage: _Storage
 
@@ -412,7 +418,7 @@ class _Persister(Persister):
         self._more = trio.Event()
 
     def submit(self, write: Write) -> None:
-        """Queue a write. A disk without delay completes it at once."""
+        """Queue a write. If the disk has no latency, the write completes immediately."""
         if not self.outstanding and (not self._storage.host.write_s or not write.must_sync):
             super().submit(write)
             return
@@ -422,7 +428,7 @@ class _Persister(Persister):
 
     @trio.lowlevel.enable_ki_protection
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Write until cancelled. Then complete the writes in the queue, unless the process was killed."""
+        """Process writes until cancelled, then flush the queued writes unless the process was killed."""
         task_status.started()
         try:
             while True:
@@ -448,8 +454,8 @@ class _Persister(Persister):
 
 
 def _seed_scheduler(seed: int) -> None:
-    """Let trio run its tasks in an order that depends on the seed. Otherwise a failure could not be repeated."""
-    # Trio has no public names for this. Hypothesis uses the same ones.
+    """Seed trio's scheduler so that tasks run in a deterministic order and failures are reproducible."""
+    # Trio has no public API for this. Hypothesis relies on the same private names.
     with contextlib.suppress(AttributeError):
         trio._core._run._r.seed(seed)
         trio._core._run._ALLOW_DETERMINISTIC_SCHEDULING = True  # type: ignore[misc]

@@ -1,17 +1,17 @@
-"""A TCP proxy with faults, to put between the peers of a deployment under test.
+"""A fault-injecting TCP proxy to place between the peers of a deployment under test.
 
-One :class:`TcpProxy` forwards connections to one target. Peers dial each other in both directions, so a cluster of
-three needs six proxies. :class:`RoutedTransport` makes each peer dial the others through its own proxies::
+Each :class:`TcpProxy` forwards connections to one target. Peers dial each other in both directions, so a three-peer
+cluster needs six proxies. :class:`RoutedTransport` makes each peer dial the others through its own proxies::
 
     async with trio.open_nursery() as nursery:
         proxy = TcpProxy("127.0.0.1:7002")                     # where "b" listens
         await nursery.start(proxy.run)
         transport = RoutedTransport({"b:7002": proxy.address})  # for "a", which knows "b" by the address b:7002
         ...
-        proxy.forward = Faults(drop=True)                      # no bytes from "a" arrive at "b" any more
+        proxy.forward = Faults(drop=True)                      # bytes from "a" no longer reach "b"
 
-A test can rely on this: faults apply at once, to open connections and to new ones; bytes arrive in order and once, or
-their connection ends; and memory is bounded during every fault.
+The proxy guarantees three things. Faults apply immediately, to both open and new connections. Bytes arrive in order and
+exactly once, or else the connection is closed. Memory use stays bounded under every fault.
 """
 
 from __future__ import annotations
@@ -41,35 +41,35 @@ __all__ = ["Faults", "RoutedTransport", "TcpProxy", "reserve_port"]
 HOST: Final = "127.0.0.1"
 
 CHUNK_BYTES: Final = 16 * 1024
-"""Size of one read. It is small, so that a bandwidth of some kB/s passes as a steady stream."""
+"""The size of each read. It is small so that traffic throttled to a few kB/s still flows steadily."""
 
 CHUNKS_MAX: Final = 256
-"""Chunks in transit in one direction of one connection: 4 MiB. Above that the proxy stops reading, and the kernel
-blocks the sender. Chunks are larger then, so that a long delay does not reduce the throughput of TCP."""
+"""The maximum number of chunks in transit per connection and direction (4 MiB). Beyond that, the proxy stops reading
+and the kernel blocks the sender. Reads then return larger chunks, so a long delay does not reduce TCP throughput."""
 
 CONNECTIONS_MAX: Final = 256
-"""Connections at once. Above that, the proxy resets the oldest one. Connections in a fault would add up otherwise,
-because they do not learn that the other side has closed."""
+"""The maximum number of concurrent connections. Beyond that, the proxy resets the oldest one. Otherwise connections
+would pile up during a fault, which hides the fact that the remote end has closed."""
 
 Welcome: TypeAlias = Literal["serve", "hold", "refuse"]
 
 _RESET: Final = struct.pack("ii", 1, 0)
-"""SO_LINGER with a timeout of 0: close sends RST and discards unsent bytes."""
+"""SO_LINGER with a zero timeout, which makes close() send RST and discard unsent data."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Faults:
-    """The faults of one direction. The default is a good network."""
+    """The faults applied to one direction of traffic. The defaults describe a healthy network."""
 
     delay_s: float = 0.0
-    """Delay of each byte."""
+    """The latency added to every byte."""
     bytes_per_s: float = math.inf
-    """Bandwidth of all connections together."""
+    """The bandwidth limit, shared by all connections."""
     drop: bool = False
-    """Bytes and ends of connections are lost, and no side gets an error. A TCP stream cannot continue after a gap, so a
-    connection that has lost bytes is reset when this fault ends."""
+    """Silently discard data and connection closes, without an error on either end. A TCP stream cannot continue after a
+    gap, so a connection that lost data is reset when this fault is cleared."""
     stall: bool = False
-    """Nothing arrives during this fault, and everything after it. The sender blocks when the buffers are full."""
+    """Hold back all data, and deliver it once this fault is cleared. The sender blocks when the buffers are full."""
 
     def __post_init__(self) -> None:
         if not 0 <= self.delay_s < math.inf:
@@ -79,11 +79,11 @@ class Faults:
 
 
 def reserve_port(host: str = HOST) -> stdlib_socket.socket:
-    """Return a socket that is bound to a free port and never listens. It reserves the port while it is open.
+    """Reserve a free port by returning a bound socket that never listens. Closing the socket releases the port.
 
-    A process that binds the port with SO_REUSEADDR, as trio does, can listen on it, end, and listen again. Meanwhile
-    the system gives the port to no other process and to no outgoing connection. This holds on Linux; elsewhere that
-    bind fails until this socket is closed.
+    A process that binds the port with SO_REUSEADDR, as trio does, can listen on it, exit, and listen again after a
+    restart. In between, the OS does not assign the port to another process or to an outgoing connection. This works
+    only on Linux; on other systems, binding the port fails until this socket is closed.
     """
     reserved = stdlib_socket.socket()
     try:
@@ -96,16 +96,16 @@ def reserve_port(host: str = HOST) -> stdlib_socket.socket:
 
 
 def _reuse_address(socket: stdlib_socket.socket) -> None:
-    """Allow binding while connections of an earlier socket linger, as trio does for its listeners.
+    """Allow binding while an earlier socket's connections still linger, as trio does for its listeners.
 
-    Windows needs no option for that. There SO_REUSEADDR would let two processes listen on one port.
+    Windows allows this by default, and setting SO_REUSEADDR there would let two processes listen on the same port.
     """
     if not hasattr(stdlib_socket, "SO_EXCLUSIVEADDRUSE"):
         socket.setsockopt(stdlib_socket.SOL_SOCKET, stdlib_socket.SO_REUSEADDR, 1)
 
 
 class _Direction:
-    """One direction: its faults, its byte counters, and the tasks that wait for a change of the faults."""
+    """One direction of traffic: its faults, its byte counters, and the tasks waiting for the faults to change."""
 
     def __init__(self) -> None:
         self.faults = Faults()
@@ -113,17 +113,17 @@ class _Direction:
         self.dropped_bytes = 0
         self._changed = trio.Event()
         self._free_at = -math.inf
-        """When all bytes so far will have passed at the current bandwidth."""
+        """The time at which all bytes so far will have been forwarded, given the current bandwidth limit."""
 
     def set(self, faults: Faults) -> None:
-        """Apply faults from now on, also to bytes in transit."""
+        """Apply these faults from now on, including to bytes that are already in transit."""
         self.faults = faults
         self._free_at = -math.inf
         changed, self._changed = self._changed, trio.Event()
         changed.set()
 
     async def wait_to_forward(self, count: int, read_at: float) -> bool:
-        """Wait until ``count`` bytes that were read at ``read_at`` may pass. Return False if they are lost."""
+        """Wait until ``count`` bytes read at ``read_at`` may be forwarded. Return False if they are to be dropped."""
         while not self.faults.drop:
             due = math.inf if self.faults.stall else read_at + self.faults.delay_s
             if due <= trio.current_time():
@@ -140,37 +140,37 @@ class _Direction:
 
 
 class _ConnectionPair:
-    """A dialer's connection, and the proxy's connection to the target."""
+    """An incoming connection and the proxy's corresponding connection to the target."""
 
     def __init__(self, dialer: trio.SocketStream) -> None:
         self.streams = [dialer]
         self.gap = False
-        """Whether the proxy has dropped bytes of either side."""
+        """Whether the proxy has dropped bytes in either direction."""
         self.over = trio.CancelScope()
 
     def reset(self) -> None:
-        """Send RST to both sides, and end the tasks."""
+        """Send RST to both ends and cancel the forwarding tasks."""
         for stream in self.streams:
             with contextlib.suppress(OSError):  # already reset or closed
                 stream.setsockopt(stdlib_socket.SOL_SOCKET, stdlib_socket.SO_LINGER, _RESET)
         self.close()
 
     def close(self) -> None:
-        """Close both connections after the bytes in transit, and end the tasks."""
+        """Close both connections, letting data that was already sent drain, and cancel the forwarding tasks."""
         for stream in self.streams:
             stream.socket.close()
         self.over.cancel()
 
 
 class TcpProxy:
-    """Forwards connections to one target. Set faults at any time, from the same thread.
+    """Forwards connections to one target. Faults can be changed at any time from the proxy's thread.
 
     Args:
-        target: ``host:port`` to dial for each new connection.
-        listen: the address to bind, by default a free port of the loopback interface. The proxy keeps the port until
-            ``run`` ends, also while it refuses connections.
+        target: the ``host:port`` to dial for each new connection.
+        listen: the address to bind. Defaults to a free port on the loopback interface. The proxy holds the port until
+            ``run`` returns, even while it is refusing connections.
 
-    Raises ConfigurationError for an invalid address, OSError for one that cannot be bound.
+    Raises ConfigurationError if an address is invalid, and OSError if it cannot be bound.
     """
 
     def __init__(self, target: str, *, listen: str = f"{HOST}:0") -> None:
@@ -196,7 +196,7 @@ class TcpProxy:
 
     @property
     def target(self) -> str:
-        """The address that the proxy dials. A new value applies to new connections."""
+        """The address that the proxy dials. Changing it affects only new connections."""
         return str(self._target)
 
     @target.setter
@@ -207,7 +207,7 @@ class TcpProxy:
 
     @property
     def forward(self) -> Faults:
-        """The faults from the dialer to the target."""
+        """The faults applied to traffic from the dialer to the target."""
         return self._directions[0].faults
 
     @forward.setter
@@ -216,7 +216,7 @@ class TcpProxy:
 
     @property
     def backward(self) -> Faults:
-        """The faults from the target to the dialer."""
+        """The faults applied to traffic from the target to the dialer."""
         return self._directions[1].faults
 
     @backward.setter
@@ -225,14 +225,15 @@ class TcpProxy:
 
     @property
     def welcome(self) -> Welcome:
-        """What happens to new connections.
+        """How the proxy handles new connections.
 
-        ``"serve"``: the proxy connects them to the target. While either direction drops, it holds them instead, because
-        the TCP handshake would lose a packet. ``"hold"``: the proxy accepts them and never answers (half-open).
-        ``"refuse"``: the proxy does not listen. Open connections stay as they are. Held connections are reset when the
-        proxy serves new ones again.
+        With ``"serve"``, it connects them to the target. If either direction is dropping traffic, it holds them
+        instead, because the TCP handshake would lose a packet. With ``"hold"``, it accepts them but never responds,
+        like a half-open connection. With ``"refuse"``, it stops listening. Existing connections are not affected. Held
+        connections are reset when the proxy resumes serving.
 
-        Raises OSError if ``listen`` named a port and another process has bound it while connections were refused.
+        Setting this raises OSError if ``listen`` specified a port and another process bound that port while the proxy
+        was refusing connections.
         """
         return self._welcome
 
@@ -251,12 +252,12 @@ class TcpProxy:
         self._reset_gaps()
 
     def heal(self) -> None:
-        """Remove all faults. Connections that have lost bytes are reset; the others continue."""
+        """Clear all faults. Connections that lost data are reset, and the others continue."""
         self.forward = self.backward = Faults()
         self.welcome = "serve"
 
     def reset(self) -> int:
-        """Reset all connections at both ends, and return their number. New ones are possible at once."""
+        """Reset all connections at both ends and return how many there were. Clients can reconnect immediately."""
         count = 0
         for pair in list(self._pairs):
             self._reset(pair)
@@ -264,10 +265,10 @@ class TcpProxy:
         return count
 
     def statistics(self) -> Mapping[str, int]:
-        """Return the counters.
+        """Return the proxy's counters.
 
-        They are ``connections`` (now), ``accepted``, ``reset``, and ``forward_bytes``, ``backward_bytes``,
-        ``dropped_bytes``.
+        The keys are ``connections`` (currently open), ``accepted``, ``reset``, ``forward_bytes``, ``backward_bytes``
+        and ``dropped_bytes``.
         """
         forward, backward = self._directions
         return {
@@ -288,7 +289,7 @@ class TcpProxy:
         return self._welcome == "serve" and not any(direction.faults.drop for direction in self._directions)
 
     def _reset_gaps(self) -> None:
-        """Reset connections that have lost bytes, unless the fault continues."""
+        """Reset the connections that lost data, unless the fault is still active."""
         if self._is_serving:
             for pair in [pair for pair in self._pairs if pair.gap]:
                 self._reset(pair)
@@ -298,13 +299,15 @@ class TcpProxy:
         self._pairs.pop(pair, None)
         pair.reset()
 
-    # -- life ----------------------------------------------------------------------------------------------------------
+    # -- lifecycle -----------------------------------------------------------------------------------------------------
 
     async def run(self, *, task_status: trio.TaskStatus[str] = trio.TASK_STATUS_IGNORED) -> None:
-        """Listen and forward until cancelled. Reports the address as started once it listens. Call it once.
+        """Accept and forward connections until cancelled. Call this only once.
 
-        When cancelled, it resets all connections and releases the address. Raises OSError when the address cannot be
-        bound, or when file descriptors run out.
+        Once the proxy is listening, its address is passed to ``task_status.started``.
+
+        On cancellation, the proxy resets all connections and releases the address. Raises OSError if the address cannot
+        be bound or the process runs out of file descriptors.
         """
         try:
             self._listener = self._listen()
@@ -316,7 +319,7 @@ class TcpProxy:
                     changed = self._welcome_changed
                     try:
                         dialer = await self._listener.accept()
-                    except trio.ClosedResourceError:  # refusing
+                    except trio.ClosedResourceError:  # the listener was closed to refuse connections
                         if self._welcome == "refuse":
                             await changed.wait()
                         continue
@@ -338,7 +341,7 @@ class TcpProxy:
             except OSError:
                 if self._reserved is None:
                     raise
-                # On other systems than Linux, a reserved port cannot be bound.
+                # Only Linux allows binding a port while it is reserved.
                 self._reserved.close()
                 self._reserved = None
                 listening.bind(tuple(self._address))
@@ -361,29 +364,29 @@ class TcpProxy:
             with pair.over:
                 await (self._connect(pair) if self._is_serving else self._hold(pair))
                 pair.close()
-        except* (trio.BrokenResourceError, trio.ClosedResourceError):  # one side has ended: end the other one
+        except* (trio.BrokenResourceError, trio.ClosedResourceError):  # one end closed, so close the other
             pass
         finally:
             self._pairs.pop(pair, None)
             pair.reset()
 
     async def _hold(self, pair: _ConnectionPair) -> None:
-        """Discard what the dialer sends until it closes."""
+        """Discard everything that the dialer sends until it closes the connection."""
         pair.gap = True
         while data := await pair.streams[0].receive_some(CHUNK_BYTES):
             self._directions[0].dropped_bytes += len(data)
 
     async def _connect(self, pair: _ConnectionPair) -> None:
-        """Forward until both sides have ended."""
+        """Connect to the target and forward data until both ends have closed."""
         dialer = pair.streams[0]
         try:
             target = await trio.open_tcp_stream(*self._target)
-        except OSError:  # no listener: after accepting, a reset is the closest thing to a refusal
+        except OSError:  # nothing is listening; once accepted, a reset is the closest thing to a refusal
             pair.reset()
             return
         pair.streams.append(target)
         for stream in pair.streams:
-            with contextlib.suppress(OSError):  # an ended connection raises when it is read
+            with contextlib.suppress(OSError):  # if the connection is already closed, the next read raises
                 stream.setsockopt(stdlib_socket.IPPROTO_TCP, stdlib_socket.TCP_NODELAY, 1)
         forward, backward = self._directions
         async with trio.open_nursery() as nursery:
@@ -397,7 +400,7 @@ class TcpProxy:
 
     @staticmethod
     async def _read(source: trio.SocketStream, send: trio.MemorySendChannel[tuple[float, bytes | None]]) -> None:
-        """Queue each chunk with its time of arrival: b"" for the end of the stream, None for a broken one."""
+        """Queue each chunk with its arrival time. b"" marks the end of the stream, and None a broken connection."""
         data: bytes | None = None
         async with send:
             while data is None or data:
@@ -428,23 +431,24 @@ class TcpProxy:
                 except trio.BrokenResourceError:
                     if not opposite.faults.drop:
                         raise
-                    pair.gap = True  # the opposite direction drops, so the reset of the sink is lost, too
+                    pair.gap = True  # the opposite direction is dropping, so the sink's reset is lost too
                 direction.passed_bytes += len(data)
-        if pair.gap:  # the other side sees no change until the fault ends
+        if pair.gap:  # the receiver must not notice anything until the fault is cleared
             await trio.sleep_forever()
 
 
 class RoutedTransport(TcpTransport):
-    """A :class:`~replikv.TcpTransport` that dials other addresses than the members': those of proxies or a tunnel.
+    """A :class:`~replikv.TcpTransport` that dials members through proxies or a tunnel instead of directly.
 
-    Members keep their addresses. ``routes`` says where this peer dials each of them; it is read whenever this peer gets
-    an address. So the two directions between two peers can have different proxies. An address that is not in ``routes``
-    is never dialed, so that no connection passes around the proxies: a newcomer's call raises OSError, and a member
-    stays unconnected.
+    Members keep their advertised addresses, and ``routes`` specifies where this peer actually dials each of them. The
+    mapping is consulted whenever this peer is given an address. Because each peer has its own routes, the two
+    directions between a pair of peers can use different proxies. An address that is missing from ``routes`` is never
+    dialed, so no connection can bypass the proxies: a joining peer's call raises OSError, and a member stays
+    disconnected.
 
     Args:
-        routes: address -> where to dial it.
-        secret: as for :class:`~replikv.TcpTransport`; so are ``tls`` and ``tls_names``.
+        routes: maps each advertised address to the address to dial instead.
+        secret: see :class:`~replikv.TcpTransport`, which also describes ``tls`` and ``tls_names``.
     """
 
     def __init__(
@@ -459,11 +463,11 @@ class RoutedTransport(TcpTransport):
         self._routes = routes
 
     def set_peer(self, node_id: str, address: str | None) -> None:
-        """As :meth:`Transport.set_peer`."""
+        """Implement :meth:`Transport.set_peer`."""
         super().set_peer(node_id, None if address is None else self._routes.get(address))
 
     async def call(self, address: str, hello: Hello, settings: Settings) -> Channel:
-        """As :meth:`Transport.call`."""
+        """Implement :meth:`Transport.call`."""
         if address not in self._routes:
             raise OSError(errno.EHOSTUNREACH, f"no route to {address}: add one to routes=")
         return await super().call(self._routes[address], hello, settings)

@@ -1,7 +1,7 @@
-"""A plugin of pytest with the fixture ``replikv_cluster``: the peers of a cluster, with faults.
+"""A pytest plugin whose ``replikv_cluster`` fixture provides a test cluster with fault injection.
 
-Pytest imports this module in each run, wherever replikv is installed. So it imports the peers, and trio with them, only
-for a test that uses the fixture.
+Wherever replikv is installed, pytest imports this module on every run. The peers, and with them trio, are therefore
+imported only when a test uses the fixture.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ VARIABLE: Final = "REPLIKV_SEED"
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add the option that repeats a failed test."""
+    """Add the command-line option for reproducing a failed test."""
     group = parser.getgroup("replikv")
     group.addoption(
         OPTION,
@@ -35,7 +35,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Register the marker."""
+    """Register the ``replikv_cluster`` marker."""
     config.addinivalue_line(
         "markers",
         "replikv_cluster(count=3, *, seed=None, settings=None, machine=None): the arguments of the Peers that the"
@@ -45,23 +45,25 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.fixture
 def replikv_cluster(request: pytest.FixtureRequest) -> Any:
-    """The peers of a cluster in memory, by node id, with faults. Three, unless ``@pytest.mark.replikv_cluster(5)``.
+    """The peers of an in-memory cluster, keyed by node id, with fault injection.
 
-    An async test that pytest-trio runs gets a ``replikv.testing.peers.Peers`` in its event loop. Name the fixture
-    ``autojump_clock``, too, so that it does not wait for elections. Any other async test gets the peers of
-    ``replikv.aio``, and a plain test those of ``replikv.blocking``: see ``replikv.testing.thread_peers``.
+    There are three peers by default. Use ``@pytest.mark.replikv_cluster(5)`` to choose a different number.
+
+    An async test run by pytest-trio gets a ``replikv.testing.peers.Peers`` that runs in the test's event loop. Also
+    request the ``autojump_clock`` fixture to avoid waiting for elections in real time. Other async tests get
+    ``replikv.aio`` peers, and synchronous tests get ``replikv.blocking`` peers; see ``replikv.testing.thread_peers``.
     """
     if request.node.get_closest_marker("trio") is None:
         return request.getfixturevalue("_replikv_thread_peers")
     if not request.config.pluginmanager.hasplugin("trio"):
         pytest.fail("a test with the marker 'trio' needs pytest-trio: pip install pytest-trio", pytrace=False)
-    # What pytest-trio returns here stands for the peers. It replaces that when the event loop of the test runs.
+    # pytest-trio returns a placeholder here, and replaces it with the peers once the test's event loop is running.
     return request.getfixturevalue("_replikv_peers")
 
 
 @pytest.fixture
 async def _replikv_peers(request: pytest.FixtureRequest) -> AsyncIterator[Peers]:
-    from replikv.testing.peers import Peers  # noqa: PLC0415  # see the docstring of the module
+    from replikv.testing.peers import Peers  # noqa: PLC0415  # see the module docstring
 
     async with _make_peers(request, Peers) as peers:
         yield peers
@@ -76,7 +78,7 @@ def _replikv_thread_peers(request: pytest.FixtureRequest) -> Iterator[ThreadPeer
 
 
 def _make_peers(request: pytest.FixtureRequest, kind: type[PeersT]) -> PeersT:
-    """Make the peers with the arguments of the test's marker. A failed test shows their seed."""
+    """Create the peers from the arguments of the test's marker. Their seed is shown if the test fails."""
     marker = request.node.get_closest_marker("replikv_cluster")
     positional, named = ((), {}) if marker is None else (marker.args, dict(marker.kwargs))
     seed = _given_seed(request.config)
@@ -88,7 +90,7 @@ def _make_peers(request: pytest.FixtureRequest, kind: type[PeersT]) -> PeersT:
 
 
 def _given_seed(config: pytest.Config) -> int | None:
-    """The seed of the option, or of the environment."""
+    """Return the seed from the command line or the environment, or None if neither sets one."""
     seed: int | None = config.getoption(OPTION)
     text = os.environ.get(VARIABLE)
     if seed is not None or not text:

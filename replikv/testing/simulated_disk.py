@@ -1,17 +1,20 @@
-"""A disk in memory with faults: lost and torn writes, flipped bits, a full disk, and calls that fail on request.
+"""An in-memory disk that simulates lost and torn writes, bit flips, running out of space, and I/O errors.
 
-It implements the interface of ``storage/filesystem.py``, and guarantees exactly what that guarantees:
+It implements the interface in ``storage/filesystem.py`` and provides exactly the guarantees of that interface:
 
-1.  ``fdatasync`` makes the bytes of a file durable, ``fsync`` also its length. Neither makes its name durable.
-2.  A created, changed or removed name is durable once ``sync_directory`` has returned for its directory.
-3.  A sector of 512 bytes is written completely or not at all. A crash keeps any subset of the unsynced sectors, also
-    an earlier version of one that was written twice. The same holds for changes of names; a rename is one change.
-4.  After a failed sync, the system counts the unwritten data as written, and never writes it again ("fsyncgate":
-    Rebello et al., ATC '20). Reads may return it from the page cache until the cache drops it. Changes of names stay
-    pending: file systems with a journal write them later, or stop.
+1.  ``fdatasync`` makes a file's data durable, and ``fsync`` also makes its length durable. Neither makes its directory
+    entry durable.
+2.  Creating, renaming or removing a file is durable once ``sync_directory`` has returned for its directory.
+3.  Each 512-byte sector is written atomically. Any subset of the unsynced sectors may survive a crash, including an
+    earlier version of a sector that was written twice. The same applies to directory changes, and a rename counts as a
+    single change.
+4.  After a failed sync, the OS marks the unwritten data as clean and never retries the write ("fsyncgate": Rebello et
+    al., ATC '20). Reads may still return the data until it is evicted from the page cache. Directory changes remain
+    pending, because journaling file systems either write them later or halt.
 
-:meth:`SimulatedDisk.crash` cuts the power, :meth:`SimulatedDisk.kill` ends only the process. All choices come from the
-random generator, and no real file is used. So a run is a function of its seed, and a call takes microseconds.
+:meth:`SimulatedDisk.crash` simulates a power failure, whereas :meth:`SimulatedDisk.kill` only kills the process. All
+choices come from the given random number generator and no real files are used, so a run is reproducible from its seed
+and each call takes microseconds.
 """
 
 from __future__ import annotations
@@ -32,20 +35,20 @@ from replikv.storage.filesystem import SECTOR_BYTES, File, FileSystem, directory
 __all__ = ["Call", "PowerCut", "SimulatedDisk"]
 
 Call = tuple[str, str]
-"""A call (see :attr:`SimulatedDisk.calls`), and the name of the file or directory."""
+"""An operation name (see :attr:`SimulatedDisk.calls`) and the name of the file or directory that it applies to."""
 
 _SYNCS: Final = frozenset({"fdatasync", "fsync", "sync_directory"})
 
 
 class PowerCut(BaseException):
-    """The process ends here. It is a BaseException, so that no code handles it as an error of the disk."""
+    """Simulates the sudden death of the process. It is a BaseException so that no code handles it as a disk error."""
 
 
 class SimulatedDisk(FileSystem):
-    """One disk, used by one process at a time, until :meth:`kill` or :meth:`crash` ends that process.
+    """A simulated disk, used by one process at a time until :meth:`kill` or :meth:`crash` terminates that process.
 
-    ``files`` are durable from the beginning. ``capacity_bytes`` limits the sum of all file lengths; None is no limit.
-    ``ignored`` names syncs that do nothing: with such a disk, a test proves that it detects missing syncs.
+    ``files`` is the initial, durable content. ``capacity_bytes`` limits the total size of all files; None means no
+    limit. ``ignored`` lists sync operations to turn into no-ops, which lets a test prove that it detects missing syncs.
     """
 
     def __init__(
@@ -61,13 +64,13 @@ class SimulatedDisk(FileSystem):
         self.random = random
         self.capacity_bytes = capacity_bytes
         self.calls: list[Call] = []
-        """All calls except sizes, locks and closes: ``create``, ``open``, ``pread``, ``pwrite``, ``fdatasync``,
-        ``fsync``, ``rename`` (with the new name), ``unlink``, ``list_directory``, ``make_directory`` (one for each
-        missing directory) and ``sync_directory``. A test may clear it at any time."""
+        """A log of all calls except size queries, locks and closes: ``create``, ``open``, ``pread``, ``pwrite``,
+        ``fdatasync``, ``fsync``, ``rename`` (with the new name), ``unlink``, ``list_directory``, ``make_directory``
+        (once per missing directory) and ``sync_directory``. A test may clear the list at any time."""
         self.syncs_after_failure: list[Call] = []
-        """Syncs of a file after an earlier sync of it has failed in the same process. There must be none."""
+        """Syncs of a file for which an earlier sync had already failed in the same process. This must stay empty."""
         self.on_stop: Callable[[], None] = lambda: None
-        """Called when :meth:`stop` ends the process, before the call raises."""
+        """Called when a :meth:`stop` fault terminates the process, just before PowerCut is raised."""
         self._ignored = frozenset(ignored)
         self._faults: list[_Fault] = []
         self._root = _Directory()
@@ -82,46 +85,49 @@ class SimulatedDisk(FileSystem):
     def fail(
         self, error: int, operation: str = "*", name: str = "*", *, after: int = 0, times: int | None = None
     ) -> None:
-        """Make matching calls fail with this ``errno``: after the first ``after`` of them, ``times`` calls, or all if
-        None.
+        """Make matching calls fail with the errno ``error``.
 
-        ``operation`` and ``name`` are patterns for the entries of :attr:`calls`. A failed ``pwrite`` has written some
-        of its first sectors. A failed sync follows rule 4 above. Every other failed call has changed nothing.
+        The first ``after`` matching calls succeed. Then ``times`` calls fail, or all of them if ``times`` is None.
+
+        ``operation`` and ``name`` are glob patterns that are matched against the entries in :attr:`calls`. A failed
+        ``pwrite`` may have written some of its leading sectors. A failed sync follows rule 4 in the module docstring.
+        Any other failed call has no effect.
         """
         self._faults.append(_Fault(operation, name, after, times, error))
 
     def stop(self, operation: str = "*", name: str = "*", *, after: int = 0) -> None:
-        """End the process during a matching call, after the first ``after`` of them: the call raises PowerCut.
+        """Terminate the process by raising PowerCut from a matching call, after skipping the first ``after`` matches.
 
-        :meth:`crash` draws at random whether the call took effect. Until :meth:`crash` or :meth:`kill`, all other calls
-        raise PowerCut, too.
+        :meth:`crash` decides at random whether that call took effect. All further calls also raise PowerCut until
+        :meth:`crash` or :meth:`kill` is called.
         """
         self._faults.append(_Fault(operation, name, after, 1, None))
 
     def heal(self) -> None:
-        """Remove all faults that have not occurred yet."""
+        """Remove all faults that have not been triggered yet."""
         self._faults.clear()
 
     def crash(self) -> None:
-        """Cut the power and start again. Synced data is kept, and a random part of the rest."""
+        """Simulate a power failure and reboot. Synced data survives, along with a random subset of unsynced data."""
         self._end_process()
-        # Often keep everything or nothing: separate draws for each sector would hardly ever give that.
+        # Often keep everything or nothing, since independent per-sector choices would almost never produce those cases.
         share = self.random.choice((0.0, 0.1, 0.5, 0.9, 1.0, self.random.random()))
         self._root.crash(self.random, share)
 
     def kill(self) -> None:
-        """End the process but not the system. Only data of a failed sync can be lost."""
+        """Kill the process but leave the OS running. Only data from a failed sync can be lost."""
         self._end_process()
         self._root.evict(self.random)
 
     def read(self, path: Path) -> bytes:
-        """Return what a reader would find. This is not recorded as a call."""
+        """Return a file's content as a reader would see it, without recording a call."""
         return bytes(self._file(path).data)
 
     def put(self, path: Path, data: bytes) -> None:
-        """Make this the durable content of a file, and create missing directories, without recorded calls.
+        """Durably set a file's content, creating any missing directories, without recording any calls.
 
-        No process may have the file open, and no change of its name may be unsynced. The same holds for :meth:`remove`.
+        The file must not be open, and its directory entry must have no unsynced changes. The same applies to
+        :meth:`remove`.
         """
         directory = self._root
         for part in path.parts[:-1]:
@@ -129,33 +135,34 @@ class SimulatedDisk(FileSystem):
         directory.names[path.name] = directory.durable[path.name] = _Content(data)
 
     def remove(self, path: Path) -> None:
-        """Remove a file or a whole directory durably, without recorded calls."""
+        """Durably remove a file or a whole directory, without recording any calls."""
         directory = self._directory(path.parent)
         del directory.names[path.name]
         directory.durable.pop(path.name, None)
 
     def flip(self, path: Path, position: int, mask: int) -> None:
-        """Flip the bits of ``mask`` in one byte of a file, on the disk and in the page cache."""
+        """Flip the bits in ``mask`` in one byte of a file, both on disk and in the page cache."""
         content = self._file(path)
         content.data[position] ^= mask
         if position < len(content.durable):
             content.durable[position] ^= mask
 
     def rot(self, path: Path) -> int:
-        """Flip one random bit of a file, and return the position of its byte."""
+        """Flip a random bit in a file and return the offset of the affected byte."""
         position = self.random.randrange(len(self._file(path).data))
         self.flip(path, position, 1 << self.random.randrange(8))
         return position
 
     def files(self) -> dict[Path, bytes]:
-        """Return path -> content of every file, as a reader would find it."""
+        """Return a dict that maps each file's path to its content, as a reader would see it."""
         found: dict[Path, bytes] = {}
         self._root.collect(Path(), found)
         return found
 
     def copy(self, random: Random) -> SimulatedDisk:
-        """Return a disk in the same state for another process, unsynced data included, without faults and recorded
-        calls.
+        """Return a copy of this disk for use by another process.
+
+        The copy includes unsynced data, but not the pending faults or recorded calls.
         """
         other = SimulatedDisk(random, capacity_bytes=self.capacity_bytes, ignored=self._ignored)
         other._root = copy.deepcopy(self._root)
@@ -166,7 +173,7 @@ class SimulatedDisk(FileSystem):
     # -- the file system -----------------------------------------------------------------------------------------------
 
     def open(self, path: Path, *, create: bool = False) -> File:
-        """As :meth:`FileSystem.open`."""
+        """Implement :meth:`FileSystem.open`."""
         fault = self._call("create" if create else "open", path.name)
         if fault is not None and fault.error is not None:
             raise self._failure(fault, "open", path)
@@ -184,7 +191,7 @@ class SimulatedDisk(FileSystem):
         return _OpenFile(self, path, content)
 
     def rename(self, source: Path, target: Path) -> None:
-        """As :meth:`FileSystem.rename`."""
+        """Implement :meth:`FileSystem.rename`."""
         fault = self._call("rename", target.name)
         if fault is None or fault.error is None:
             if source.parent != target.parent:
@@ -198,7 +205,7 @@ class SimulatedDisk(FileSystem):
             raise self._failure(fault, f"rename {source} to", target)
 
     def unlink(self, path: Path) -> None:
-        """As :meth:`FileSystem.unlink`."""
+        """Implement :meth:`FileSystem.unlink`."""
         fault = self._call("unlink", path.name)
         if fault is None or fault.error is None:
             directory = self._directory(path.parent, "remove")
@@ -210,18 +217,18 @@ class SimulatedDisk(FileSystem):
             raise self._failure(fault, "remove", path)
 
     def list_directory(self, path: Path) -> list[str]:
-        """As :meth:`FileSystem.list_directory`."""
+        """Implement :meth:`FileSystem.list_directory`."""
         fault = self._call("list_directory", path.name)
         if fault is not None:
             raise self._failure(fault, "list", path)
         return sorted(self._directory(path, "list").names)
 
-    def free_bytes(self, path: Path) -> int | None:  # noqa: ARG002  # one disk has all directories
-        """As :meth:`FileSystem.free_bytes`."""
+    def free_bytes(self, path: Path) -> int | None:  # noqa: ARG002  # all directories are on the same disk
+        """Implement :meth:`FileSystem.free_bytes`."""
         return None if self.capacity_bytes is None else max(self.capacity_bytes - self._used_bytes(), 0)
 
     def make_directory(self, path: Path) -> None:
-        """As :meth:`FileSystem.make_directory`."""
+        """Implement :meth:`FileSystem.make_directory`."""
         directory, above = self._root, Path()
         for part in path.parts:
             found = directory.names.get(part)
@@ -238,7 +245,7 @@ class SimulatedDisk(FileSystem):
             directory, above = found, above / part
 
     def sync_directory(self, path: Path) -> None:
-        """As :meth:`FileSystem.sync_directory`."""
+        """Implement :meth:`FileSystem.sync_directory`."""
         fault = self._call("sync_directory", path.name)
         directory = self._directory(path, "sync the directory")
         if directory.sync_failed_in == self._process:
@@ -306,14 +313,14 @@ class SimulatedDisk(FileSystem):
         return sum(map(len, self.files().values()))
 
     def _room_for(self, growth: int) -> int:
-        """Return how many of ``growth`` more bytes fit."""
+        """Return how many of ``growth`` additional bytes fit on the disk."""
         if self.capacity_bytes is None or growth <= 0:
             return growth
         return min(max(self.capacity_bytes - self._used_bytes(), 0), growth)
 
 
 class _OpenFile(File):
-    """An open file. It is valid until its process ends."""
+    """An open file, which remains valid until the process that opened it terminates."""
 
     def __init__(self, disk: SimulatedDisk, path: Path, content: _Content) -> None:
         self.path = path
@@ -410,7 +417,7 @@ class _Fault:
     after: int
     times: int | None
     error: int | None
-    """The ``errno``; None ends the process."""
+    """The ``errno`` to fail with, or None to terminate the process."""
 
 
 class _Content:
@@ -420,13 +427,13 @@ class _Content:
 
     def __init__(self, data: bytes = b"") -> None:
         self.data = bytearray(data)
-        # The bytes on the disk. Those after durable_length become visible if the file's length grows.
+        # The bytes on disk. Bytes beyond durable_length become visible if the file grows.
         self.durable = bytearray(data)
         self.durable_length = len(data)
-        # Unsynced: the sectors of each write with their offset, and the lengths that the file has had.
+        # Unsynced changes: the offset and sectors of each write, and each length that the file has had.
         self.writes: list[tuple[int, bytes]] = []
         self.lengths: list[int] = []
-        # Sectors that count as written after a failed sync, but are not.
+        # Sectors that were marked clean after a failed sync but were never written.
         self.lost: set[int] = set()
         self.sync_failed_in: int | None = None
         self.locked_by: int | None = None
@@ -453,7 +460,7 @@ class _Content:
             self.lengths.clear()
 
     def lose(self, random: Random) -> None:
-        """Fail a sync: write some sectors, and forget the others."""
+        """Simulate a failed sync by writing some sectors and discarding the others."""
         for start, sector in self._sectors():
             if random.random() < 0.5:
                 self._settle(start, sector)
@@ -461,7 +468,7 @@ class _Content:
         self.writes.clear()
 
     def evict(self, random: Random) -> None:
-        """Drop all or some of the sectors that wrongly count as written from the page cache."""
+        """Evict from the page cache a random subset of the sectors that a failed sync wrongly marked clean."""
         share = random.choice((0.0, 0.5, 1.0)) if self.lost else 0.0
         for number in sorted(self.lost):
             if random.random() < share:
@@ -486,7 +493,7 @@ class _Content:
         self.lost.clear()
 
     def _sectors(self) -> list[tuple[int, bytes]]:
-        """Return each unsynced sector, once for each write."""
+        """Return the unsynced sectors. A sector appears once for each write that touched it."""
         return [
             (start + at, data[at : at + SECTOR_BYTES])
             for start, data in self.writes
@@ -500,14 +507,14 @@ class _Content:
 
 
 class _Directory:
-    """The names in a directory: as processes see them, and as the disk has them."""
+    """A directory's entries, both as processes see them and as they are stored on disk."""
 
     __slots__ = ("durable", "names", "pending", "sync_failed_in")
 
     def __init__(self) -> None:
         self.names: dict[str, _Node] = {}
         self.durable: dict[str, _Node] = {}
-        # Changes since the last sync: the removed name and the added name; both for a rename.
+        # Changes since the last sync, as (removed entry, added entry). A rename has both.
         self.pending: list[tuple[tuple[str, _Node] | None, tuple[str, _Node] | None]] = []
         self.sync_failed_in: int | None = None
 
@@ -516,7 +523,7 @@ class _Directory:
         self.pending.append((gone, come))
 
     def ensure_directory(self, name: str) -> _Directory:
-        """Return the directory of this name, and create it durably if it is missing."""
+        """Return the subdirectory with this name, creating it durably if it does not exist."""
         found = self.names.get(name)
         if not isinstance(found, _Directory):
             found = self.names[name] = self.durable[name] = _Directory()
@@ -531,7 +538,7 @@ class _Directory:
         if random.random() < 0.5:
             random.shuffle(kept)
         for gone, come in kept:
-            # A file that was created and then renamed must not reappear under its first name.
+            # A file that was created and then renamed must not reappear under its original name.
             if gone is not None or come is None or all(node is not come[1] for node in self.durable.values()):
                 _apply(self.durable, gone, come)
         self.names = dict(self.durable)

@@ -1,6 +1,6 @@
-"""The contract of a storage, as tests: subclass a suite, say how to open your storage, and run it with pytest.
+"""Contract tests for storage backends. Subclass a suite, implement ``open_storage``, and run it with pytest.
 
-It is for work on the storages of replikv itself: a Cluster takes no other.
+The suites are meant for developing replikv's own backends, since Cluster does not accept custom ones.
 
 ::
 
@@ -8,8 +8,8 @@ It is for work on the storages of replikv itself: a Cluster takes no other.
         def open_storage(self, directory):
             return MyStorage(directory)
 
-:class:`StorageSuite` is for any storage, :class:`DurableStorageSuite` for a storage that can be opened again on the
-same directory. (openraft's ``Suite`` is the model.)
+:class:`StorageSuite` applies to any backend, and :class:`DurableStorageSuite` to backends that can be reopened from the
+same directory. The design follows openraft's ``Suite``.
 """
 
 from __future__ import annotations
@@ -36,12 +36,12 @@ ORIGIN = SnapshotMetadata(0, 0, MEMBERSHIP)
 
 
 def entries(first: int, last: int, *, term: int = 1) -> tuple[Entry, ...]:
-    """Return entries of one term. The data of each contains its term and index."""
+    """Return entries ``first`` through ``last``, all in one term. Each entry's data contains its term and index."""
     return tuple(Entry(index, term, f"{term}:{index}".encode()) for index in range(first, last + 1))
 
 
 def write(storage: Storage, *writes: Write) -> None:
-    """Make writes durable, then apply them to the image, as a peer does."""
+    """Make the writes durable, then apply them to the in-memory image, as a peer does."""
     storage.write(writes)
     for each in writes:
         storage.image.apply(each)
@@ -56,16 +56,16 @@ def take_snapshot(storage: Storage, metadata: SnapshotMetadata, *chunks: bytes) 
 
 
 def held(storage: Storage) -> list[Entry]:
-    """Return every entry of the log."""
+    """Return all entries in the log."""
     return storage.image.entries(storage.image.first_index(), storage.image.last_index() + 1)
 
 
 class StorageSuite(abc.ABC):
-    """Tests for every storage, while it is open."""
+    """Tests that apply to every storage backend and do not involve reopening it."""
 
     @abc.abstractmethod
     def open_storage(self, directory: Path) -> Storage:
-        """Open the storage of a directory. In an empty directory it is empty."""
+        """Open the storage in a directory. An empty directory yields an empty storage."""
 
     @pytest.fixture
     def storage(self, tmp_path: Path) -> Iterator[Storage]:
@@ -75,33 +75,33 @@ class StorageSuite(abc.ABC):
             yield storage
 
     def test_a_new_storage_is_empty(self, tmp_path: Path) -> None:
-        """It has no identity and rejects writes until it is initialized."""
+        """A new storage has no identity and rejects writes until it is initialized."""
         with contextlib.closing(self.open_storage(tmp_path)) as storage:
             assert storage.identity is None
             with pytest.raises(InternalError):
                 storage.write([Write(entries=entries(1, 1))])
 
     def test_initialize_gives_identity_and_membership(self, storage: Storage) -> None:
-        """The image then begins at index 1 with the first membership, in term 0."""
+        """After initialization, the log starts at index 1, in term 0, with the initial membership."""
         assert storage.identity == IDENTITY
         assert storage.image.initial_state() == (HardState(), MEMBERSHIP)
         assert (storage.image.first_index(), storage.image.last_index()) == (1, 0)
         assert storage.image.snapshot() == ORIGIN
 
     def test_initialize_at_a_snapshot_begins_in_its_term(self, tmp_path: Path) -> None:
-        """No vote is possible in an earlier term, and the entries that the snapshot covers are committed."""
+        """The term starts at the snapshot's, which rules out votes in earlier terms, and its entries are committed."""
         with contextlib.closing(self.open_storage(tmp_path)) as storage:
             take_snapshot(storage, SnapshotMetadata(10, 3, MEMBERSHIP), b"state")
             storage.initialize(IDENTITY, SnapshotMetadata(10, 3, MEMBERSHIP))
             assert storage.image.hard_state == HardState(3, "", 10)
 
     def test_initialize_happens_once(self, storage: Storage) -> None:
-        """The identity of a storage never changes."""
+        """A storage cannot be initialized twice, so its identity never changes."""
         with pytest.raises(InternalError):
             storage.initialize(IDENTITY, ORIGIN)
 
     def test_an_incarnation_is_drawn_once(self, tmp_path: Path) -> None:
-        """Each call returns the same incarnation, and each storage has a different one."""
+        """Repeated calls return the same incarnation, but different storages get different incarnations."""
         with (
             contextlib.closing(self.open_storage(tmp_path / "one")) as storage,
             contextlib.closing(self.open_storage(tmp_path / "other")) as other,
@@ -112,30 +112,30 @@ class StorageSuite(abc.ABC):
             assert incarnation != other.draw_incarnation()
 
     def test_a_move_changes_the_addresses_alone(self, storage: Storage) -> None:
-        """The rest of the identity and the log stay as they are."""
+        """``move`` changes the addresses and leaves the rest of the identity and the log unchanged."""
         storage.move("10.0.0.9:7001", "0.0.0.0:7009")
         assert storage.identity == dataclasses.replace(IDENTITY, address="10.0.0.9:7001", listen="0.0.0.0:7009")
         write(storage, Write(entries=entries(1, 1)))
         assert held(storage) == list(entries(1, 1))
 
     def test_an_empty_storage_cannot_move(self, tmp_path: Path) -> None:
-        """It has no identity that could change."""
+        """An uninitialized storage has no identity, so its addresses cannot be changed."""
         with contextlib.closing(self.open_storage(tmp_path)) as storage, pytest.raises(InternalError):
             storage.move("10.0.0.9:7001", "0.0.0.0:7009")
 
     def test_write_leaves_the_image_to_the_caller(self, storage: Storage) -> None:
-        """Only the loop's thread changes the image, after a write is durable."""
+        """``write`` does not touch the image. Only the event loop's thread updates it, once the write is durable."""
         storage.write([Write(entries=entries(1, 2), hard_state=HardState(1, "a", 0))])
         assert storage.image.last_index() == 0
         assert storage.image.hard_state == HardState()
 
     def test_a_write_of_nothing_is_taken(self, storage: Storage) -> None:
-        """An empty write is valid: a peer may need only its place in the order."""
+        """An empty write is valid, because a peer may submit one purely for ordering."""
         write(storage, Write(), Write())
         assert held(storage) == []
 
     def test_snapshot_is_invisible_until_committed(self, storage: Storage) -> None:
-        """A snapshot that is incomplete or aborted cannot be opened."""
+        """An incomplete or aborted snapshot cannot be opened."""
         write(storage, Write(entries=entries(1, 3)))
         writer = storage.create_snapshot(SnapshotMetadata(2, 1, MEMBERSHIP))
         writer.write(b"half")
@@ -146,7 +146,7 @@ class StorageSuite(abc.ABC):
             pass
 
     def test_snapshot_comes_back_in_its_chunks(self, storage: Storage) -> None:
-        """This includes an empty chunk, and one of zero bytes."""
+        """A snapshot is read back with its original chunks, including an empty chunk and a chunk of all zeros."""
         write(storage, Write(entries=entries(1, 3)))
         metadata = SnapshotMetadata(2, 1, MEMBERSHIP)
         chunks = (b"one", b"", bytes(100_000), b"four")
@@ -156,8 +156,9 @@ class StorageSuite(abc.ABC):
             assert tuple(content) == chunks
 
     def test_newest_snapshot_is_opened(self, storage: Storage) -> None:
-        """``open_snapshot`` returns the newest snapshot, even if an older one is recent enough. A later index is an
-        error.
+        """``open_snapshot`` returns the newest snapshot, even if an older one is recent enough.
+
+        Requesting an index beyond the newest snapshot is an error.
         """
         write(storage, Write(entries=entries(1, 5)))
         for index in (1, 3, 4):
@@ -168,7 +169,7 @@ class StorageSuite(abc.ABC):
             pass
 
     def test_an_older_snapshot_that_comes_late_changes_nothing(self, storage: Storage) -> None:
-        """The snapshot with the highest index counts. One may be received while an older one is still being taken."""
+        """The snapshot with the highest index wins, since one may be received while an older one is being taken."""
         take_snapshot(storage, SnapshotMetadata(9, 3, MEMBERSHIP), b"nine")
         take_snapshot(storage, SnapshotMetadata(4, 2, MEMBERSHIP), b"four")
         with storage.open_snapshot(9) as (metadata, chunks):
@@ -185,7 +186,7 @@ class StorageSuite(abc.ABC):
             assert list(content) == [b"state"]
 
     def test_abort_after_commit_does_nothing(self, storage: Storage) -> None:
-        """``abort`` can therefore stand in a ``finally``."""
+        """``abort`` is a no-op after ``commit``, so it is safe to call in a ``finally`` clause."""
         write(storage, Write(entries=entries(1, 1)))
         writer = storage.create_snapshot(SnapshotMetadata(1, 1, MEMBERSHIP))
         writer.commit()
@@ -194,7 +195,7 @@ class StorageSuite(abc.ABC):
             assert list(content) == []
 
     def test_release_asks_for_a_snapshot(self, storage: Storage) -> None:
-        """Entries that no durable snapshot covers cannot be released."""
+        """Entries cannot be released unless a durable snapshot covers them."""
         write(storage, Write(entries=entries(1, 3)))
         with pytest.raises(InternalError):
             storage.release(2)
@@ -204,7 +205,7 @@ class StorageSuite(abc.ABC):
         storage.release(2)
 
     def test_log_restarts_only_after_a_durable_snapshot(self, storage: Storage) -> None:
-        """A write that replaces the log by a snapshot needs the durable data of that snapshot."""
+        """A write can replace the log with a snapshot only if that snapshot's data is already durable."""
         with pytest.raises(InternalError):
             storage.write([Write(snapshot=SnapshotMetadata(7, 2, MEMBERSHIP))])
         take_snapshot(storage, SnapshotMetadata(6, 2, MEMBERSHIP))
@@ -212,29 +213,29 @@ class StorageSuite(abc.ABC):
             storage.write([Write(snapshot=SnapshotMetadata(7, 2, MEMBERSHIP))])
 
     def test_close_may_be_called_twice(self, tmp_path: Path) -> None:
-        """This holds with and without ``initialize``."""
+        """``close`` is idempotent, whether or not the storage was initialized."""
         storage = self.open_storage(tmp_path)
         storage.close()
         storage.close()
 
 
 class DurableStorageSuite(StorageSuite):
-    """Tests for a storage that is opened again after it was closed or its process crashed."""
+    """Tests for a storage backend that can be reopened after a clean close or a crash."""
 
     def reopened(self, storage: Storage, directory: Path) -> contextlib.closing[Storage]:
-        """Close the storage and open it again."""
+        """Close and reopen the storage."""
         storage.close()
         return contextlib.closing(self.open_storage(directory))
 
     def test_identity_and_membership_survive(self, storage: Storage, tmp_path: Path) -> None:
-        """An initialized storage without writes is the same after a restart."""
+        """An initialized storage with no writes is unchanged after a restart."""
         with self.reopened(storage, tmp_path) as again:
             assert again.identity == IDENTITY
             assert again.image.snapshot() == ORIGIN
             assert (again.image.hard_state, held(again)) == (HardState(), [])
 
     def test_a_drawn_incarnation_survives(self, tmp_path: Path) -> None:
-        """The incarnation stays the same at each start, before and after ``initialize``."""
+        """The incarnation is stable across restarts, both before and after ``initialize``."""
         storage = self.open_storage(tmp_path)
         incarnation = storage.draw_incarnation()
         for _ in range(2):
@@ -248,7 +249,7 @@ class DurableStorageSuite(StorageSuite):
             assert again.identity == identity
 
     def test_a_move_survives(self, storage: Storage, tmp_path: Path) -> None:
-        """The log and the snapshots do not change."""
+        """An address change survives a restart and does not affect the log or the snapshots."""
         write(storage, Write(entries=entries(1, 3), hard_state=HardState(1, "a", 1)))
         storage.move("10.0.0.9:7001", "0.0.0.0:7009")
         write(storage, Write(entries=entries(4, 4)))
@@ -258,7 +259,7 @@ class DurableStorageSuite(StorageSuite):
             assert again.image.hard_state == HardState(1, "a", 1)
 
     def test_entries_and_hard_state_survive(self, storage: Storage, tmp_path: Path) -> None:
-        """Data, term and kind of each entry survive, also from several writes made durable together."""
+        """Each entry's data, term and kind survive a restart, even if several writes were synced in one batch."""
         mixed = (Entry(1, 1, b""), Entry(2, 1, bytes(2000), 1), Entry(3, 2, b"\xff" * 600))
         write(
             storage,
@@ -270,7 +271,7 @@ class DurableStorageSuite(StorageSuite):
             assert again.image.hard_state == HardState(2, "", 2)
 
     def test_entries_replace_what_they_overlap(self, storage: Storage, tmp_path: Path) -> None:
-        """An entry truncates the log from its index on (Raft paper, 5.3), in the same write or a later one."""
+        """An entry truncates the log from its own index onward (Raft paper, 5.3), in the same batch or a later one."""
         write(storage, Write(entries=entries(1, 5)))
         write(storage, Write(entries=entries(3, 4, term=2)), Write(entries=entries(4, 4, term=3)))
         expected = [*entries(1, 2), *entries(3, 3, term=2), *entries(4, 4, term=3)]
@@ -279,7 +280,7 @@ class DurableStorageSuite(StorageSuite):
             assert held(again) == expected
 
     def test_log_goes_on_behind_a_snapshot(self, storage: Storage, tmp_path: Path) -> None:
-        """After a restart the log begins after the newest snapshot, and the commit index is at least the snapshot's."""
+        """After a restart, the log starts after the newest snapshot, and the commit index covers that snapshot."""
         write(storage, Write(entries=entries(1, 6), hard_state=HardState(1, "a", 2)))
         take_snapshot(storage, SnapshotMetadata(4, 1, MEMBERSHIP), b"state")
         storage.release(4)
@@ -291,7 +292,7 @@ class DurableStorageSuite(StorageSuite):
                 assert list(content) == [b"state"]
 
     def test_received_snapshot_replaces_the_log(self, storage: Storage, tmp_path: Path) -> None:
-        """After ``Write(snapshot=...)`` the log continues after the snapshot, and earlier entries are gone."""
+        """After ``Write(snapshot=...)``, the log continues from the snapshot and the earlier entries are gone."""
         write(storage, Write(entries=entries(1, 9), hard_state=HardState(1, "a", 1)))
         snapshot = SnapshotMetadata(7, 2, MEMBERSHIP)
         take_snapshot(storage, snapshot, b"state")
@@ -313,10 +314,9 @@ class DurableStorageSuite(StorageSuite):
     def test_crash_between_snapshot_and_log(
         self, storage: Storage, tmp_path: Path, term: int, index: int, remaining: tuple[Entry, ...]
     ) -> None:
-        """A durable snapshot counts even if the crash came before the log recorded it; later writes continue from
-        there.
+        """A durable snapshot is used even if a crash occurred before the log recorded it. Later writes follow on.
 
-        A gap between snapshot and log: canonical/raft#199, hashicorp/raft#85, RATIS-2507.
+        For bugs caused by a gap between snapshot and log, see canonical/raft#199, hashicorp/raft#85 and RATIS-2507.
         """
         write(storage, Write(entries=entries(1, 5), hard_state=HardState(1, "a", 0)))
         take_snapshot(storage, SnapshotMetadata(index, term, MEMBERSHIP), b"state")
@@ -331,7 +331,7 @@ class DurableStorageSuite(StorageSuite):
                 assert held(third) == [*remaining, *added]
 
     def test_half_a_snapshot_is_gone_after_a_restart(self, storage: Storage, tmp_path: Path) -> None:
-        """A partly received snapshot is never used again (etcd#18055, logcabin#174)."""
+        """A partially received snapshot is never used after a restart (etcd#18055, logcabin#174)."""
         write(storage, Write(entries=entries(1, 3)))
         half = storage.create_snapshot(SnapshotMetadata(2, 1, MEMBERSHIP))
         half.write(b"half")
@@ -345,7 +345,7 @@ class DurableStorageSuite(StorageSuite):
         half.abort()
 
     def test_begins_at_a_snapshot(self, tmp_path: Path) -> None:
-        """An empty storage can take a snapshot first, then be initialized to begin after it."""
+        """An empty storage can store a snapshot first, and then be initialized to start from that snapshot."""
         snapshot = SnapshotMetadata(10, 3, MEMBERSHIP)
         storage = self.open_storage(tmp_path)
         take_snapshot(storage, snapshot, b"state")
@@ -357,7 +357,7 @@ class DurableStorageSuite(StorageSuite):
             assert held(again) == list(entries(11, 12, term=3))
 
     def test_long_log_survives_its_restarts(self, storage: Storage, tmp_path: Path) -> None:
-        """Entries after the last release survive repeated writes, snapshots, releases and restarts."""
+        """Unreleased entries survive repeated cycles of writes, snapshots, releases and restarts."""
         current, last = storage, 0
         with contextlib.ExitStack() as stack:
             for _ in range(4):

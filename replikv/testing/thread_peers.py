@@ -1,4 +1,4 @@
-"""The peers of a cluster in a thread of their own, for the tests of programs on asyncio and on threads.
+"""Runs all peers of a cluster in a background thread, for testing asyncio and threaded programs.
 
 ::
 
@@ -6,7 +6,8 @@
         with peers.partition("a"):
             peers["b"].store.put("key", "value")
 
-``peers.aio`` has the same peers for asyncio. Time is real here: a mock clock does not wait for other threads.
+``peers.aio`` exposes the same peers to asyncio code. These peers run in real time, because a mock clock does not wait
+for other threads.
 """
 
 from __future__ import annotations
@@ -30,30 +31,33 @@ from replikv.testing.peers import Peers
 __all__ = ["AsyncioPeers", "ThreadPeers"]
 
 QUICK: Final = Settings(heartbeat_interval_s=0.05, election_timeout_s=0.5)
-"""Tests wait for elections in real time. A machine that is busy still keeps these times."""
+"""Short timeouts, because these tests wait for elections in real time. Even a busy host can still meet them."""
 
 ClusterT = TypeVar("ClusterT")
 ContextT = TypeVar("ContextT")
 
 
 class _WrappedPeers(Mapping[str, ClusterT], Generic[ClusterT, ContextT]):
-    """The peers, by node id. All faults are blocks, with the arguments of :class:`~replikv.testing.peers.Peers`."""
+    """The peers, keyed by node id.
+
+    Each fault is a context manager that takes the same arguments as in :class:`~replikv.testing.peers.Peers`.
+    """
 
     def __init__(self, peers: Peers) -> None:
         self._peers = peers
 
     @property
     def seed(self) -> int:
-        """The seed of the election timeouts and of ``random``. In real time, it does not repeat a run exactly."""
+        """The seed for election timeouts and ``random``. Runs use real time, so they are not exactly reproducible."""
         return self._peers.seed
 
     @property
     def random(self) -> Random:
-        """A random generator for the test."""
+        """A seeded random number generator for the test to use."""
         return self._peers.random
 
     def __getitem__(self, node_id: str) -> ClusterT:
-        """The peer since its last start. If it was killed, using it raises ClusterClosedError."""
+        """Return the peer's most recently started instance. If it was killed, using it raises ClusterClosedError."""
         return self._wrap_cluster(self._peers[node_id])
 
     def __iter__(self) -> Iterator[str]:
@@ -63,32 +67,38 @@ class _WrappedPeers(Mapping[str, ClusterT], Generic[ClusterT, ContextT]):
         return len(self._peers)
 
     def partition(self, *groups: Collection[str]) -> ContextT:
-        """Cut the connections between groups of peers during a block."""
+        """Return a context manager that partitions the network into these groups of peers."""
         return self._wrap_context(lambda: _as_async(self._peers.partition(*groups)))
 
     def slow_disk(self, node_id: str, write_s: float) -> ContextT:
-        """Let each write to the disk of a peer take so many seconds during a block; ``math.inf`` lets it hang."""
+        """Return a context manager that makes a peer's disk writes take ``write_s`` seconds (``math.inf`` to hang)."""
         return self._wrap_context(lambda: _as_async(self._peers.slow_disk(node_id, write_s)))
 
     def kill(self, *node_ids: str) -> ContextT:
-        """End peers as ``kill -9`` does, and start them again at the end of the block. Stop your own tasks yourself."""
+        """Return a context manager that kills peers as if by ``kill -9`` and restarts them on exit.
+
+        You are responsible for stopping your own tasks.
+        """
         return self._wrap_context(partial(self._peers.kill, *node_ids))
 
     def stop(self, *node_ids: str) -> ContextT:
-        """Stop peers in good order, and start them again at the end of the block. Stop your own tasks before."""
+        """Return a context manager that shuts peers down gracefully and restarts them on exit.
+
+        Stop your own tasks first.
+        """
         return self._wrap_context(partial(self._peers.stop, *node_ids))
 
     @abc.abstractmethod
     def _wrap_cluster(self, cluster: replikv.Cluster) -> ClusterT:
-        """The face of a peer."""
+        """Wrap a trio Cluster in this class's API."""
 
     @abc.abstractmethod
     def _wrap_context(self, manager: Callable[[], AbstractAsyncContextManager[None]]) -> ContextT:
-        """The face of a block."""
+        """Wrap a trio context manager in this class's API."""
 
 
 class ThreadPeers(_WrappedPeers[blocking.Cluster, AbstractContextManager[None]]):
-    """The peers as :class:`replikv.blocking.Cluster`. The arguments are those of Peers."""
+    """Test peers exposed as :class:`replikv.blocking.Cluster` objects. Takes the same arguments as Peers."""
 
     def __init__(
         self,
@@ -102,15 +112,15 @@ class ThreadPeers(_WrappedPeers[blocking.Cluster, AbstractContextManager[None]])
         self._caller = Caller(settings)
         self._entered: ThreadBlock[Peers] = ThreadBlock(self._caller, None, lambda: self._peers)
         self.aio: Final = AsyncioPeers(self._peers)
-        """The same peers for a program on asyncio."""
+        """The same peers, for use from asyncio."""
 
     def leader(self) -> str:
-        """Wait until a majority of the peers follows one leader, and return its node id."""
+        """Wait until a majority of the peers follow the same leader, and return its node id."""
         leader: str = self._caller.call(None, self._peers.leader)
         return leader
 
     def start(self, node_id: str) -> blocking.Cluster:
-        """Start a peer that was killed or stopped, before the end of that block."""
+        """Restart a killed or stopped peer without waiting for the ``kill`` or ``stop`` context manager to exit."""
         self._caller.call(None, self._peers.start, (node_id,))
         return self[node_id]
 
@@ -140,14 +150,14 @@ class ThreadPeers(_WrappedPeers[blocking.Cluster, AbstractContextManager[None]])
 
 
 class AsyncioPeers(_WrappedPeers[aio.Cluster, AbstractAsyncContextManager[None]]):
-    """The peers as :class:`replikv.aio.Cluster`. Every fault is an ``async with`` block."""
+    """Test peers exposed as :class:`replikv.aio.Cluster` objects. Each fault is an async context manager."""
 
     def __init__(self, peers: Peers) -> None:
         super().__init__(peers)
         self._caller: AsyncioCaller | None = None
 
     def _open_caller(self) -> AsyncioCaller:
-        """The way from the loop of the test. It begins with the first call, because a fixture has no loop."""
+        """Return the bridge from the test's event loop. It is opened lazily, because no loop runs in the fixture."""
         if self._caller is None:
             caller = AsyncioCaller()
             caller.open()
@@ -155,17 +165,17 @@ class AsyncioPeers(_WrappedPeers[aio.Cluster, AbstractAsyncContextManager[None]]
         return self._caller
 
     def close(self) -> None:
-        """The peers have ended."""
+        """Close the bridge from the test's event loop after the peers have stopped."""
         if self._caller is not None:
             self._caller.close(self._caller.callback_mailbox())
 
     async def leader(self) -> str:
-        """Wait until a majority of the peers follows one leader, and return its node id."""
+        """Wait until a majority of the peers follow the same leader, and return its node id."""
         leader: str = await self._open_caller().call(self._peers.leader)
         return leader
 
     async def start(self, node_id: str) -> aio.Cluster:
-        """Start a peer that was killed or stopped, before the end of that block."""
+        """Restart a killed or stopped peer without waiting for the ``kill`` or ``stop`` context manager to exit."""
         await self._open_caller().call(self._peers.start, (node_id,))
         return self[node_id]
 

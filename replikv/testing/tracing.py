@@ -1,4 +1,4 @@
-"""The earlier import path of ``Tracer`` and ``tracing``: they are in :mod:`replikv.testing.traces`."""
+"""Re-exports ``Tracer`` and ``tracing`` from :mod:`replikv.testing.traces` for backward compatibility."""
 
 from replikv.testing.traces import Tracer, tracing
 

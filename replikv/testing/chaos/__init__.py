@@ -1,12 +1,12 @@
-"""Tests clusters of real processes under faults of machines, disks and networks.
+"""Chaos testing: runs a cluster of real processes while injecting host, disk and network faults.
 
-``run`` starts peers, each in its own process with its own clients, behind proxies. For some time it kills, stops,
-isolates, adds and removes them at random, and fills their disks. Then it ends all faults and judges the recorded
+``run`` starts each peer in its own process, with its own clients, behind proxies. For a set duration it randomly kills,
+pauses, partitions, adds and removes peers, and fills their disks. It then clears all faults and checks the recorded
 results. docs/reliability.md describes the checks and the report.
 
-``nodes`` has the processes, ``network`` and ``disks`` their environment, ``nemesis`` the faults. ``member`` is the
-program of a process, with its ``clients``, ``holders`` and ``watchers``. ``records`` describes the files of a run, and
-``judge`` checks them.
+``nodes`` manages the processes, ``network`` and ``disks`` provide their environment, and ``nemesis`` injects the
+faults. ``member`` is the program that each process runs, together with its ``clients``, ``holders`` and ``watchers``.
+``records`` defines the files that a run produces, and ``judge`` checks them.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
-"""The clients of one peer. Each does one operation after the other, and records the answers.
+"""The clients of one peer. Each client performs operations sequentially and records the responses.
 
-An operation with an unknown outcome may take effect at any later time. After one, its client continues under another
-name, so that each name in the history has one operation at a time.
+An operation with an unknown outcome may take effect at any later time. After such an operation the client continues
+under a new name, so that no name in the history has more than one operation in progress.
 
-Values are unique. So the history shows a put that is applied twice, or one that takes effect after its failure.
-Counters are only incremented, so their sums show an increment that is applied twice.
+Written values are unique, so the history reveals a put that was applied twice or that took effect after being reported
+as failed. Counters are only ever incremented, so their totals reveal an increment that was applied twice.
 """
 
 from __future__ import annotations
@@ -37,21 +37,21 @@ _OPERATIONS: Final = {
     COUNTERS: ("increment", "increment", "increment", "get"),
     PAIRS: ("update", "txn", "txn", "transact"),
 }
-"""Prefix of keys -> their operations. Repeated ones are more frequent."""
+"""Maps each key prefix to the operations used on its keys. Repeated operations are chosen more often."""
 _KINDS: Final = (REGISTERS, REGISTERS, REGISTERS, COUNTERS, COUNTERS, PAIRS)
 
 _CANCELLED: Final = 0.02
-"""The share of operations that are cancelled within milliseconds."""
+"""The fraction of operations that are cancelled after a few milliseconds."""
 
 
 class Clients:
     """All clients of one process.
 
     Args:
-        name: the prefix of their names, different for each start.
-        keys: the number of registers, of counters and of pairs.
-        pause_s: average pause of a client between two operations.
-        chance: the source of random choices.
+        name: the prefix for client names, which is unique to each process start.
+        keys: the number of keys of each kind (registers, counters and pairs).
+        pause_s: a client's average pause between operations.
+        rng: the random number generator.
     """
 
     def __init__(
@@ -66,20 +66,20 @@ class Clients:
         self._rng = rng
         self._stopping = False
         self.succeeded = 0
-        """Number of successful operations of all clients."""
+        """The total number of successful operations across all clients."""
 
     async def run(self, count: int) -> None:
-        """Run ``count`` clients until they are stopped and their last operations have ended."""
+        """Run ``count`` clients until they are stopped and their last operations have finished."""
         async with trio.open_nursery() as nursery:
             for number in range(count):
                 nursery.start_soon(self._work, f"{self._name}/{number}")
 
     def stop(self) -> None:
-        """Let no client begin another operation."""
+        """Prevent the clients from starting new operations."""
         self._stopping = True
 
     async def read_all(self) -> dict[str, Any]:
-        """Read every key once, linearizably. Return key -> value of the existing keys."""
+        """Read every key with a linearizable read, and return a dict of the existing keys and their values."""
         found: dict[str, Any] = {}
         for kind in _OPERATIONS:
             for number in range(self._keys):
@@ -104,7 +104,7 @@ class Clients:
                     await self._do(client, op, key, f"{name}:{number}", seen)
                     self.succeeded += 1
                 known = not timeout.cancelled_caught
-            except UnavailableError:  # recorded for the judge, as are the errors below
+            except UnavailableError:  # this error and those below are already recorded in the history
                 known = True
             except OutcomeUnknownError:
                 known = False
@@ -113,12 +113,12 @@ class Clients:
             if not known:
                 unknown += 1
                 client = f"{name}.{unknown}"
-            with contextlib.suppress(KeyError):  # a local read is not judged, but must not fail
+            with contextlib.suppress(KeyError):  # local reads are not checked, but they must not fail
                 self._store[key]
             await trio.sleep(self._pause_s * self._rng.uniform(0.5, 1.5))
 
     async def _do(self, client: str, op: str, key: str, value: str, seen: dict[str, Any]) -> None:
-        """Do one operation, and record the resulting value in ``seen``."""
+        """Perform one operation and record the resulting value in ``seen``."""
         store, call = self._store, self._file.call
         match op:
             case "get":
@@ -168,7 +168,7 @@ class Clients:
         return value
 
     async def _txn(self, client: str, pair: list[str], value: str, seen: dict[str, Any]) -> None:
-        """Set both keys if the first one still has the last seen value."""
+        """Set both keys if the first key still has the value that this client last saw."""
         first = pair[0]
         expected = seen.get(first, ABSENT)
         request = {"compares": [[first, "==", expected]], "then": dict.fromkeys(pair, value), "reads": pair}
@@ -196,10 +196,10 @@ class Clients:
             done.ok({"succeeded": True, "reads": await self._store.transact(function)})
 
     async def _settle(self, done: Call, token: tuple[int, int]) -> None:
-        """Ask the cluster for the outcome of an operation. The answer is judged like any other."""
+        """Query the cluster for an operation's outcome, and record it to be checked like any other response."""
         try:
             outcome = await self._cluster.outcome(token)
-        except UnavailableError as exc:  # the question failed, not the operation
+        except UnavailableError as exc:  # the query failed, not the operation
             raise OutcomeUnknownError(str(exc), token) from exc
         if not outcome:
             done.fail()

@@ -1,4 +1,4 @@
-"""``python -m replikv.testing chaos``: make a run, or judge an earlier one again."""
+"""``python -m replikv.testing chaos``: run a chaos test, or recheck the results of an earlier one."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ from replikv.testing.simulator.planted import CATALOGUE
 __all__ = ["INTERRUPTED", "add_arguments", "describe", "run_command"]
 
 INTERRUPTED: Final = 130
-"""The exit code after Ctrl-C, as in shells: 128 plus the number of the signal."""
+"""The exit code after Ctrl-C. By shell convention, it is 128 plus the signal number."""
 
 
 _TEMPORARY: Final = Path()
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the options of the command."""
+    """Add the chaos command's options to the parser."""
     parser.add_argument("--peers", type=int, default=3, metavar="N", help="members at the start (3)")
     parser.add_argument("--seconds", type=float, default=60.0, metavar="S", help="duration of the faults (60)")
     parser.add_argument("--seed", type=int, metavar="N", help="seed of all random choices (default: a new one)")
@@ -46,8 +46,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run_command(arguments: argparse.Namespace) -> int:
-    """Run the command, and return its exit code: 0 for a good run, 1 for a violation, 2 for wrong arguments, 130 after
-    Ctrl-C.
+    """Run the command and return its exit code.
+
+    The code is 0 for success, 1 for a violation, 2 for invalid arguments, and 130 after Ctrl-C.
     """
     directory: Path = arguments.judge or arguments.dir or _TEMPORARY
     try:
@@ -95,7 +96,7 @@ def _judge_again(directory: Path) -> Report:
 
 
 def describe(report: Report) -> str:
-    """Return the report as text for people."""
+    """Format the report as human-readable text."""
     options = report.options
     lines = [f"seed {options.seed}, {options.peers} peers, {options.seconds:g} s: judged in {report.judged_s:.1f} s"]
     for counts in (report.counts, report.faults):

@@ -1,7 +1,7 @@
-"""Disks that a run can fill or block.
+"""Disks that a chaos run can fill up or stall.
 
-They are small file systems in memory, where the system allows mounting them. Elsewhere, the filesystem layer of the
-process rejects the writes. Blocked calls always wait in that layer.
+Each disk is a small in-memory file system, if the OS allows mounting one. Otherwise, the process's filesystem layer
+simulates a full disk by rejecting writes. Stalls are always simulated in that layer.
 """
 
 from __future__ import annotations
@@ -24,23 +24,24 @@ from replikv.storage.system_calls import BINARY
 __all__ = ["Disk", "FlaggedFileSystem"]
 
 DISK_BYTES: Final = 24 * 1024 * 1024
-"""Space for some segments and snapshots. It can be filled within milliseconds."""
+"""The disk size: enough for a few log segments and snapshots, but small enough to fill in milliseconds."""
 
 BALLAST_BYTES: Final = 64 * 1024
-"""Size of one write that fills the disk. The last one is cut to the remaining space."""
+"""The size of each write used to fill the disk. The last write is truncated to the remaining space."""
 
 
 HANG_POLL_INTERVAL_S: Final = 0.01
-"""Interval in which a blocked call checks whether it may continue."""
+"""How often a blocked call checks whether it may continue."""
 
 
 class Disk:
-    """The disk of one node, until :meth:`close`.
+    """The disk of one node. It exists until :meth:`close` is called.
 
-    It is a separate tmpfs. A file beside the node's directory fills it, and then every write fails with the error of
-    the kernel. The file system has no path, only a descriptor of this process. So it disappears with the process,
-    however that ends. Where mounting is not allowed, and with ``mount=False``, the node's processes check for a flag
-    file before each write, and reject the write themselves.
+    The disk is a separate tmpfs. It is filled by writing a file next to the node's data directory, after which every
+    write fails with a real kernel error. The file system has no mount point and is reachable only through a file
+    descriptor of this process, so it disappears no matter how the process exits. If mounting is not allowed, or with
+    ``mount=False``, the node's processes instead check for a flag file before each write and reject the write
+    themselves.
     """
 
     def __init__(self, path: Path, *, mount: bool = True) -> None:
@@ -52,7 +53,7 @@ class Disk:
         self.flag = root / "full"
         """This file exists while the disk is full."""
         self.hangs = path.with_suffix(".hangs")
-        """This file exists while calls are blocked. It is outside the disk, which may be full."""
+        """This file exists while I/O calls are blocked. It is stored outside the disk, because the disk may be full."""
         self._room = trio.Event()
         self._room.set()
 
@@ -62,23 +63,23 @@ class Disk:
         return self._descriptor is not None
 
     def fill(self) -> None:
-        """Fill the disk. This blocks for some milliseconds, so call it in a thread."""
+        """Fill the disk. This blocks for a few milliseconds, so call it in a thread."""
         self._room = trio.Event()
         with contextlib.suppress(OSError), self.flag.open("wb", buffering=0) as ballast:
             while self.mounted:
                 ballast.write(bytes(BALLAST_BYTES))
 
     def drain(self) -> None:
-        """Free the filled space."""
+        """Free the space that :meth:`fill` used."""
         self.flag.unlink(missing_ok=True)
         self._room.set()
 
     async def wait_for_space(self) -> None:
-        """Wait until the space is free."""
+        """Wait until the disk is no longer full."""
         await self._room.wait()
 
     def hang(self) -> None:
-        """Block all writes and syncs until :meth:`resume`."""
+        """Block all writes and syncs until :meth:`resume` is called."""
         self.hangs.touch()
 
     def resume(self) -> None:
@@ -86,7 +87,7 @@ class Disk:
         self.hangs.unlink(missing_ok=True)
 
     def change(self) -> bool:
-        """Replace all files by copies, as on another machine. Return False if the disk is full."""
+        """Replace all files with copies, as if they were moved to another host. Return False if the disk is full."""
         if not self._room.is_set():
             return False
         aside = self._path.with_suffix(".copy")
@@ -102,7 +103,7 @@ class Disk:
         shutil.rmtree(self.data_dir, ignore_errors=True)
 
     def close(self) -> None:
-        """Remove the file system, and keep its contents as plain files."""
+        """Remove the file system, keeping its contents as regular files."""
         self.resume()
         if self._descriptor is None:
             return
@@ -113,7 +114,7 @@ class Disk:
 
 
 def _copy(source: Path, target: Path) -> None:
-    """Copy a directory, without the control socket that a killed peer has left: a socket cannot be copied."""
+    """Copy a directory, skipping any control socket left by a killed peer, because sockets cannot be copied."""
 
     def sockets(directory: str, names: list[str]) -> list[str]:
         return [name for name in names if (Path(directory) / name).is_socket()]
@@ -122,7 +123,7 @@ def _copy(source: Path, target: Path) -> None:
 
 
 def _mount(path: Path) -> int | None:
-    """Mount a new file system and return its descriptor, or None if that is not allowed."""
+    """Mount a new file system and return a file descriptor for it, or None if mounting is not allowed."""
     mount, unmount = shutil.which("mount"), shutil.which("umount")
     if mount is None or unmount is None:
         return None
@@ -132,28 +133,26 @@ def _mount(path: Path) -> int | None:
     try:
         return os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     finally:
-        # The file system has no path from now on, and ends with its last descriptor.
+        # After the lazy unmount, the file system has no path and is freed when its last descriptor is closed.
         subprocess.run([unmount, "-l", str(path)], check=True)  # noqa: S603
 
 
 class FlaggedFileSystem(OsFileSystem):
-    """The file system of the process. It rejects writes while the file ``full`` exists, and blocks them while ``hangs``
-    exists.
-    """
+    """A file system that rejects writes while the ``full`` file exists and blocks them while ``hangs`` exists."""
 
     def __init__(self, *, full: Path | None, hangs: Path) -> None:
         self._full = full
         self._hangs = hangs
 
     def open(self, path: Path, *, create: bool = False) -> File:
-        """As :meth:`FileSystem.open`."""
+        """Implement :meth:`FileSystem.open`."""
         if create and not path.exists():
             self._check(path)
         super().open(path, create=create).close()
         return _FlaggedFile(path, self._full, self._hangs)
 
     def free_bytes(self, path: Path) -> int | None:
-        """As :meth:`FileSystem.free_bytes`."""
+        """Implement :meth:`FileSystem.free_bytes`."""
         return 0 if self._full is not None and self._full.exists() else super().free_bytes(path)
 
     def _check(self, path: Path) -> None:
@@ -168,19 +167,19 @@ class _FlaggedFile(OsFile):
         self._hangs = hangs
 
     def pwrite(self, data: bytes | bytearray, offset: int) -> None:
-        """As :meth:`File.pwrite`."""
+        """Implement :meth:`File.pwrite`."""
         self._hang()
         if self._full is not None and self._full.exists():
             raise StorageFullError(f"cannot write {self.path}: {os.strerror(errno.ENOSPC)}")
         super().pwrite(data, offset)
 
     def fdatasync(self) -> None:
-        """As :meth:`File.fdatasync`."""
+        """Implement :meth:`File.fdatasync`."""
         self._hang()
         super().fdatasync()
 
     def fsync(self) -> None:
-        """As :meth:`File.fsync`."""
+        """Implement :meth:`File.fsync`."""
         self._hang()
         super().fsync()
 

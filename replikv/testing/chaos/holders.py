@@ -1,7 +1,7 @@
-"""Holders of locks and leases in one process. They record how long they were sure to hold them.
+"""Tasks that hold locks and leases in one process, and record how long they were certain of holding them.
 
-The recorded time was read *before* the holder checked whether its lease is still valid. So a delay between the two
-cannot cause a false violation, and every violation is real.
+The recorded timestamp is taken *before* the holder checks that its lease is still valid. A delay between the two steps
+therefore cannot cause a false positive: every reported violation is real.
 """
 
 from __future__ import annotations
@@ -27,22 +27,22 @@ __all__ = ["FENCED", "HELD", "LEASED", "LOCKS", "Holders"]
 LOCKS: Final = 2
 """The number of locks that all processes compete for."""
 FENCED: Final = "fenced/"
-"""Prefix of the keys that lock holders write their tokens to, with a fence."""
+"""The prefix of the keys to which lock holders write their fencing tokens, using fenced writes."""
 LEASED: Final = "leased/"
-"""Prefix of keys with leases."""
+"""The prefix of the keys that are attached to leases."""
 HELD: Final = (LEADING, LEASED)
-"""Prefixes of the keys that end with their holder."""
+"""The prefixes of the keys that are deleted once their holder is gone."""
 
 _POLL_INTERVAL_S: Final = 0.02
 
 
 class Holders:
-    """The holders of one process.
+    """The lock and lease holders of one process.
 
     Args:
-        name: different for each start.
-        ttl_s: time to live of locks and leases.
-        chance: the source of random choices.
+        name: a name that is unique to each process start.
+        ttl_s: the TTL of locks and leases.
+        rng: the random number generator.
     """
 
     def __init__(self, name: str, cluster: Cluster, lines: JsonLinesFile, ttl_s: float, rng: random.Random) -> None:
@@ -55,7 +55,7 @@ class Holders:
         self._nursery: trio.Nursery
 
     async def run(self) -> None:
-        """Hold locks and leases for short times, repeatedly, until stopped or closed."""
+        """Repeatedly acquire and briefly hold locks and leases, until stopped or until the cluster is closed."""
         with self._scope:
             async with trio.open_nursery() as self._nursery:
                 for number in range(LOCKS):
@@ -94,7 +94,7 @@ class Holders:
 
     @contextlib.contextmanager
     def _recording_hold(self, lease: Lease, name: str, key: str, token: int) -> Iterator[None]:
-        """Record, while the block lasts, that the lease is valid."""
+        """Periodically record that the lease is still valid, for the duration of the ``with`` block."""
         scope = trio.CancelScope()
         self._nursery.start_soon(self._record_hold, scope, lease, name, key, token)
         try:

@@ -1,4 +1,4 @@
-"""Judges a run from the files in its directory. It needs nothing else, so it can be repeated at any time."""
+"""Checks a chaos run using only the files in its directory, so the checks can be repeated at any time."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from replikv.testing.watch_validation import ChangeHistory, HistoryChange, read_
 __all__ = ["Verdicts", "judge", "judge_counters", "judge_effects", "judge_holds"]
 
 Verdicts: TypeAlias = dict[str, list[str]]
-"""Judge -> its findings; empty for a good run."""
+"""Maps each check's name to its findings, which are empty if the check passed."""
 
 _FINDINGS_MAX: int = 5
-"""Limit for the findings of one judge."""
+"""The maximum number of findings to report per check."""
 
 
 def judge(directory: Path, check_s: float) -> tuple[Verdicts, dict[str, int]]:
-    """Judge a run, and return the verdicts and some counts. This also writes ``history.jsonl``."""
+    """Check a run and return the verdicts and summary counts. Also write ``history.jsonl``."""
     final: dict[str, Any] = json.loads((directory / "final.json").read_text("utf-8"))
     operations = read_operations(directory)
     write_history(operations, directory / "history.jsonl")
@@ -78,10 +78,10 @@ def _judge_replicas(final: dict[str, Any]) -> list[str]:
 
 
 def judge_effects(operations: Iterable[Operation], changes: Iterable[HistoryChange]) -> list[str]:
-    """Check the effect of each write by its unique value.
+    """Check the effect of each write, using its unique value to identify it.
 
-    A value is put at most once. If the client knows the revision, the value is put at that revision. After a certain
-    failure, it is never put.
+    Each value must be written at most once. If the client received a revision, the value must have been written at that
+    revision. If the operation definitely failed, the value must never be written.
     """
     revisions: dict[tuple[str, str], list[int]] = collections.defaultdict(list)
     known = set()
@@ -118,10 +118,10 @@ def _values(operation: Operation) -> list[tuple[str, str]]:
 def judge_counters(
     operations: Iterable[Operation], changes: Iterable[HistoryChange], values: dict[str, dict[str, Any]]
 ) -> list[str]:
-    """Check that each increment counts exactly once.
+    """Check that each increment is applied exactly once.
 
-    Each change of a counter adds one, and no two increments return the same sum. The final value is at least the number
-    of successful increments, and at most that number plus the increments with an unknown outcome.
+    Every change to a counter must add one, and no two increments may return the same total. The final value must be at
+    least the number of successful increments, and at most that number plus the increments with an unknown outcome.
     """
     found = [
         f"{change.key!r} went from {change.previous} to {change.value} at {change.rev}"
@@ -151,8 +151,10 @@ def judge_counters(
 
 
 def judge_holds(holds: Iterable[Hold], deletions: Iterable[Deletion], changes: Iterable[HistoryChange]) -> list[str]:
-    """Check that holders are exclusive, that no holder is sure of a lock or lease that has ended, and that fenced
-    writes succeed only while the lock is held.
+    """Check the safety of locks and leases.
+
+    Holders must be mutually exclusive, no holder may believe that it still holds a lock or lease that is gone, and
+    fenced writes may succeed only while the lock is held.
     """
     found = []
     latest: dict[str, Hold] = {}

@@ -1,12 +1,13 @@
-"""``python -m replikv.testing.chaos.member JSON``: one process, with a peer, clients, holders and watchers.
+"""``python -m replikv.testing.chaos.member JSON``: a process that runs a peer, clients, holders and watchers.
 
-Its clients start at once. It reads commands as lines of JSON from standard input, and writes the answers to standard
-output: ``{"id": 1, "do": "status"}`` gets ``{"id": 1, "result": ...}`` or ``{"id": 1, "error": NAME, "text": ...}``. It
-writes ``{"ready": true}`` once it is a member, and ``{"ended": NAME, "text": ...}`` before an end that was not
-requested.
+The clients start immediately. The process reads commands from stdin as JSON lines and writes responses to stdout. For
+example, the response to ``{"id": 1, "do": "status"}`` is ``{"id": 1, "result": ...}`` or ``{"id": 1, "error": NAME,
+"text": ...}``. The process writes ``{"ready": true}`` once it is a member, and ``{"ended": NAME, "text": ...}`` before
+exiting without having been asked to.
 
-The end of standard input makes it leave and end, also when its parent was killed. A paused process cannot read that,
-but then SIGHUP ends it: it is alone in its process group, which the end of the parent orphans.
+The process shuts down gracefully when stdin is closed, which also happens if its parent is killed. A paused process
+cannot notice this, but is terminated by SIGHUP instead: it is alone in its process group, and that group is orphaned
+when the parent exits.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ from replikv.testing.proxy import RoutedTransport
 
 
 class Member:
-    """Answers the commands."""
+    """Handles commands from the parent process."""
 
     def __init__(self, cluster: Cluster, directory: Path, start: int, load: dict[str, Any]) -> None:
         node_id = cluster.status().node_id
@@ -66,7 +67,7 @@ class Member:
         self._working[name].set()
 
     async def answer(self, command: dict[str, Any]) -> None:
-        """Run a command and write its answer."""
+        """Run a command and write the response."""
         number, name = command.pop("id"), command.pop("do")
         try:
             send({"id": number, "result": await getattr(self, f"do_{name}")(**command)})
@@ -74,7 +75,7 @@ class Member:
             send({"id": number, "error": type(exc).__name__, "text": str(exc)})
 
     async def do_status(self) -> dict[str, object]:
-        """Return the state of the cluster as this peer knows it."""
+        """Return this peer's view of the cluster status."""
         status = self._cluster.status()
         return {
             "leader": status.leader,
@@ -85,31 +86,31 @@ class Member:
         }
 
     async def do_stop(self) -> None:
-        """Stop the clients and holders, and wait for their end."""
+        """Stop the clients and holders and wait for them to finish."""
         self.clients.stop()
         self.holders.stop()
         for working in self._working.values():
             await working.wait()
 
     async def do_read_all(self) -> dict[str, object]:
-        """Return the values of the clients' keys, each from a linearizable read."""
+        """Return the values of the clients' keys, using a linearizable read for each key."""
         return await self.clients.read_all()
 
     async def do_items(self) -> dict[str, object]:
-        """Return all items of the map, as of now or later."""
+        """Return all items in the map, including every write that committed before this call."""
         await self._cluster.store.barrier()
         return {"revision": self._cluster.store.revision, "items": dict(self._cluster.store.items())}
 
     async def do_watched(self, revision: int) -> None:
-        """Wait until the watcher of all keys has received everything up to this revision."""
+        """Wait until the all-keys watcher has received every change up to this revision."""
         await self.watchers.wait_revision(revision)
 
     async def do_digest(self) -> tuple[int, str]:
-        """Return the position and the digest of the whole state."""
+        """Return the current position and a digest of the entire state."""
         return self._cluster.digest()
 
     async def do_transfer(self, to: str | None) -> None:
-        """Transfer the leadership."""
+        """Transfer leadership."""
         await self._cluster.transfer_leadership(to)
 
     async def do_remove(self, node_id: str) -> None:
@@ -128,7 +129,7 @@ def send(message: dict[str, object]) -> None:
 
 
 async def serve(arguments: dict[str, Any]) -> None:
-    """Run a peer until standard input ends."""
+    """Run a peer until stdin is closed."""
     directory = Path(arguments["directory"])
     full = None if arguments["full"] is None else Path(arguments["full"])
     filesystem = FlaggedFileSystem(full=full, hangs=Path(arguments["hangs"]))
@@ -157,7 +158,7 @@ async def serve(arguments: dict[str, Any]) -> None:
 
 
 def main() -> int:
-    """Run the program, and write why it ended."""
+    """Run the member process, and report the reason to the parent if it fails."""
     structlog.configure(
         wrapper_class=structlog.make_filtering_bound_logger(logging.INFO),
         logger_factory=structlog.PrintLoggerFactory(sys.stderr),
@@ -167,7 +168,7 @@ def main() -> int:
     try:
         with contextlib.ExitStack() as stack:
             if arguments["planted"] is not None:
-                from replikv.testing.simulator.planted import planted  # noqa: PLC0415  # it imports the simulator
+                from replikv.testing.simulator.planted import planted  # noqa: PLC0415  # slow import (simulator)
 
                 stack.enter_context(planted(arguments["planted"]))
             trio.run(serve, arguments)

@@ -1,8 +1,8 @@
-"""The faults of a run: four independent parts, so that faults of all kinds coincide.
+"""Fault injection for chaos runs. Four fault categories run independently, so that all kinds of faults overlap.
 
-Each part has its own random generator, seeded by the seed of the run and the name of the part. It draws the next fault,
-its duration and the pause after it. The affected nodes also depend on which nodes run and which one leads at that
-moment.
+Each category has its own random number generator, seeded from the run's seed and the category name. The generator picks
+the next fault, its duration and the pause that follows. Which nodes are affected also depends on which nodes are
+running and which is the leader at the time.
 """
 
 from __future__ import annotations
@@ -42,18 +42,18 @@ FAULTS: Final = {
     "disks": ("full disk", "hanging disk"),
     "members": ("transfer", "join", "remove", "replace", "move", "snapshot"),
 }
-"""Part -> its faults."""
+"""Maps each category to its faults."""
 
 _COMMAND_TIMEOUT_S: Final = 5.0
-"""Limit for an answer. A process that is paused or killed meanwhile gives none."""
+"""How long to wait for a response. A process that is paused or killed in the meantime does not respond."""
 _JOIN_TIMEOUT_S: Final = 15.0
-"""Limit for a newcomer to become a member, before the next change of members begins."""
+"""How long to wait for a joining node to become a member before starting the next membership change."""
 
 Pair: TypeAlias = tuple[str, str]
 
 
 class Nemesis:
-    """Injects faults. If it is cancelled during a fault, the caller must end that fault."""
+    """Injects faults. If it is cancelled while a fault is active, the caller must clear that fault."""
 
     def __init__(self, nodes: Nodes, options: Options, lines: JsonLinesFile) -> None:
         self._nodes = nodes
@@ -63,7 +63,7 @@ class Nemesis:
         self._rngs = {category: random.Random(f"{options.seed}/{category}") for category in FAULTS}  # noqa: S311
         self._order: dict[str, list[str]] = {category: [] for category in FAULTS}
         self.counts: collections.Counter[str] = collections.Counter()
-        """Fault -> how often it occurred."""
+        """Maps each fault to the number of times it was injected."""
 
     async def run(self) -> None:
         """Inject faults until cancelled."""
@@ -83,9 +83,9 @@ class Nemesis:
             await trio.sleep(rng.uniform(min_s, max_s) * rest)
             if not self._order[
                 category
-            ]:  # each fault occurs once before any is repeated, so that a short run has most of them
+            ]:  # use every fault once before repeating any, so that even a short run covers most of them
                 self._order[category] = rng.sample(FAULTS[category], len(FAULTS[category]))
-            # Each fault has its own generator, so that its draws do not change the following faults.
+            # Give each fault its own generator, so that its random choices do not affect later faults.
             await inject_fault(self._order[category].pop(), random.Random(rng.random()))  # noqa: S311
 
     def _record(self, fault: str, **fields: Any) -> None:
@@ -243,7 +243,10 @@ class Nemesis:
                 await self._nodes.changed()
 
     async def _move(self, fault: str, node: Node) -> None:
-        """Move a member, if all others run. If two members move at once, they need a third one to find each other."""
+        """Move a member to a new address, but only if all other members are running.
+
+        If two members move at the same time, they need a third member to find each other.
+        """
         if self._nodes.of("joining", "stopped", "down"):
             return
         self._record(fault, node=node.node_id)
@@ -253,20 +256,20 @@ class Nemesis:
                 await self._nodes.changed()
 
     async def _remove(self, fault: str, asked: Node, rng: random.Random) -> None:
-        """Remove a member, if at least the initial number of members remains."""
+        """Remove a member, unless that would shrink the cluster below its initial size."""
         here = self._remaining_members()
         if len(here) <= self._peers:
             return
         victim = rng.choice(here)
         victim.leaving = True
         if await self._call(fault, asked, "remove", node_id=victim.node_id) in ("UnavailableError", "NotLeaderError"):
-            victim.leaving = False  # not done
+            victim.leaving = False  # the removal did not happen
 
     def _remaining_members(self) -> list[Node]:
         return [node for node in self._nodes.of("running", "stopped", "down") if not node.leaving]
 
     async def _call(self, fault: str, node: Node, do: str, **arguments: Any) -> str | None:
-        """Send a command to a node, and return its error: None for success, "" for no answer."""
+        """Send a command to a node and return the error name, None on success, or "" if there was no response."""
         error: str | None = ""
         try:
             with trio.move_on_after(_COMMAND_TIMEOUT_S):
@@ -275,12 +278,12 @@ class Nemesis:
                     error = None
                 except CommandError as exc:
                     error = str(exc.args[0])
-        finally:  # also when cancelled: the command may take effect all the same
+        finally:  # record the command even if cancelled, because it may still take effect
             self._record(fault, asked=node.node_id, **arguments, error="no answer" if error == "" else error)
         return error
 
     async def _leader(self) -> Node | None:
-        """Return the leader according to the first node that answers."""
+        """Return the leader reported by the first node that responds."""
         for node in self._nodes.of("running"):
             with trio.move_on_after(0.3), contextlib.suppress(CommandError):
                 leader = self._nodes.nodes.get((await node.call("status"))["leader"] or "")

@@ -1,4 +1,4 @@
-"""The network of a run: one proxy for each ordered pair of nodes and each address of the second node."""
+"""The network of a chaos run, with one proxy per ordered pair of nodes and per address of the destination node."""
 
 from __future__ import annotations
 
@@ -12,15 +12,17 @@ from replikv.testing.proxy import Faults, TcpProxy, Welcome
 __all__ = ["Network"]
 
 ADDRESSES_PER_NODE: Final = 2
-"""Addresses of each node. It uses one at a time, and the other has no listener."""
+"""The number of addresses per node. A node uses one address at a time, and nothing listens on the other."""
 
 
 class Network:
-    """The messages from one node to another take two ways: connections that the first one has dialed, and the backward
-    direction of those that the second one has dialed. Faults apply to both.
+    """The proxies between all nodes.
+
+    Messages from node A to node B can take two paths: connections that A dialed, and the return direction of
+    connections that B dialed. Faults apply to both.
 
     Args:
-        listening: node id -> ``host:port`` where it listens.
+        listening: maps each node id to the ``host:port`` that the node listens on.
     """
 
     def __init__(self, listening: dict[str, str]) -> None:
@@ -34,7 +36,7 @@ class Network:
         self._faults: dict[tuple[str, str], Faults] = {}
 
     def routes(self, node_id: str) -> dict[str, str]:
-        """Return how ``node_id`` dials the other nodes: address -> address of a proxy."""
+        """Return the routes for ``node_id``, which map the other nodes' addresses to proxy addresses."""
         return {
             _address(other, index): proxy.address
             for (one, other), proxies in self._proxies.items()
@@ -47,7 +49,7 @@ class Network:
         return _address(node_id, self._address_indexes[node_id])
 
     def move(self, node_id: str) -> None:
-        """Move a node to its other address. The earlier one refuses connections from now on."""
+        """Move a node to its other address. Connections to the old address are refused from now on."""
         self._address_indexes[node_id] = (self._address_indexes[node_id] + 1) % ADDRESSES_PER_NODE
         for (_, other), proxies in self._proxies.items():
             if other == node_id:
@@ -56,7 +58,7 @@ class Network:
         self._serve_current_addresses()
 
     async def run(self, *, task_status: trio.TaskStatus[None]) -> None:
-        """Forward until cancelled."""
+        """Run the proxies until cancelled."""
         async with trio.open_nursery() as nursery:
             for proxy in self._all():
                 await nursery.start(proxy.run)
@@ -70,7 +72,7 @@ class Network:
         return self._proxies[pair][self._address_indexes[pair[1]]]
 
     def _serve_current_addresses(self) -> None:
-        """Serve connections to the current address of each node, and refuse them to the other."""
+        """Accept connections to each node's current address, and refuse connections to its unused address."""
         for pair, proxies in self._proxies.items():
             for proxy in proxies:
                 proxy.welcome = "serve" if proxy is self._current_proxy(pair) else "refuse"
@@ -89,15 +91,15 @@ class Network:
         self.inject([pair for a in one for b in others for pair in ((a, b), (b, a)) if a != b], Faults(drop=True))
 
     def welcome(self, pairs: Iterable[tuple[str, str]], welcome: Welcome) -> None:
-        """Reset the connections that the first node of each pair has dialed to the second, and set ``welcome`` for new
-        ones.
+        """For each pair, reset the connections dialed from the first node to the second, and apply ``welcome`` to new
+        connections.
         """
         for pair in pairs:
             self._current_proxy(pair).welcome = welcome
             self._current_proxy(pair).reset()
 
     def reset(self, pairs: Iterable[tuple[str, str]]) -> int:
-        """Reset connections, and return their number."""
+        """Reset the connections for these pairs and return how many were reset."""
         return sum(self._current_proxy(pair).reset() for pair in pairs)
 
     def heal(self) -> None:
@@ -119,7 +121,7 @@ class Network:
     # -- statistics ----------------------------------------------------------------------------------------------------
 
     def statistics(self) -> dict[str, int]:
-        """Return the sums of the counters of all proxies."""
+        """Return the proxy counters, summed over all proxies."""
         totals: dict[str, int] = {}
         for proxy in self._all():
             for name, count in proxy.statistics().items():
@@ -128,5 +130,5 @@ class Network:
 
 
 def _address(node_id: str, index: int) -> str:
-    """Return the address of a node in the membership. It cannot be dialed, so every connection uses a proxy."""
+    """Return a node's advertised address. It cannot be dialed directly, which forces connections through a proxy."""
     return f"{node_id}.place{index}.invalid:1"

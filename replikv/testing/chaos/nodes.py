@@ -1,4 +1,4 @@
-"""The nodes of a run. Each node has one process at a time, which can be started, stopped, killed and replaced."""
+"""The nodes of a chaos run. Each has at most one process, which can be started, paused, killed and replaced."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ SETTINGS: Final[Mapping[str, Any]] = {
     "snapshot_resume_s": 5.0,
     "watch_progress_interval_s": 0.5,
 }
-"""Timeouts for busy machines, and sizes so small that new log segments and snapshot transfers are frequent."""
+"""Timeouts that allow for busy hosts, and small sizes that make new log segments and snapshot transfers frequent."""
 
 SIZES: Final[Sequence[Mapping[str, int]]] = (
     {},
@@ -59,39 +59,40 @@ SIZES: Final[Sequence[Mapping[str, int]]] = (
         "frame_bytes_max": 32 << 20,
     },
 )
-"""Each start of a process draws one of these: members with different limits must work together."""
+"""Size limits, picked at random on each process start to test that members with different limits interoperate."""
 
 TTL_S: Final = 3.0
-"""Time to live of locks and leases. They survive a change of the leader, but not every partition."""
+"""The TTL of locks and leases. It is long enough to survive a leader change, but not every partition."""
 
 EXIT_TIMEOUT_S: Final = 30.0
-"""Limit for a clean end of a process. It takes a second, and half a minute on an overloaded machine."""
+"""The timeout for a graceful shutdown, which normally takes a second but can take 30 s on an overloaded host."""
 
 State: TypeAlias = Literal["absent", "joining", "running", "stopped", "down"]
 
 
 class CommandError(Exception):
-    """The error of a command: its name and its text. The name is "ended" if the process has ended."""
+    """A command failed. The arguments are the error's name and message. The name is "ended" if the process exited."""
 
 
 class Node:
-    """A node of the cluster: an address, a disk, and usually a process."""
+    """A cluster node, which consists of an address, a disk, and usually a running process."""
 
     def __init__(self, node_id: str, listen: str, disk: Disk) -> None:
         self.node_id = node_id
         self.listen = listen
         self.disk = disk
         self.state: State = "absent"
-        """joining: its process runs, but is no member yet; stopped: by SIGSTOP; down: it has a disk but no process."""
+        """The node's state. "joining" means that its process is running but is not yet a member, "stopped" that it is
+        paused by SIGSTOP, and "down" that it has a disk but no process."""
         self.via: list[str] = []
-        """The members that it joined through; empty for the first members."""
+        """The members through which the node joined. Empty for the initial members."""
         self.moved = False
-        """Whether its address has changed since it became a member."""
+        """Whether the node's address has changed since it became a member."""
         self.starts = 0
         self.leaving = False
-        """Whether its removal was requested. After that, its process may end with RemovedError."""
+        """Whether the node's removal was requested. If so, its process may exit with RemovedError."""
         self.was_full = False
-        """Whether the disk was full at some time since the process started. A start needs free space."""
+        """Whether the disk has been full at any point since the process started. Startup needs free space."""
         self.process: subprocess.Popen[bytes] | None = None
         self.ended = trio.Event()
         self._answers: dict[int, dict[str, Any]] = {}
@@ -100,17 +101,17 @@ class Node:
 
     @property
     def is_running(self) -> bool:
-        """Whether its process runs and is a member, as far as that process knows."""
+        """Whether the node's process is running and considers itself a member."""
         return self.state == "running"
 
     async def call(self, do: str, **arguments: object) -> Any:
-        """Send a command to the process, and return its result. Raises CommandError."""
+        """Send a command to the process and return the result. Raise CommandError if the command fails."""
         ended = self.ended
         if self.process is None or self.process.stdin is None or self.process.stdin.closed:
             raise CommandError("ended", f"{self.node_id} is not running")
         self._commands += 1
         number = self._commands
-        with contextlib.suppress(BrokenPipeError):  # the pipe has room for a line, even if the process does not read
+        with contextlib.suppress(BrokenPipeError):  # the line fits in the pipe buffer even if nothing reads it
             self.process.stdin.write(json.dumps({"id": number, "do": do, **arguments}).encode() + b"\n")
             self.process.stdin.flush()
         while number not in self._answers:
@@ -123,24 +124,24 @@ class Node:
         return answer["result"]
 
     def attach(self, process: subprocess.Popen[bytes]) -> None:
-        """Set the process of this node."""
+        """Attach a newly started process to this node."""
         self.process = process
         self.ended = trio.Event()
         self._answers.clear()
 
     def on_response(self, message: dict[str, Any]) -> None:
-        """Store an answer."""
+        """Store a response from the process."""
         self._answers[message["id"]] = message
         self.wake()
 
     def wake(self) -> None:
-        """Wake the tasks that wait for an answer."""
+        """Wake up the tasks that are waiting for a response."""
         wakeup, self._wakeup = self._wakeup, trio.Event()
         wakeup.set()
 
 
 class Nodes:
-    """All nodes, and the network between them."""
+    """All nodes of a chaos run, and the network between them."""
 
     def __init__(self, options: Options, lease_reads: bool) -> None:
         self._options = options
@@ -155,9 +156,9 @@ class Nodes:
         }
         self.first = names[: options.peers]
         self.failures: list[str] = []
-        """Unexpected ends of processes."""
+        """Descriptions of unexpected process exits."""
         self.ends: list[dict[str, str]] = []
-        """All ends of processes that reported a reason."""
+        """Every process exit for which the process reported a reason."""
         self._nursery: trio.Nursery | None = None
         self._changed = trio.Event()
 
@@ -183,7 +184,7 @@ class Nodes:
         return [node for node in self.nodes.values() if node.state in states]
 
     async def changed(self) -> None:
-        """Wait until the state of some node has changed."""
+        """Wait until any node changes state."""
         await self._changed.wait()
 
     def _set(self, node: Node, state: State) -> None:
@@ -195,7 +196,7 @@ class Nodes:
 
     @trio.lowlevel.enable_ki_protection  # otherwise Ctrl-C could leave an unregistered process behind
     async def start(self, node: Node, *, via: Iterable[str] = ()) -> None:
-        """Start the process of a node. A new node joins through the members ``via``; the first members need none."""
+        """Start a node's process. A new node joins through the members in ``via``; initial members can omit it."""
         options = self._options
         if node.state == "absent":
             node.via = list(via)
@@ -231,7 +232,7 @@ class Nodes:
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=log,
-                process_group=0,  # only the parent gets Ctrl-C; see also member.py
+                process_group=0,  # only the parent receives Ctrl-C; see also member.py
             )
         node.attach(process)
         self._set(node, "joining")
@@ -239,10 +240,10 @@ class Nodes:
         self._nursery.start_soon(self._listen, node, process)
 
     async def move(self, node: Node) -> bool:
-        """Kill a member, and start it again with a new address and copies of its files, as on another machine."""
+        """Kill a member and restart it with a new address and copies of its files, as if on another host."""
         await self.kill(node)
         if node.state != "down":
-            return False  # its process has already ended for another reason
+            return False  # the process already exited for another reason
         if node.disk.change():
             node.moved = True
             self.network.move(node.node_id)
@@ -250,7 +251,7 @@ class Nodes:
         return node.moved
 
     async def kill(self, node: Node) -> None:
-        """Kill the process with SIGKILL, and wait for its end."""
+        """Kill the process with SIGKILL and wait for it to exit."""
         if node.process is not None and node.state in ("joining", "running", "stopped"):
             self._set(node, "down")
             node.process.kill()
@@ -263,13 +264,13 @@ class Nodes:
         node.process.send_signal(signal.SIGSTOP)
 
     def resume(self, node: Node) -> None:
-        """Continue a paused process with SIGCONT."""
+        """Resume a paused process with SIGCONT."""
         if node.state == "stopped" and node.process is not None:
             node.process.send_signal(signal.SIGCONT)
             self._set(node, "running")
 
     async def shut_down(self, node: Node) -> str | None:
-        """End the process cleanly, or kill it after a limit. Return what was wrong, or None."""
+        """Shut the process down gracefully, or kill it after a timeout. Return an error message, or None on success."""
         assert node.process is not None
         assert node.process.stdin is not None
         self._set(node, "down")
@@ -284,7 +285,7 @@ class Nodes:
         return f"{node.node_id} left with exit code {code}" if code else None
 
     async def _listen(self, node: Node, process: subprocess.Popen[bytes]) -> None:
-        """Read the messages of a process until it ends, and judge its end."""
+        """Read a process's messages until it exits, then check whether the exit was expected."""
         ended = node.ended
         last_message: dict[str, Any] = {}
         buffer = b""
@@ -301,7 +302,7 @@ class Nodes:
                         last_message = message
                     else:
                         node.on_response(message)
-        code = process.wait()  # the end of its output is the end of the process
+        code = process.wait()  # stdout is closed only when the process exits
         _close(process)
         ended.set()
         node.wake()
@@ -313,7 +314,7 @@ class Nodes:
         if reason is not None:
             self.ends.append({"node": node.node_id, "ended": reason, "text": last_message["text"]})
         if reason is None and node.state == "down" and code in (0, -signal.SIGKILL):
-            return  # a requested end
+            return  # the exit was requested
         if reason == "RemovedError" and node.leaving:
             node.disk.wipe()
             self._set(node, "absent")
@@ -328,7 +329,7 @@ class Nodes:
             self._set(node, "down")
 
     async def _restart_when_space_frees(self, node: Node) -> None:
-        """Start the process again once its disk has room, unless it already runs."""
+        """Restart the process once its disk has free space, unless it is already running."""
         await node.disk.wait_for_space()
         if node.state == "down":
             await self.start(node)

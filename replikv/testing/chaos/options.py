@@ -1,4 +1,4 @@
-"""The options of a run."""
+"""Options for a chaos run."""
 
 from __future__ import annotations
 
@@ -13,37 +13,37 @@ __all__ = ["Options"]
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Options:
-    """The options of a run. Raises ValueError for invalid ones."""
+    """Options for a chaos run. Invalid values raise ValueError."""
 
     directory: Path
-    """The directory for all files of the run. It is created, or must be empty."""
+    """The directory for the run's files. It is created if it does not exist, and must be empty if it does."""
     peers: int = 3
-    """Members at the start, each in its own process."""
+    """The number of initial members. Each runs in its own process."""
     seconds: float = 60.0
-    """Duration of the faults."""
+    """How long to inject faults."""
     seed: int = 1
-    """Seed of all random choices: the faults with their times and durations, and the operations of clients. The result
-    also depends on the scheduling of processes, so the same seed may not reproduce a failure."""
+    """The seed for all random choices: the faults, their timing and duration, and the client operations. The outcome
+    also depends on process scheduling, so the same seed may not reproduce a failure."""
     spares: int = 2
-    """Nodes that can join later."""
+    """The number of spare nodes that can join later."""
     clients: int = 3
-    """Clients in each process."""
+    """The number of clients per process."""
     keys: int = 4
-    """The number of registers, of counters and of pairs. Few keys make a stale read visible, because their values
-    change often."""
+    """The number of keys of each kind (registers, counters and pairs). With few keys, values change often, which makes
+    stale reads easier to detect."""
     pause_s: float = 0.02
-    """Pause of a client between two operations."""
+    """A client's pause between operations."""
     rest: float | None = None
-    """Factor for the pauses between faults. By default each part draws 1, 2 or 3: with constant faults, few operations
-    would succeed, and few could be wrong."""
+    """A multiplier for the pauses between faults. By default, each fault category picks 1, 2 or 3 at random. Without
+    pauses, few operations would succeed, leaving few that could reveal a bug."""
     mount: bool = True
-    """Whether each disk is a separate file system, where the system allows it."""
+    """Whether to mount a separate file system for each disk, if the OS allows it."""
     planted: str | None = None
-    """A bug of the simulator's catalogue for every process. With an unknown name, no process starts."""
+    """A bug from the simulator's catalogue to plant in every process. If the name is unknown, no process starts."""
     calm_s: float = 60.0
-    """Limit for the recovery after the last fault."""
+    """How long the cluster may take to recover after the last fault."""
     check_s: float = 600.0
-    """Limit for each linearizability check."""
+    """The timeout for each linearizability check."""
 
     def __post_init__(self) -> None:
         if self.peers < 3:
@@ -54,12 +54,12 @@ class Options:
             raise ValueError(f"the pause between two calls must be 0 s or more, not {self.pause_s:g}")
 
     def save(self) -> None:
-        """Write the options into the directory."""
+        """Write the options to the run's directory."""
         fields = {**dataclasses.asdict(self), "directory": str(self.directory)}
         (self.directory / "options.json").write_text(json.dumps(fields, indent=2) + "\n", "utf-8")
 
     @classmethod
     def load(cls, directory: Path) -> Options:
-        """Read the options of an earlier run. Raises OSError, ValueError."""
+        """Read the options of an earlier run. Raise OSError or ValueError if they are unreadable or invalid."""
         fields: dict[str, Any] = json.loads((directory / "options.json").read_text("utf-8"))
         return cls(**{**fields, "directory": directory})

@@ -1,16 +1,16 @@
-"""The files of a run: their formats, and functions to write and read them.
+"""The files that a chaos run produces: their formats, and functions to read and write them.
 
-Each start of a process has its own files. Each line is flushed, so SIGKILL cuts off at most the last one. Times are
-from CLOCK_MONOTONIC, which all processes of a machine share, so they can be compared.
+Each process start gets its own set of files. Every line is flushed, so SIGKILL can truncate at most the last line.
+Timestamps come from CLOCK_MONOTONIC, which all processes on a host share, so they are comparable across processes.
 
 =========================  =============================================================================================
-options.json               the options of the run
-faults.jsonl               the faults, with their times
-NODE.log                   the log of the processes of a node
-NODE.START.calls           operations: one line before each call, and one with its answer
-NODE.START.holds           how long holders were sure of their locks and leases
-NODE.START.gone            when watchers received the deletion of keys of locks and leases
-NODE.START.watches         streams of watches (``replikv.testing.watch_validation``)
+options.json               the run's options
+faults.jsonl               the injected faults, with timestamps
+NODE.log                   the log output of a node's processes
+NODE.START.calls           operations: one line before each call, and one with its response
+NODE.START.holds           how long holders were certain of holding their locks and leases
+NODE.START.gone            when watchers saw the deletion of lock and lease keys
+NODE.START.watches         watch streams (``replikv.testing.watch_validation``)
 final.json                 the final state of the peers
 history.jsonl              all operations, one line each (``replikv.testing.linearizability``)
 report.json                counts and verdicts
@@ -41,13 +41,13 @@ __all__ = [
 
 
 class JsonLinesFile:
-    """A file of JSON lines. Each added line is flushed."""
+    """A JSON Lines file that is flushed after every line."""
 
     def __init__(self, path: Path) -> None:
         self._file = path.open("a", encoding="utf-8", buffering=1)
 
     def write(self, line: dict[str, Any]) -> None:
-        """Add a line."""
+        """Append a line."""
         self._file.write(json.dumps(line) + "\n")
 
     def close(self) -> None:
@@ -68,7 +68,7 @@ def _whole_lines(path: Path) -> list[str]:
 
 
 class OperationFile:
-    """Records operations with two lines each: one before the call, and one with its answer. So SIGKILL loses none."""
+    """Records each operation in two lines, one before the call and one with the response, so SIGKILL loses none."""
 
     def __init__(self, path: Path) -> None:
         self._file = path.open("a", encoding="utf-8", buffering=1)
@@ -78,7 +78,7 @@ class OperationFile:
     def call(
         self, client: str, op: str, key: str | None = None, *, value: Any = None, expect: Any = None
     ) -> Iterator[Call]:
-        """As :meth:`Recorder.call`."""
+        """See :meth:`Recorder.call`."""
         call = self._recorder.call(client, op, key, value=value, expect=expect)
         try:
             with call:
@@ -93,7 +93,7 @@ class OperationFile:
 
 
 def read_operations(directory: Path) -> list[Operation]:
-    """Read the operations of all processes, in the order of their calls. The last line of each operation counts."""
+    """Read the operations of all processes, ordered by call time. The last line written for an operation wins."""
     found: dict[tuple[str, float], str] = {}
     for path in sorted(directory.glob("*.calls")):
         for line in _whole_lines(path):
@@ -106,22 +106,22 @@ def read_operations(directory: Path) -> list[Operation]:
 
 
 class Hold(NamedTuple):
-    """One holder of a lock or a lease."""
+    """A period during which one process held a lock or lease."""
 
     name: str
-    """The name of the lock or lease. It can have one holder at a time."""
+    """The name of the lock or lease, which can have only one holder at a time."""
     key: str
-    """The key that exists while it is held."""
+    """The key that exists while the lock or lease is held."""
     token: int
     """The revision that created the key."""
     who: str
     entered: float
     believed: float
-    """The last time at which the holder was sure to hold it, by its own clock."""
+    """The last time, on the holder's own clock, at which it was certain of holding the lock or lease."""
 
 
 class Deletion(NamedTuple):
-    """A watcher received the deletion of a key. In the log, the key was deleted before this time."""
+    """A key deletion seen by a watcher. The deletion was committed to the log before the time ``at``."""
 
     key: str
     rev: int
@@ -129,7 +129,7 @@ class Deletion(NamedTuple):
 
 
 def read_holds(directory: Path) -> list[Hold]:
-    """Read all holds, each with its last ``believed``, sorted by their tokens."""
+    """Read all holds, sorted by token, keeping the latest ``believed`` time for each."""
     found: dict[tuple[str, int], Hold] = {}
     for path in sorted(directory.glob("*.holds")):
         for line in read_lines(path):
@@ -139,5 +139,5 @@ def read_holds(directory: Path) -> list[Hold]:
 
 
 def read_deletions(directory: Path) -> list[Deletion]:
-    """Read the deletions that all watchers received."""
+    """Read the deletions seen by all watchers."""
     return [Deletion(**line) for path in sorted(directory.glob("*.gone")) for line in read_lines(path)]

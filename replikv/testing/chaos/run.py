@@ -1,4 +1,4 @@
-"""Makes a run, from the first process to the report."""
+"""Drives a chaos run, from starting the first process to writing the report."""
 
 from __future__ import annotations
 
@@ -21,45 +21,45 @@ from replikv.testing.chaos.records import JsonLinesFile
 __all__ = ["Report", "run"]
 
 STARTUP_TIMEOUT_S: Final = 30.0
-"""Limit for the start of the first peers, on a busy machine."""
+"""The timeout for starting the initial peers, with headroom for a busy host."""
 RESPONSE_TIMEOUT_S: Final = 10.0
-"""Limit for an answer of a healthy process. The cluster itself waits for ``request_timeout_s``."""
+"""The timeout for a response from a healthy process. The cluster itself waits up to ``request_timeout_s``."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Report:
-    """The result of a run."""
+    """The result of a chaos run."""
 
     options: Options
     faults: dict[str, int]
-    """Fault -> how often it occurred."""
+    """Maps each fault to the number of times it was injected."""
     counts: dict[str, int]
-    """Operations by outcome, and other counts."""
+    """The number of operations with each outcome, and other counters."""
     verdicts: Verdicts
-    """Judge -> its findings; empty for a good run."""
+    """Maps each check's name to its findings, which are empty if the check passed."""
     judged_s: float
-    """Duration of the checks."""
+    """How long the checks took."""
 
     @property
     def failures(self) -> list[str]:
-        """All findings."""
+        """The findings of all checks."""
         return [f"{judge}: {what}" for judge, found in self.verdicts.items() for what in found]
 
     def save(self) -> None:
-        """Write the report into the directory."""
+        """Write the report to the run's directory."""
         fields = dataclasses.asdict(self)
         fields["options"]["directory"] = str(self.options.directory)
         (self.options.directory / "report.json").write_text(json.dumps(fields, indent=2) + "\n", "utf-8")
 
 
 class _RecoveryError(Exception):
-    """The cluster did not recover. The message is the reason."""
+    """The cluster did not recover. The message gives the reason."""
 
 
 async def run(options: Options) -> Report:
-    """Make a run and judge it. All files are in ``options.directory`` afterwards.
+    """Run a chaos test and check the results. All files are left in ``options.directory``.
 
-    When cancelled, it ends its processes and keeps the files. Raises FileExistsError for a directory that is not empty.
+    If cancelled, this kills the processes and keeps the files. Raises FileExistsError if the directory is not empty.
     """
     directory = options.directory
     directory.mkdir(parents=True, exist_ok=True)
@@ -100,8 +100,9 @@ async def run(options: Options) -> Report:
 
 
 async def _settle(nodes: Nodes, options: Options) -> dict[str, Any]:
-    """End all faults, wait until the cluster works, and return the state of each peer. Raises _UnwellError,
-    CommandError.
+    """Clear all faults, wait for the cluster to recover, and return the state of each peer.
+
+    Raises _RecoveryError or CommandError on failure.
     """
     began = trio.current_time()
     after_s: dict[str, float] = {}
@@ -115,7 +116,7 @@ async def _settle(nodes: Nodes, options: Options) -> dict[str, Any]:
         node.disk.resume()
         nodes.resume(node)
     for node in nodes.of("down"):
-        await node.ended.wait()  # the faults may have ended between a kill and the end of its process
+        await node.ended.wait()  # the nemesis may have been cancelled after a kill but before the process exited
         await nodes.start(node)
     await _wait_healthy(nodes, options.calm_s)
     await _finish_removals(nodes, options.calm_s)
@@ -150,7 +151,7 @@ async def _call(node: Node, do: str, **arguments: Any) -> Any:
 
 
 async def _wait_healthy(nodes: Nodes, within_s: float) -> None:
-    """Wait until all running nodes agree on the leader and the members, and their clients get answers."""
+    """Wait until all running nodes agree on the leader and the membership, and their clients are making progress."""
     reason = "no node runs"
     done: dict[str, int] = {}
     with trio.move_on_after(within_s):
@@ -188,7 +189,7 @@ async def _wait_healthy(nodes: Nodes, within_s: float) -> None:
 
 
 async def _finish_removals(nodes: Nodes, within_s: float) -> None:
-    """Complete all requested removals: one may still be in progress, and would end a process during the checks."""
+    """Complete all requested removals, since a pending removal could stop a process during the checks."""
     leaving: list[Node] = []
     with trio.move_on_after(within_s):
         while leaving := [node for node in nodes.nodes.values() if node.leaving and node.state != "absent"]:
@@ -202,7 +203,7 @@ async def _finish_removals(nodes: Nodes, within_s: float) -> None:
 
 
 async def _wait_leases_expired(running: list[Node], within_s: float) -> dict[str, Any]:
-    """Return the items of each node after all keys of locks and leases are gone: the leases of dead holders expire."""
+    """Wait until the leases of dead holders expire and all lock and lease keys are gone. Return each node's items."""
     left: list[str] = []
     with trio.move_on_after(within_s):
         while True:
@@ -215,7 +216,7 @@ async def _wait_leases_expired(running: list[Node], within_s: float) -> dict[str
 
 
 async def _digests(running: list[Node], within_s: float) -> dict[str, Any]:
-    """Return the digest of each node, all at one position."""
+    """Return each node's digest once all nodes have reached the same position."""
     digests: dict[str, Any] = {}
     with trio.move_on_after(within_s):
         while True:

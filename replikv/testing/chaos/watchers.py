@@ -1,4 +1,4 @@
-"""Watchers in one process. They record their events, and continue from their last revision where possible."""
+"""The watchers of one process. They record their events and resume from their last revision when possible."""
 
 from __future__ import annotations
 
@@ -21,18 +21,18 @@ from replikv.testing.watch_validation import StreamRecorder, read_streams
 __all__ = ["Watchers"]
 
 WATCH_DURATION_MAX_S: Final = 2.0
-"""Longest duration of one watch. Short watches test how a watch resumes."""
+"""The maximum duration of a single watch. Watches are kept short in order to exercise resumption."""
 
 
 class Watchers:
-    """The two watchers of one process: of all keys, and of pairs. Both end their watches and begin again.
+    """The two watchers of a process: one for all keys and one for pairs. Both restart their watches repeatedly.
 
-    The first one continues where the previous process of the node was killed.
+    The all-keys watcher resumes from where the node's previous process was when it was killed.
 
     Args:
-        directory: of the run.
-        node_id: the node of the process.
-        start: the number of this process among those of the node.
+        directory: the run's directory.
+        node_id: the node that this process belongs to.
+        start: the number of times that the node was started before this process.
     """
 
     def __init__(self, directory: Path, node_id: str, start: int, store: Store, rng: random.Random) -> None:
@@ -44,7 +44,7 @@ class Watchers:
         self._deletions = JsonLinesFile(directory / f"{node_id}.{start}.gone")
         self._progress = trio.Event()
         self.revision = 0
-        """The revision up to which the watcher of all keys has received everything."""
+        """The revision up to which the all-keys watcher has received every change."""
 
     async def run(self) -> None:
         """Watch until cancelled, or until the cluster is closed."""
@@ -56,12 +56,12 @@ class Watchers:
                 nursery.start_soon(self._watch, StreamRecorder(f"{name}/pairs", file), PAIRS, 0, _ignore)
 
     async def wait_revision(self, revision: int) -> None:
-        """Wait until the watcher of all keys has received everything up to this revision."""
+        """Wait until the all-keys watcher has received every change up to this revision."""
         while self.revision < revision:
             await self._progress.wait()
 
     def _bookmark(self) -> int:
-        """Return the last revision that an earlier process of this node has received completely."""
+        """Return the last revision that an earlier process of this node received in full."""
         found = 0
         for start in range(self._start):
             path = self._directory / f"{self._node_id}.{start}.watches"
@@ -80,7 +80,7 @@ class Watchers:
         bookmark: int,
         note: Callable[[Change], None],
     ) -> None:
-        """Watch with ``since=`` repeatedly. After a CompactedError, begin with a snapshot of the present state."""
+        """Watch repeatedly using ``since=``. After a CompactedError, restart from a snapshot of the current state."""
         snapshot = False
         while True:
             given = None if snapshot else bookmark

@@ -1,4 +1,4 @@
-"""A linearizability checker: could a single map, used by one client at a time, have given these answers?
+"""A linearizability checker: could a single map, serving one operation at a time, have produced these responses?
 
 ::
 
@@ -9,10 +9,10 @@
     verdict = check(recorder.history())
     assert verdict.outcome == "ok", verdict
 
-``history`` has the operations of clients, ``recorder`` records them, ``model`` defines what each operation does to the
-map, ``partition`` splits a history by key and simplifies it, ``search`` looks for an order, ``evidence`` explains why
-there is none, ``revisions`` checks that the revisions of writes fit. ``python -m replikv.testing.linearizability FILE``
-checks a file; docs/histories.md describes the format and the reasons.
+``history`` defines client operations, ``recorder`` records them, and ``model`` defines each operation's effect on the
+map. ``partition`` splits a history by key and simplifies it, ``search`` looks for a valid order, ``evidence`` explains
+why none exists, and ``revisions`` checks that the revisions of writes are consistent. To check a file, run ``python -m
+replikv.testing.linearizability FILE``. docs/histories.md describes the file format and the rationale.
 """
 
 from __future__ import annotations

@@ -13,11 +13,11 @@ from replikv.testing.linearizability.history import read_history
 __all__ = ["main"]
 
 _EXIT_CODES: Final = {"ok": 0, "violation": 1, "unknown": 2}
-"""An unreadable file also gives 2, the code of argparse for a wrong argument."""
+"""An unreadable file also results in exit code 2, which argparse uses for invalid arguments."""
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Check one file, and return the exit code: 0 for ok, 1 for a violation, 2 for no verdict."""
+    """Check one file and return the exit code: 0 if linearizable, 1 for a violation, or 2 if inconclusive."""
     parser = argparse.ArgumentParser(
         prog="python -m replikv.testing.linearizability",
         description="Check whether a history, as lines of JSON, is linearizable. Exit code: 0 yes, 1 no, 2 no verdict.",

@@ -1,4 +1,4 @@
-"""The two checks: of the answers, and of the revisions."""
+"""The entry points for the two checks: linearizability of responses, and consistency of revisions."""
 
 from __future__ import annotations
 
@@ -26,17 +26,20 @@ def check(
     timeout_s: float | None = None,
     clock: Callable[[], float] = time.monotonic,
 ) -> Verdict:
-    """Check whether one map, used by one client at a time, could have given these answers in an order that fits the
-    times.
+    """Check whether a history is linearizable.
 
-    An operation takes effect at some moment between its call and its return. A failed operation never takes effect. An
-    operation with an unknown outcome takes effect at any moment after its call, or never. The operations may be given
-    in any order.
+    A history is linearizable if a single map, serving one operation at a time, could have produced the same responses
+    in an order that is consistent with the call and return times.
 
-    The problem is NP-complete (Gibbons & Korach 1997): typical histories are decided quickly, but some need unlimited
-    time and memory. ``timeout_s``, measured on ``clock``, ends the check with the outcome ``unknown``.
+    A successful operation takes effect at some point between its call and its return. A failed operation never takes
+    effect. An operation with an unknown outcome takes effect at any point after its call, or never. The operations may
+    be passed in any order.
 
-    Raises ValueError for an operation that the model does not accept.
+    The problem is NP-complete (Gibbons & Korach 1997). Typical histories are decided quickly, but there is no bound on
+    the time and memory that others need. After ``timeout_s`` seconds, measured with ``clock``, the check stops with the
+    outcome ``unknown``.
+
+    Raises ValueError if the model rejects an operation.
     """
     return _check(split(history, model), _Deadline(timeout_s, clock), by_revision=False)
 
@@ -50,11 +53,12 @@ def check_revisions(
 ) -> Verdict:
     """Check whether writes took effect in the order of their revisions.
 
-    No two writes have the same revision. A write that returned before another was called has the smaller one, on any
-    client. For every key, the order of the revisions explains the answers. This is a stronger claim than that of
-    :func:`check`, and faster to decide, because few orders remain. Writes without a revision can take any place.
+    No two writes may share a revision. If one write returned before another was called, on any client, it must have the
+    lower revision. For every key, applying the writes in revision order must explain the responses. This property is
+    stronger than the one that :func:`check` verifies, and faster to decide, because few candidate orders remain. Writes
+    without a revision may be ordered anywhere.
 
-    The arguments are those of :func:`check`.
+    Takes the same arguments as :func:`check`.
     """
     operations = list(history)
     found = find_revision_violation(operations, model)

@@ -1,4 +1,4 @@
-"""Explains why no order exists."""
+"""Explains why a history has no valid linearization."""
 
 from __future__ import annotations
 
@@ -14,11 +14,12 @@ from replikv.testing.linearizability.verdict import Verdict
 __all__ = ["describe"]
 
 _SHOWN_MAX: Final = 10
-"""Operations shown from the end of the order: a contradiction is rarely further away. The verdict has all of them."""
+"""How many operations to show from the end of the longest valid prefix. The contradiction is rarely further back, and
+the verdict contains the full prefix."""
 
 
 def describe(partition: Partition, search: Search) -> Verdict:
-    """Return the verdict on a partition without a possible order."""
+    """Return the verdict for a partition that has no valid order."""
     node = search.deepest
     path = node.path()
     placed = tuple((partition.known if known else partition.unknown)[index].operation for known, index, _ in path)
@@ -39,7 +40,7 @@ def describe(partition: Partition, search: Search) -> Verdict:
 
 
 def _replay(partition: Partition, path: list[tuple[bool, int, int]]) -> dict[str, Any]:
-    """Return the values that the numbers of the state stand for."""
+    """Replay the path to recover the actual values, which the search state represents only as numbers."""
     state: dict[str, Any] = dict.fromkeys(partition.keys, ABSENT)
     for known, index, number in path:
         step: Step = (partition.known if known else partition.unknown)[index].steps[number]

@@ -1,4 +1,4 @@
-"""Hashable forms of JSON values, one for each of the two equalities that the model has."""
+"""Hashable representations of JSON values, one for each of the model's two notions of equality."""
 
 from __future__ import annotations
 
@@ -14,9 +14,11 @@ _SCALARS: Final = frozenset({str, int, float, bool, type(None)})
 
 
 def strict_form(value: Any) -> Hashable:
-    """Return a form that is equal only for the same JSON value: 1, 1.0 and true differ, a tuple is a list.
+    """Return a hashable form that compares equal only for identical JSON values.
 
-    Raises ValueError for a value that is not JSON. NaN is not: it does not even equal itself.
+    1, 1.0 and true are all distinct, and a tuple is treated as a list.
+
+    Raises ValueError if the value is not valid JSON. This includes NaN, which does not even equal itself.
     """
     kind: Any = type(value)
     if kind in _SCALARS and value == value:  # false for NaN
@@ -31,7 +33,7 @@ def strict_form(value: Any) -> Hashable:
 
 
 def loose_form(value: Any) -> Hashable:
-    """Return a form that is equal for values that are equal in Python: 1 == 1.0 == True, in lists and dicts, too."""
+    """Return a hashable form that follows Python equality (1 == 1.0 == True), including inside lists and dicts."""
     if isinstance(value, list | tuple):
         return (list, tuple(loose_form(item) for item in value))
     if isinstance(value, dict):

@@ -1,4 +1,4 @@
-"""A history: the operations of clients with their answers and times. As objects, and as lines of JSON."""
+"""Histories of client operations, with their responses and timestamps, as objects and in JSON Lines format."""
 
 from __future__ import annotations
 
@@ -18,33 +18,35 @@ Status: TypeAlias = Literal["ok", "fail", "unknown"]
 
 _STATUSES: Final = frozenset(get_args(Status))
 _ABSENT_MARK: Final = "$absent"
-"""``{"$absent": true}`` stands for no value. MongoDB's extended JSON marks values that JSON lacks in the same way."""
+"""``{"$absent": true}`` represents a missing value. MongoDB's extended JSON encodes non-JSON values the same way."""
 _ANSWERED: Final = frozenset({"get", "delete", "cas", "increment", "pop", "setdefault", "txn"})
-"""Operations whose answer depends on the map. A missing ``result`` would be read as null, so it is an error."""
+"""Operations whose response depends on the map's state. Omitting their ``result`` is an error, because it would
+otherwise be read as null."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Operation:
-    """One operation of one client.
+    """A single operation performed by a client.
 
-    Times are seconds of any one clock. Only their order counts: an operation precedes another if it returned *before*
-    the other was called. Operations that meet in one instant count as concurrent.
+    Times are in seconds and may come from any clock, as long as all operations use the same one. Only their order
+    matters: an operation precedes another if it returned *before* the other was called. If one returns at the very
+    instant that the other is called, they are considered concurrent.
 
-    Values are plain JSON. ``replikv.ABSENT`` stands for no value, which differs from None. For the fields of each
-    operation, see :func:`~replikv.testing.linearizability.model.register_map`.
+    Values are plain JSON. ``replikv.ABSENT`` represents a missing value, which is distinct from None. For the fields
+    that each operation uses, see :func:`~replikv.testing.linearizability.model.register_map`.
     """
 
     client: str | int
     op: str
     key: str | None = None
-    """None for operations on several keys, whose keys are in ``value``."""
+    """None for multi-key operations, which list their keys in ``value``."""
     value: Any = None
     called: float
     returned: float | None = None
-    """The time of the answer, None before that. It counts only if the status is ok."""
+    """When the response arrived, or None if it has not arrived yet. Used only if the status is "ok"."""
     status: Status = "unknown"
-    """ok: it took effect, and ``result`` is the answer. fail: it did not take effect, and never will. unknown: it may
-    have taken effect, or may still do so."""
+    """"ok" means that the operation took effect and ``result`` is its response. "fail" means that it did not take
+    effect and never will. "unknown" means that it may have taken effect, or may still do so."""
     expect: Any = None
     result: Any = None
     rev: int | None = None
@@ -85,10 +87,10 @@ def _show(value: Any) -> str:
 
 
 def read_history(source: str | os.PathLike[str] | Iterable[str]) -> list[Operation]:
-    """Read operations from the file at a path, or from lines: one JSON object a line. Empty lines are skipped.
+    """Read operations from a file path or an iterable of lines, one JSON object per line. Empty lines are skipped.
 
-    Unknown fields are ignored, so that a log can contain more. Raises ValueError with the line number for a line that
-    is no operation.
+    Unknown fields are ignored, so a log may carry extra information. Raises ValueError, with the line number, if a line
+    is not a valid operation.
     """
     if isinstance(source, str | os.PathLike):
         with Path(source).open(encoding="utf-8") as lines:
@@ -104,9 +106,11 @@ def read_history(source: str | os.PathLike[str] | Iterable[str]) -> list[Operati
 
 
 def write_history(history: Iterable[Operation], target: str | os.PathLike[str] | TextIO) -> None:
-    """Write operations as lines of JSON, for :func:`read_history`, to a path (replacing the file) or an open file.
+    """Write operations as JSON lines that :func:`read_history` can read.
 
-    Raises ValueError or TypeError for a value that JSON cannot represent.
+    ``target`` is an open file or a path. An existing file at that path is overwritten.
+
+    Raises ValueError or TypeError if a value cannot be represented in JSON.
     """
     if isinstance(target, str | os.PathLike):
         with Path(target).open("w", encoding="utf-8") as file:

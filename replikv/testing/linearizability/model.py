@@ -1,8 +1,9 @@
-"""The effect of operations on the map: conditions, and the values that they write.
+"""Models each operation's effect on the map as a set of conditions and written values.
 
-Every operation with a known answer can be written as *guarded constant writes*: the conditions under which it gets this
-answer, and the values that the map has afterwards. An increment to 5, for example, found 4 and wrote 5. The checker
-knows only this form, not the operations. A model of your own translates other operations into it.
+Every operation with a known response can be expressed as *guarded constant writes*: the conditions under which it
+returns that response, and the values that the map holds afterwards. For example, an increment that returned 5 must have
+found 4 and written 5. The checker works only with this representation, not with the operations themselves. To check
+other operations, write a model that translates them into it.
 """
 
 from __future__ import annotations
@@ -18,12 +19,12 @@ from replikv.testing.linearizability.history import Operation
 __all__ = ["Condition", "Model", "Relation", "Step", "register_map"]
 
 Relation: TypeAlias = Literal["is", "==", "!="]
-"""``is``: the same JSON value of the same type (true is not 1). ``==`` and ``!=``: Python's equality, which
-``compare_and_set`` uses (True == 1 == 1.0). ABSENT equals only itself."""
+"""``is`` requires the same JSON value and type (true is not 1). ``==`` and ``!=`` use Python equality, as
+``compare_and_set`` does (True == 1 == 1.0). ABSENT equals only itself."""
 
 
 class Condition(NamedTuple):
-    """A comparison of one key's value with another value."""
+    """A comparison between a key's current value and a given value."""
 
     key: str
     relation: Relation
@@ -32,39 +33,39 @@ class Condition(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Step:
-    """One possible effect of an operation: if all conditions hold, the keys get these values."""
+    """One possible effect of an operation: if all the conditions hold, the writes are applied."""
 
     requires: tuple[Condition, ...] = ()
     writes: Mapping[str, Any] = dataclasses.field(default_factory=dict)
-    """Key -> value, ABSENT to remove it."""
+    """Maps each key to its new value. ABSENT deletes the key."""
     adds: tuple[str, int] | None = None
-    """(key, number): add the number to the int value of the key, or to 0 if the key is absent. With another value, the
-    step is not possible.
+    """A (key, amount) pair. The amount is added to the key's integer value, or to 0 if the key is absent. If the key
+    holds any other type, the step cannot be applied.
 
-    Only for operations whose outcome is unknown, and without other conditions or writes."""
+    Allowed only for operations with an unknown outcome, and only in a step without other conditions or writes."""
 
 
 Model: TypeAlias = Callable[[Operation], Sequence[Step]]
-"""Returns the possible effects of an operation that is ok or unknown.
+"""A function that returns the possible effects of an operation whose status is "ok" or "unknown".
 
-An operation that is ok has exactly one of these effects; no steps mean that its answer does not depend on the map. An
-unknown operation has one of these effects or none. Raises ValueError for a malformed operation."""
+An "ok" operation has exactly one of these effects; an empty result means that its response does not depend on the map.
+An "unknown" operation has at most one of them. The function raises ValueError for a malformed operation."""
 
 
 def register_map(operation: Operation) -> Sequence[Step]:
-    """The model of a :class:`replikv.Store` that is empty at first.
+    """Return the possible effects of an operation on an initially empty :class:`replikv.Store`.
 
-    Operations, their fields, and the result when it is ok:
+    The table lists the supported operations, their fields, and their result on success:
 
     =========== =================================== ==================================
     op          fields                              result
     =========== =================================== ==================================
     put         key, value                          ignored
     get         key                                 the value, or ABSENT
-    delete      key                                 bool: whether it was there
+    delete      key                                 bool: whether the key existed
     pop         key                                 the old value, or ABSENT
-    setdefault  key, value                          the value that it holds then
-    increment   key, value: by, an int (or None: 1) int: the sum
+    setdefault  key, value                          the key's value afterwards
+    increment   key, value: int amount (None: 1)    int: the new value
     cas         key, expect, value; both may be     bool: whether it was set
                 ABSENT
     update      value: {key: value}                 ignored
@@ -74,7 +75,7 @@ def register_map(operation: Operation) -> Sequence[Step]:
                 "reads": [key, ...]}
     =========== =================================== ==================================
 
-    A txn reads before it writes. Writing ABSENT removes the key. All parts are optional.
+    A txn performs its reads before its writes, and all of its fields are optional. Writing ABSENT deletes the key.
     """
     translate = _TRANSLATIONS.get(operation.op)
     if translate is None:
@@ -114,7 +115,7 @@ def _setdefault(operation: Operation, key: str, known: bool) -> Sequence[Step]:
     if operation.result is ABSENT:
         raise ValueError(f"setdefault leaves a value: {operation}")
     found = Step((Condition(key, "is", operation.result),))
-    # The store returns the value that the key had: 1 and 1.0 differ. A tuple is a list in JSON.
+    # The store returns the key's existing value, so compare strictly: 1 and 1.0 differ, but a tuple equals a list.
     return [found, made] if strict_form(operation.result) == strict_form(operation.value) else [found]
 
 
@@ -145,7 +146,7 @@ def _txn(operation: Operation, _key: str, known: bool) -> Sequence[Step]:
     request = _mapping(operation.value, operation)
     compares = tuple(_compare(each, operation) for each in request.get("compares", ()))
     then = Step(compares, _mapping(request.get("then", {}), operation))
-    otherwise = [  # at least one compare failed: one step for each
+    otherwise = [  # at least one comparison failed, so add one step per comparison
         Step((Condition(each.key, "!=" if each.relation == "==" else "==", each.value),), writes)
         for writes in [_mapping(request.get("otherwise", {}), operation)]
         for each in compares

@@ -1,12 +1,13 @@
-"""Splits a history into partitions that can be checked separately, and simplifies each of them.
+"""Splits a history into partitions that can be checked independently, and simplifies each partition.
 
-Linearizability is local (Herlihy & Wing 1990, theorem 1): a history is linearizable if the history of each object is.
-An object here is a key, or a set of keys that operations have in common (P-compositionality; Horn & Kroening 2015).
+Linearizability is a local property (Herlihy & Wing 1990, theorem 1): a history is linearizable if each object's history
+is. Here an object is a single key, or a set of keys linked by multi-key operations (P-compositionality; Horn & Kroening
+2015).
 
-Within a partition, small ints replace the values. Values that no condition on their key can distinguish get the same
-int. This does not change which orders are possible: steps are conditions and constant writes, so they cannot see a
-difference that no condition sees. It merges many states into one. Unknown operations that write values which no client
-has read become equal, too.
+Within a partition, each value is replaced by a small integer, its *value number*. Values that no condition on their key
+can distinguish share a number. This does not change which orders are valid, because steps consist only of conditions
+and constant writes, so they cannot observe any other difference. It does collapse many states into one, and it makes
+operations with an unknown outcome interchangeable if no client read the values that they write.
 """
 
 from __future__ import annotations
@@ -25,15 +26,15 @@ from replikv.testing.linearizability.model import Condition, Model, Step
 __all__ = ["Constraint", "Move", "Partition", "State", "split"]
 
 State: TypeAlias = tuple[int, ...]
-"""The number of each key's value, by the key's place in the partition."""
+"""The value number of each key, indexed by the key's position in the partition."""
 
 _ABSENT: Final = 0
 _OTHER: Final = 1
-"""Any value that no condition on its key can distinguish from others."""
+"""The value number shared by all values that no condition on their key can distinguish."""
 
 
 class Constraint(NamedTuple):
-    """A condition: the value at a place is, or is not, among these numbers."""
+    """A condition that the value number at a key position is in ``numbers`` (or is not, if ``negated``)."""
 
     position: int
     numbers: frozenset[int]
@@ -41,25 +42,25 @@ class Constraint(NamedTuple):
 
 
 class Move(NamedTuple):
-    """A :class:`Step` with numbers for values. Equal moves have the same effect."""
+    """A :class:`Step` with its values replaced by value numbers. Equal moves have the same effect."""
 
     constraints: tuple[Constraint, ...]
     writes: tuple[tuple[int, int], ...]
-    """(place, number)"""
+    """Pairs of (key position, value number)."""
     adds: tuple[int, int] | None
-    """(place, int)"""
+    """The (key position, amount) of an increment."""
 
     def written(self) -> set[int]:
-        """Return the places that the move changes."""
+        """Return the positions of the keys that the move changes."""
         return {position for position, _ in self.writes} | ({self.adds[0]} if self.adds else set())
 
     def read(self) -> set[int]:
-        """Return the places that the move depends on."""
+        """Return the positions of the keys that the move depends on."""
         return {constraint.position for constraint in self.constraints} | ({self.adds[0]} if self.adds else set())
 
 
 class ModeledOperation(NamedTuple):
-    """An operation, and its possible effects."""
+    """An operation together with its possible effects."""
 
     operation: Operation
     steps: tuple[Step, ...]
@@ -73,9 +74,9 @@ class ModeledOperation(NamedTuple):
 
 
 def split(history: Iterable[Operation], model: Model) -> list[Partition]:
-    """Return the partitions of a history, the smallest first.
+    """Return the partitions of a history, smallest first.
 
-    Raises ValueError for an operation that the model does not accept.
+    Raises ValueError if the model rejects an operation.
     """
     parent: dict[str, str] = {}
 
@@ -94,7 +95,7 @@ def split(history: Iterable[Operation], model: Model) -> list[Partition]:
         steps = model(operation)
         if operation.status == "ok" and any(step.adds for step in steps):
             raise ValueError(f"the model returns an addition for {operation}: an ok operation needs the written value")
-        if operation.status == "unknown":  # it may never take effect, so a step without a change adds nothing
+        if operation.status == "unknown":  # it may never take effect anyway, so read-only steps are redundant
             steps = [step for step in steps if step.writes or step.adds]
         modeled = ModeledOperation(operation, tuple(steps))
         keys = list(modeled.keys())
@@ -109,7 +110,7 @@ def split(history: Iterable[Operation], model: Model) -> list[Partition]:
 
 
 class Partition:
-    """The operations of one partition, in the order of their calls, prepared for the search."""
+    """The operations of one partition, sorted by call time and preprocessed for the search."""
 
     def __init__(self, group: Sequence[ModeledOperation]) -> None:
         keys = dict.fromkeys(key for modeled in group for key in modeled.keys())  # noqa: SIM118  # not a dict
@@ -120,9 +121,9 @@ class Partition:
         self.values: Final = values
         self.known: Final = [modeled for modeled in ordered if modeled.operation.status == "ok"]
         self.moves: Final = [[values.move(step) for step in modeled.steps] for modeled in self.known]
-        """The possible moves of known[i]."""
+        """``moves[i]`` lists the possible moves of ``known[i]``."""
         self.called: Final = [modeled.operation.called for modeled in self.known]
-        """In ascending order."""
+        """The call times of the known operations, in ascending order."""
         self.returned: Final = [_returned(modeled.operation) for modeled in self.known]
 
         constraints = {constraint for moves in self.moves for move in moves for constraint in move.constraints}
@@ -135,8 +136,8 @@ class Partition:
         self.unknown_moves: Final = [each for each, kept in zip(moves, seen, strict=True) if kept]
         self.unknown_called: Final = [modeled.operation.called for modeled in self.unknown]
         self.twins: Final = _twins(self.unknown_moves)
-        """For unknown[i]: the bit of the latest earlier operation with the same moves, 0 if there is none. Both stay
-        possible after their calls, so the search can always take the earlier one first."""
+        """For each unknown operation, the bit of the most recent earlier one with the same moves, or 0 if there is
+        none. Both remain possible at any time after their calls, so the search can always use the earlier one first."""
 
     def initial(self) -> State:
         """Return the state of the empty map."""
@@ -144,7 +145,7 @@ class Partition:
 
 
 class _Observability:
-    """The values that the conditions of a partition can distinguish."""
+    """Tracks which values a partition's conditions can distinguish."""
 
     def __init__(self, constraints: Iterable[Constraint]) -> None:
         self._among: dict[int, set[int]] = defaultdict(set)
@@ -156,11 +157,12 @@ class _Observability:
                 self._among[position] |= numbers
 
     def is_observable(self, move: Move, values: _Values) -> bool:
-        """Return whether an unknown operation with this move can make a difference. If not, it is left out.
+        """Return whether an unknown operation with this move can affect the verdict. If not, it can be dropped.
 
-        Proof: take an order that contains the operation, and remove it. The value that it writes meets no condition on
-        its key, so no operation between it and the next write of the key has one. All of them stay possible. (Values
-        need not be unique. Where they are, this leaves out values that no client has read.)
+        Proof: take a valid order that contains the operation, and remove the operation. The value that it writes
+        satisfies no condition on its key, so no operation between it and the next write to that key can have such a
+        condition. All of those operations therefore remain valid. (Values need not be unique. If they are, this rule
+        drops the writes that no client read.)
         """
         if move.adds is not None:
             return move.adds[0] in self._among or move.adds[0] in self._not_among
@@ -192,19 +194,19 @@ class _DistinctValues:
     strict: set[Hashable] = dataclasses.field(default_factory=set)
     loose: set[Hashable] = dataclasses.field(default_factory=set)
     equal: dict[Hashable, set[int]] = dataclasses.field(default_factory=lambda: defaultdict(set))
-    """Loose form -> the numbers of all values of this form that the key can have."""
+    """Maps each loose form to the value numbers of all matching values that the key can hold."""
 
 
 class _Values:
-    """Assigns numbers to values."""
+    """Assigns a value number to each distinguishable value."""
 
     def __init__(self, positions: Mapping[str, int], group: Sequence[ModeledOperation]) -> None:
         self._positions = positions
         self._numbers: dict[Hashable, int] = {ABSENT: _ABSENT}
         self.ints: Final[dict[int, int]] = {}
-        """Number -> the int value that it stands for."""
+        """Maps a value number to the integer that it represents."""
         self.added: Final[set[int]] = set()
-        """Places that an unknown increment may change. Every int value there has its own number."""
+        """The key positions that an unknown increment may change. Each integer there gets its own value number."""
         self._seen: dict[str, _DistinctValues] = defaultdict(_DistinctValues)
         steps = [step for modeled in group for step in modeled.steps]
         self.added.update(positions[step.adds[0]] for step in steps if step.adds)
@@ -234,18 +236,18 @@ class _Values:
         seen.equal[loose_form(value)].add(self._number(form))
 
     def _number(self, form: Hashable) -> int:
-        number = self._numbers.setdefault(form, len(self._numbers) + 1)  # 0 and 1 have their meaning
+        number = self._numbers.setdefault(form, len(self._numbers) + 1)  # 0 and 1 are reserved
         if isinstance(form, tuple) and form[0] is int:
             self.ints[number] = form[1]
         return number
 
     def sum(self, number: int, by: int) -> int | None:
-        """Return the number of the value increased by ``by``, or None if the value is not an int."""
+        """Return the value number that results from adding ``by``, or None if the current value is not an integer."""
         base = 0 if number == _ABSENT else self.ints.get(number)
         return None if base is None else self._number((int, base + by))
 
     def move(self, step: Step) -> Move:
-        """Translate a step into numbers."""
+        """Convert a step into a move by replacing its values with value numbers."""
         return Move(
             tuple(self._constraint(condition) for condition in step.requires),
             tuple((self._positions[key], self._written(key, value)) for key, value in step.writes.items()),

@@ -1,4 +1,4 @@
-"""Records the history of clients while they run."""
+"""Records a history of operations while the clients run."""
 
 from __future__ import annotations
 
@@ -18,14 +18,15 @@ _SURELY_NOT_APPLIED: Final = (UnavailableError, EncodingError)
 
 
 class Recorder:
-    """Records operations and their answers. ``clock`` returns seconds, like ``trio.current_time`` or
-    ``time.monotonic``.
+    """Records operations and their responses.
 
-    No two times of a recorder are equal: while the clock stands still (as trio's MockClock does between sleeps), each
-    time is the next larger float. So the order of events is kept. Clients may be tasks or threads. Clients in several
-    processes need one recorder each, all on a clock that the processes share.
+    ``clock`` is a function that returns the time in seconds, such as ``trio.current_time`` or ``time.monotonic``.
 
-    The recorder keeps values without copying them: do not change them afterwards.
+    A recorder's timestamps are strictly increasing, which preserves the order of events. If the clock has not advanced
+    (as with trio's MockClock between sleeps), the next larger float is used. Clients may be tasks or threads. If
+    clients run in several processes, each process needs its own recorder, and all recorders must use a shared clock.
+
+    The recorder does not copy values, so do not mutate them after recording them.
     """
 
     def __init__(self, clock: Callable[[], float]) -> None:
@@ -37,7 +38,7 @@ class Recorder:
     def call(
         self, client: str | int, op: str, key: str | None = None, *, value: Any = None, expect: Any = None
     ) -> Call:
-        """Record one operation, as a context manager.
+        """Return a context manager that records one operation.
 
         ::
 
@@ -47,7 +48,7 @@ class Recorder:
         return Call(self, client, op, key, value, expect)
 
     def history(self) -> list[Operation]:
-        """Return all operations so far, in the order of their calls. Those without an answer are unknown."""
+        """Return all operations so far, in call order. Operations without a response have the status "unknown"."""
         with self._lock:
             return [call.operation for call in self._calls]
 
@@ -66,12 +67,12 @@ class Recorder:
 
 
 class Call:
-    """An operation in progress. ``ok`` records the answer, and its time as the time of return.
+    """An operation in progress. Call ``ok`` to record its response and its return time.
 
-    Exceptions pass through and are recorded. UnavailableError and EncodingError mean that the operation was not
-    applied. After any other exception (OutcomeUnknownError, a cancellation), the outcome is unknown. An exception after
-    ``ok`` or ``fail`` changes nothing. A block that ends without an answer raises RuntimeError, and its outcome is
-    unknown.
+    Exceptions are recorded and then propagate. UnavailableError and EncodingError mean that the operation was not
+    applied. After any other exception, such as OutcomeUnknownError or a cancellation, the outcome is unknown. An
+    exception raised after ``ok`` or ``fail`` does not change the record. Leaving the ``with`` block normally without
+    calling either method raises RuntimeError, and the outcome is unknown.
     """
 
     def __init__(
@@ -79,17 +80,17 @@ class Call:
     ) -> None:
         self._recorder = recorder
         self.operation = Operation(client=client, op=op, key=key, value=value, expect=expect, called=0.0)
-        """The operation so far. ``called`` is set when the block is entered."""
+        """The operation as recorded so far. ``called`` is set on entering the ``with`` block."""
 
     def __enter__(self) -> Self:
         self._recorder._begin(self)
         return self
 
     def ok(self, result: Any = None, rev: int | None = None, *, value: Any = None) -> None:
-        """Record that the operation took effect, and its answer.
+        """Record that the operation took effect, along with its response.
 
-        ``value``, unless None, replaces the requested value. Use it where the written value is known only at the end,
-        as with ``transact``.
+        If ``value`` is not None, it replaces the value passed to ``call``. Use it when the written value is not known
+        until the operation completes, as with ``transact``.
         """
         asked = self.operation.value if value is None else value
         self._answer(status="ok", result=result, rev=rev, value=asked)

@@ -1,4 +1,4 @@
-"""Checks that the order of revisions is a possible order of the writes."""
+"""Checks that sorting writes by revision gives a valid order."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ __all__ = ["find_revision_violation", "revision_predecessors"]
 
 
 def find_revision_violation(history: Iterable[Operation], model: Model) -> Verdict | None:
-    """Return a violation with two writes whose revisions contradict each other or their times, or None.
+    """Return a violation if two writes share a revision or their revisions contradict real-time order, else None.
 
-    One pass over the calls and returns in order: a write has a higher revision than every write that returned before
-    its call.
+    This makes a single pass over the calls and returns in time order. Each write must have a higher revision than every
+    write that returned before it was called.
     """
     writes = [each for each in history if each.status == "ok" and each.rev is not None and _takes_revision(model(each))]
     by_revision: dict[int | None, Operation] = {}
@@ -40,7 +40,7 @@ def find_revision_violation(history: Iterable[Operation], model: Model) -> Verdi
 
 
 def revision_predecessors(partition: Partition) -> list[int]:
-    """Return, for each known operation, the operation with the next lower revision; -1 if there is none."""
+    """Return, for each known operation, the index of the operation with the next lower revision, or -1 if none."""
     writes = [
         index
         for index, modeled in enumerate(partition.known)
@@ -54,7 +54,7 @@ def revision_predecessors(partition: Partition) -> list[int]:
 
 
 def _takes_revision(steps: Iterable[Step]) -> bool:
-    """Return whether an operation with this answer has changed the map. Only then is its revision unique."""
+    """Return whether an operation with these steps must have changed the map. Only then is its revision unique."""
     found = list(steps)
     return bool(found) and all(step.writes for step in found)
 

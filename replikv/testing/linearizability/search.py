@@ -1,29 +1,32 @@
-"""Searches for an order of a partition's operations: Wing & Gong (1993), with Lowe's cache (2017), without recursion.
+"""Searches for a valid order of a partition's operations.
 
-A configuration is the set of placed operations and the state that they lead to. The search enters each configuration
-once (Lowe). The next operation can be any that was called before the first return among the remaining ones (Wing &
-Gong). Operations are sorted by their calls. So a set is stored as a *base*, before which every operation is placed, and
-a bit mask from there on. The mask is short when few operations are concurrent. Its zero bits replace the linked list of
-events of the original algorithm.
+This is an iterative version of the Wing & Gong (1993) algorithm, with Lowe's cache (2017). An operation is *known* if
+it succeeded, *unknown* if its outcome is unknown, and *placed* once it has been added to the order.
 
-Four rules make the search fast without missing an order:
+A configuration is a set of placed operations and the resulting state. The search visits each configuration only once
+(Lowe). Any remaining operation can come next if it was called before the earliest return among the remaining operations
+(Wing & Gong). Because operations are sorted by call time, a set can be stored as a *base* index, before which every
+operation is placed, plus a bit mask for the rest. The mask is short when few operations are concurrent. Its zero bits
+replace the original algorithm's linked list of events.
 
-1. **Operations that write nothing** are placed as soon as their conditions hold. In any order in which they come later,
-   they could also come here.
-2. **Unknown operations are placed only when needed.** They have no return, so each can be delayed until the next
-   operation that depends on it, or left out if there is none. An unknown operation on a single key is needed only
-   directly before an operation whose condition it makes true. Otherwise the order without it is also possible: if the
-   next operation writes the key, the constant writes give the same state; if not, the unknown operation can come after
-   it. So the search looks for chains of unknown operations only from a blocked operation, backwards from the values
-   that it requires. An unknown operation on several keys can have a partly visible effect. It is tried before every
-   operation that it does not commute with.
-3. **Fewer unknown operations are better.** Let two configurations have the same known operations and the same state,
-   and let the unknown operations of one be a subset of the other's. Then everything that can follow the larger one can
-   also follow the smaller one. Unknown operations with the same effect are used in the order of their calls.
+Four rules speed up the search without missing a valid order:
+
+1. **Read-only operations are placed as soon as their conditions hold.** Any valid order that has them later remains
+   valid if they are moved up.
+2. **Unknown operations are placed only when needed.** They have no return time, so each can be delayed until the next
+   operation that depends on it, or omitted if there is none. A single-key unknown operation is needed only immediately
+   before an operation whose condition it makes true. Otherwise the order is also valid without it: if the next
+   operation writes the key, its constant write produces the same state, and if not, the unknown operation can be moved
+   after it. The search therefore looks for chains of unknown operations only when an operation is blocked, working
+   backwards from the values that the operation requires. A multi-key unknown operation can have a partially visible
+   effect, so it is tried before every operation that it does not commute with.
+3. **Using fewer unknown operations is better.** Suppose that two configurations have the same known operations and the
+   same state, and that one has used a subset of the other's unknown operations. Then any continuation of the larger
+   configuration is also a continuation of the smaller. Unknown operations with the same effect are used in call order.
 4. **No operation may become impossible.** A move must not overwrite a value that a remaining operation requires, if no
-   remaining operation can write it again. Nor may it write such a value if another operation that must come first
-   overwrites it. This only looks ahead, but with unique values it decides almost every history (the zones of Gibbons &
-   Korach 1997).
+   remaining operation can write that value again. Nor may it write such a value if another operation that must come
+   first would overwrite it. This rule is only a lookahead, but with unique values it decides almost every history (the
+   zones of Gibbons & Korach 1997).
 """
 
 from __future__ import annotations
@@ -39,15 +42,15 @@ from replikv.testing.linearizability.partition import Constraint, Move, Partitio
 __all__ = ["OutOfTimeError", "Placement", "Search", "Stranded"]
 
 _STEPS_PER_TIME_CHECK: Final = 256
-"""Steps between two checks of the time. A step takes about 10 µs."""
+"""The number of search steps between deadline checks. A step takes about 10 µs."""
 
 
 class OutOfTimeError(Exception):
-    """The search has reached its time limit."""
+    """The search timed out."""
 
 
 class Stranded(NamedTuple):
-    """A known operation that has become impossible: ``overwriter`` removes the value that it requires."""
+    """A known operation that can no longer be placed, because ``overwriter`` replaces the value that it requires."""
 
     reader: int
     position: int
@@ -57,26 +60,26 @@ class Stranded(NamedTuple):
 
 @dataclasses.dataclass(slots=True, eq=False)
 class Placement:
-    """A configuration on the path of the search, and the operations that led to it."""
+    """A configuration on the search path, together with the operations that led to it."""
 
     parent: Placement | None
     base: int
-    """Known operations before this one are placed."""
+    """All known operations with a lower index are placed."""
     mask: int
-    """Bit i: known operation base + i is placed. Bit 0 is zero once the configuration is settled."""
+    """Bit i is set if known operation ``base + i`` is placed. Bit 0 is clear once the configuration is normalized."""
     state: State
     used: int
-    """Bit i: unknown operation i has taken effect."""
+    """Bit i is set if unknown operation i has taken effect."""
     placed: list[tuple[bool, int, int]]
-    """The operations placed since the parent, in order: (known?, its index, the index of its move)."""
+    """The operations placed since the parent configuration, in order, as (is known, operation index, move index)."""
     following: Iterator[Placement] = dataclasses.field(default_factory=lambda: iter(()))
 
     def count(self) -> int:
-        """Return the number of placed known operations."""
+        """Return the number of known operations that have been placed."""
         return self.base + self.mask.bit_count()
 
     def is_placed(self, index: int) -> bool:
-        """Return whether a known operation is placed."""
+        """Return whether the known operation at ``index`` has been placed."""
         return index < self.base or bool(self.mask >> (index - self.base) & 1)
 
     def path(self) -> list[tuple[bool, int, int]]:
@@ -90,10 +93,10 @@ class Placement:
 
 
 class Search:
-    """One search for an order of a partition.
+    """A search for a valid order of one partition's operations.
 
-    ``before[i]``, if given, is the known operation that must come before known operation i, or -1. ``check_time`` is
-    called regularly, and raises an exception to end the search.
+    If ``before`` is given, ``before[i]`` is the index of the known operation that must precede known operation i, or
+    -1. ``check_time`` is called periodically and can abort the search by raising an exception.
     """
 
     def __init__(
@@ -110,10 +113,10 @@ class Search:
         self._enablers = _EnablerIndex(partition)
         self._required = _RequiredValues(partition)
         self.deepest = Placement(None, 0, 0, partition.initial(), 0, [])
-        """The first configuration with the most placed operations."""
+        """The configuration with the most placed operations. The first one found wins a tie."""
 
     def run(self) -> bool:
-        """Return whether an order of all known operations exists."""
+        """Return whether a valid order of all known operations exists."""
         root = Placement(None, 0, 0, self._partition.initial(), 0, [])
         path = [root] if self._enter(root) else []
         while path:
@@ -127,7 +130,7 @@ class Search:
         return False
 
     def candidates(self, node: Placement) -> list[int]:
-        """Return the known operations that can be next according to their times, sorted by their calls."""
+        """Return the known operations whose call and return times allow them to come next, sorted by call time."""
         found: list[int] = []
         horizon = math.inf
         free = ~node.mask
@@ -141,7 +144,7 @@ class Search:
             free ^= bit
 
     def stranded(self, node: Placement, index: int, state: State, used: int) -> Stranded | None:
-        """Return an operation that can never be placed if ``index`` is next and leads to ``state``, or None."""
+        """Return an operation that could never be placed if ``index`` came next and produced ``state``, or None."""
         others: list[int] | None = None
         for position, (old, new) in enumerate(zip(node.state, state, strict=True)):
             if old == new:
@@ -158,15 +161,15 @@ class Search:
         return None
 
     def must_wait(self, node: Placement, index: int) -> int | None:
-        """Return the known operation that must come before this one and is not placed yet, or None."""
+        """Return the unplaced known operation that must precede operation ``index``, or None."""
         if self._before is None or self._before[index] < 0 or node.is_placed(self._before[index]):
             return None
         return self._before[index]
 
-    # -- a step --------------------------------------------------------------------------------------------------------
+    # -- search steps --------------------------------------------------------------------------------------------------
 
     def _enter(self, node: Placement) -> bool:
-        """Settle a configuration, and return whether it is new."""
+        """Normalize a configuration and return whether it has not been visited before."""
         self._count_step()
         candidates = self._place_read_only(node)
         if node.count() > self.deepest.count():
@@ -180,7 +183,7 @@ class Search:
         return True
 
     def _place_read_only(self, node: Placement) -> list[int]:
-        """Place every possible operation that writes nothing, advance the base, and return the remaining candidates."""
+        """Place all read-only operations that can be placed, advance the base, and return the remaining candidates."""
         while True:
             candidates = self.candidates(node)
             before = len(node.placed)
@@ -227,7 +230,7 @@ class Search:
     def _chains(
         self, node: Placement, target: Move, horizon: float
     ) -> Iterator[tuple[State, int, list[tuple[bool, int, int]]]]:
-        """Yield chains of unknown operations, the shortest first, after which the target's conditions hold."""
+        """Yield chains of unknown operations that make the target's conditions true, shortest first."""
         enablers = self._enablers.of(target)
         partition = self._partition
         usable = [index for index in enablers.indices if partition.unknown_called[index] <= horizon]
@@ -256,7 +259,7 @@ class Search:
                         queue.append((after, used | bit, longer))
 
     def _move_unknown(self, move: Move, state: State) -> State | None:
-        """Return the state after an unknown operation, or None if it is impossible or changes nothing."""
+        """Return the state after applying an unknown operation, or None if it cannot be applied or changes nothing."""
         if move.adds is not None:
             position, by = move.adds
             total = self._partition.values.sum(state[position], by)
@@ -284,7 +287,7 @@ def _holds(constraints: Sequence[Constraint], state: State) -> bool:
 
 
 def write_move(move: Move, state: State) -> State:
-    """Return the state after a move that adds nothing and whose conditions hold."""
+    """Return the state after applying a move. The move must not be an increment, and its conditions must hold."""
     if not move.writes:
         return state
     after = list(state)
@@ -300,7 +303,7 @@ def write_move(move: Move, state: State) -> State:
 class _Enablers:
     indices: tuple[int, ...]
     any_multi_key: bool
-    """Whether one of these operations is on several keys."""
+    """Whether any of these operations involves more than one key."""
 
 
 class _EnablerIndex:
@@ -311,10 +314,10 @@ class _EnablerIndex:
         self._memo: dict[Move, _Enablers] = {}
         self._writers: dict[tuple[int, int], list[int]] = defaultdict(list)
         self._single_key: dict[int, list[int]] = defaultdict(list)
-        """Place -> the unknown operations on this place only."""
+        """Maps a key position to the unknown operations that involve only that key."""
         self._adders: dict[int, list[int]] = defaultdict(list)
         self._multi_key: dict[int, tuple[set[int], set[int]]] = {}
-        """Unknown operation on several keys -> the places that it reads, and those that it writes."""
+        """Maps each multi-key unknown operation to the key positions that it reads and those that it writes."""
         for index, moves in enumerate(partition.unknown_moves):
             read = set[int]().union(*(move.read() for move in moves))
             written = set[int]().union(*(move.written() for move in moves))
@@ -369,18 +372,18 @@ class _EnablerIndex:
 
 
 class _RequiredValues:
-    """The known operations that require a value, and the operations that can write it."""
+    """Indexes, for each value, the known operations that require it and the operations that can write it."""
 
     def __init__(self, partition: Partition) -> None:
         self._values = partition.values
         self._readers: dict[tuple[int, int], list[int]] = defaultdict(list)
-        """(place, number) -> the known operations that are possible only with this value, ascending."""
+        """Maps (key position, value number) to the known operations that require that value, in ascending order."""
         self._writers: dict[tuple[int, int], list[int]] = defaultdict(list)
-        """(place, number) -> the known operations that can write this value, ascending."""
+        """Maps (key position, value number) to the known operations that can write that value, in ascending order."""
         self._unknown_writers: dict[tuple[int, int], int] = defaultdict(int)
-        """(place, number) -> the bits of the unknown operations that can write this value."""
+        """Maps (key position, value number) to a bit mask of the unknown operations that can write that value."""
         self.overwritten: Final = [set.intersection(*(move.written() for move in moves)) for moves in partition.moves]
-        """For each known operation: the places that all of its possible moves write."""
+        """For each known operation, the key positions that all of its possible moves write."""
         for index, moves in enumerate(partition.moves):
             for write in {write for move in moves for write in move.writes}:
                 self._writers[write].append(index)
@@ -393,7 +396,7 @@ class _RequiredValues:
                 self._unknown_writers[write] |= 1 << index
 
     def stranded_reader(self, node: Placement, index: int, position: int, number: int, used: int) -> int | None:
-        """Return the last operation that requires this value, if no operation after ``index`` can write it again."""
+        """Return the last unplaced operation that requires this value, if nothing after ``index`` can rewrite it."""
         readers = self._readers.get((position, number))
         if readers is None or position in self._values.added:
             return None
@@ -404,7 +407,7 @@ class _RequiredValues:
 
 
 def _last_unplaced(indices: Sequence[int], node: Placement, apart_from: int) -> int | None:
-    """Return the last of these known operations (ascending) that is not placed and is not ``apart_from``, or None."""
+    """Return the last unplaced operation in the sorted ``indices``, ignoring ``apart_from``, or None."""
     for index in reversed(indices):
         if index < node.base:
             return None

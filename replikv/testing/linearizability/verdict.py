@@ -1,4 +1,4 @@
-"""The result of a check."""
+"""The result of a linearizability check."""
 
 from __future__ import annotations
 
@@ -12,20 +12,23 @@ __all__ = ["Verdict"]
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Verdict:
-    """ok: an order explains all answers. violation: no order does. unknown: the time limit was reached.
+    """The result of a linearizability check.
 
-    ``assert verdict.outcome == "ok", verdict`` prints the explanation.
+    The outcome is "ok" if some order of the operations explains all responses, "violation" if no order does, and
+    "unknown" if the check timed out.
+
+    Use ``assert verdict.outcome == "ok", verdict`` to print the explanation on failure.
     """
 
     outcome: Literal["ok", "violation", "unknown"]
     explanation: str
-    """Text for people, with several lines for a violation."""
+    """A human-readable explanation, which spans several lines for a violation."""
     keys: tuple[str, ...] = ()
-    """The keys of the violation, or those whose operations were not decided."""
+    """The keys involved in the violation, or the keys that were still unchecked at the timeout."""
     placed: tuple[Operation, ...] = ()
-    """For a violation: the longest possible beginning of an order, with the unknown operations that it needs."""
+    """For a violation, the longest valid prefix of an order, including the unknown-outcome operations that it needs."""
     stuck: tuple[Operation, ...] = ()
-    """For a violation: the operations that can be next according to their times, but not according to their answers."""
+    """For a violation, the operations that could come next based on their timing, but whose responses rule it out."""
 
     def __str__(self) -> str:
         return f"{self.outcome}: {self.explanation}"

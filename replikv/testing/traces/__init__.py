@@ -1,9 +1,9 @@
-"""Traces of Raft cores in the form of etcd's state tracing: write one, and check it against etcd's specification.
+"""Records traces of Raft cores in etcd's state tracing format, and checks them against etcd's specification.
 
 ::
 
     with Path("trace.ndjson").open("w") as file, tracing(file):
-        ...  # clusters of this process, all in one thread
+        ...  # run clusters in this process, all in one thread
     verdict = check_trace(Path("trace.ndjson").read_text().splitlines())
     assert verdict.accepted, f"line {verdict.line}: {verdict.reason}"
 

@@ -1,21 +1,22 @@
-"""Checks whether etcd's specification of Raft allows a trace.
+"""Checks whether a trace is allowed by etcd's Raft specification.
 
 ::
 
     verdict = check_trace(Path("trace.ndjson").read_text().splitlines())
     assert verdict.accepted, f"line {verdict.line}: {verdict.reason}"
 
-or ``python -m replikv.testing check-trace FILE``.
+From the command line, run ``python -m replikv.testing check-trace FILE``.
 
-The checker has the state of the TLA+ specification of etcd-io/raft (``etcdraft.tla``). Each line is the step that the
-trace specification (``Traceetcdraft.tla``) takes for it. Sent messages go into a bag with the next ``Ready`` of their
-sender. A node receives only messages from the bag: once, in any order, or never. The checker rejects a line if its step
-is not possible, if its state differs from that of the checker, or if the step violates an invariant (invariants.py).
+The checker maintains the state defined by etcd-io/raft's TLA+ specification (``etcdraft.tla``), and executes each line
+as the step that the trace specification (``Traceetcdraft.tla``) would take. Outgoing messages are added to a bag (a
+multiset) at their sender's next ``Ready``. A node can only receive messages from the bag, in any order and at most
+once. A line is rejected if its step is not enabled, if its state differs from the checker's, or if the step violates an
+invariant (see invariants.py).
 
-It accepts any trace of that form, with or without etcd's envelope (``{"tag": "trace", "event": ...}``). It also
-compares the state in lines where the specification does not (``Replicate``, ``ChangeConf``, ``ApplyConfChange``,
-``Ready``, answers). The network may lose and reorder messages, but not repeat them: a repeated message counts as one
-that was never sent.
+The checker accepts any trace in this format, with or without etcd's envelope (``{"tag": "trace", "event": ...}``). It
+also compares the state on lines where the specification does not (``Replicate``, ``ChangeConf``, ``ApplyConfChange``,
+``Ready`` and responses). The network may drop and reorder messages but not duplicate them, so a duplicate is treated as
+a message that was never sent.
 """
 
 from __future__ import annotations
@@ -31,19 +32,19 @@ from replikv.testing.traces.invariants import FIRST_TERM, NO_NODE, Entry, Log, N
 __all__ = ["Verdict", "check_trace"]
 
 _BEGINNING: Final = frozenset({"InitState", "BecomeFollower", "ApplyConfChange"})
-"""The first events of a node. The last of them has its initial state."""
+"""The events that can make up a node's startup sequence. The last event in the sequence defines its initial state."""
 
 _Key = tuple[object, ...]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Verdict:
-    """The result of a check."""
+    """The result of checking a trace."""
 
     lines: int
-    """The number of lines of the trace."""
+    """The number of lines in the trace."""
     line: int | None = None
-    """The first rejected line, from 1; 0 for the trace as a whole, None if all lines are accepted."""
+    """The first rejected line (1-based), 0 if the trace as a whole is invalid, or None if it is accepted."""
     reason: str | None = None
 
     @property
@@ -53,7 +54,7 @@ class Verdict:
 
 
 def check_trace(lines: Iterable[str]) -> Verdict:
-    """Check each line as a step of the specification. It raises nothing: an unreadable line is rejected."""
+    """Check each line as a step of the specification. A malformed line is rejected instead of raising an exception."""
     events: list[Mapping[str, Any]] = []
     for number, line in enumerate(lines, 1):
         try:
@@ -76,7 +77,7 @@ def check_trace(lines: Iterable[str]) -> Verdict:
 
 
 class _Checker:
-    """The state of the specification, and its steps."""
+    """Holds the specification's state and implements its steps."""
 
     def __init__(self, events: list[Mapping[str, Any]]) -> None:
         self._events = events
@@ -84,12 +85,12 @@ class _Checker:
         self._nodes: dict[str, Node] = {}
         self._prefixes: dict[tuple[int, Entry], int] = {}
         self._pending: dict[str, collections.Counter[_Key]] = collections.defaultdict(collections.Counter)
-        """Sender -> messages that wait for its next ``Ready``."""
+        """Maps each sender to the messages that are waiting for its next ``Ready``."""
         self._messages: collections.Counter[_Key] = collections.Counter()
         self._entries: dict[_Key, list[Entry]] = {}
-        """AppendEntries message -> its entries. The other fields determine them."""
+        """Maps each AppendEntries message to its entries, which are determined by the message's other fields."""
         self._last: dict[str, int] = {}
-        """Node -> the number of its last line."""
+        """Maps each node to the number of its most recent line."""
         self._beginning = self._begin()
         self._steps: dict[str, Callable[[Node, Mapping[str, Any]], None]] = {
             "InitState": self._restart,
@@ -111,10 +112,10 @@ class _Checker:
             "ReceiveRequestVoteResponse": self._receive_vote,
         }
 
-    # -- the beginning -------------------------------------------------------------------------------------------------
+    # -- initial state -------------------------------------------------------------------------------------------------
 
     def _begin(self) -> set[int]:
-        """Create the nodes in their initial state. Return the numbers of the lines that define it."""
+        """Create the nodes in their initial state, and return the numbers of the lines that define that state."""
         beginning: dict[str, list[int]] = {}
         begun: set[str] = set()
         added: dict[str, int] = {}
@@ -142,7 +143,7 @@ class _Checker:
         return {number for numbers in beginning.values() for number in numbers}
 
     def step(self, number: int, event: Mapping[str, Any]) -> None:
-        """Take the step of the next line. Raises TraceError if it is not possible."""
+        """Execute the step for the next line. Raise TraceError if the specification does not allow it."""
         self._number = number
         name = event["name"]
         node = self._nodes[event["nid"]]
@@ -162,7 +163,8 @@ class _Checker:
 
     def _become_follower(self, node: Node, event: Mapping[str, Any]) -> None:
         if self._follows_a_receipt(node, event):
-            # The step of the previous line covered the whole message. This event is from the middle of that step.
+            # The previous line's step already processed the whole message. This event was logged midway through that
+            # step.
             _same(node, event, "term", "role", "conf")
             self._check_intermediate_state(node, event)
             return
@@ -212,7 +214,7 @@ class _Checker:
     # -- the leader's log ----------------------------------------------------------------------------------------------
 
     def _replicate(self, node: Node, event: Mapping[str, Any]) -> None:
-        _same_state(node, event)  # the event has the state before the entry
+        _same_state(node, event)  # the event holds the state before the append
         node.must_lead()
         node.log.append((node.term, "value"))
 
@@ -233,13 +235,13 @@ class _Checker:
         else:
             raise TraceError(f"{node} cannot do this to {other}: {action}")
         if node.pending_change:
-            node.log.append((node.term, "refused"))  # the specification also appends an entry without effect
+            node.log.append((node.term, "refused"))  # the specification also appends a no-op entry
         else:
             node.log.append((node.term, config))
             node.pending_change = len(node.log)
 
     def _apply_change(self, node: Node, event: Mapping[str, Any]) -> None:
-        _same_state(node, event)  # the event has the configuration before the change
+        _same_state(node, event)  # the event holds the configuration before the change
         change = node.last_committed_change()
         if change is None or node.outgoing:
             raise TraceError(f"{node} applies a change of the configuration, but none is committed")
@@ -326,10 +328,10 @@ class _Checker:
                 node.must_lead()
                 self._make(("appended", "app", node.id, node.id, node.term, True, len(node.log)), event)
         elif not self._pending[node.id][key]:
-            # The specification creates the answer together with the request.
+            # The specification creates the response in the same step that receives the request.
             raise TraceError(f"{node} answers {_text(key)}, but has received no such request")
         if event["name"] == "SendRequestVoteResponse" and message["to"] != node.id:
-            _same(node, event, "term", "commit", "role", "log", "conf")  # the event has the state before the vote
+            _same(node, event, "term", "commit", "role", "log", "conf")  # the event predates the vote
         else:
             _same_state(node, event)
 
@@ -389,8 +391,7 @@ class _Checker:
             return
         last = previous + message["entries"]
         if previous < node.commit:
-            # The entries are in the log already. A heartbeat has no position in the log, so it counts as this case,
-            # too.
+            # The entries are already in the log. A heartbeat carries no log position, so it also falls under this case.
             index = last if kind == "heartbeat" else node.commit
             if kind == "heartbeat":
                 node.commit = max(node.commit, message["commit"])
@@ -417,7 +418,7 @@ def _first_state(node_id: str, event: Mapping[str, Any], log: Log) -> Node:
 
 
 def _key(message: Mapping[str, Any]) -> _Key:
-    """Return the fields of a message that must be the same when it is received."""
+    """Return the message fields that must match between the send event and the receive event."""
     common = message["from"], message["to"], message["term"]
     match message["type"]:
         case "MsgApp":
@@ -453,7 +454,7 @@ def _same_state(node: Node, event: Mapping[str, Any]) -> None:
 
 
 def _same(node: Node, event: Mapping[str, Any], *names: str) -> None:
-    """Compare the state in a line with that of its node."""
+    """Raise TraceError if the state recorded in a trace line differs from the checker's state for that node."""
     state, conf = event["state"], event["conf"]
     for name in names:
         traced: object = state[name] if name in state else event[name]

@@ -1,4 +1,4 @@
-"""The form of a trace: node ids, messages and membership changes in the terms of etcd's raft."""
+"""The trace format: expresses node ids, messages and membership changes in etcd-io/raft's terms."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ from replikv.raft.messages import (
 __all__ = ["FIRST", "KINDS", "NodeNumbers", "describe", "identity", "is_traced", "sets", "single_change"]
 
 FIRST: Final = 1
-"""The number of entries for the first membership. All our indexes are shifted by it."""
+"""The number of log entries that hold the initial membership in a trace. All replikv indexes are offset by this."""
 _FIRST_TERM: Final = 1
-"""The term of those entries."""
+"""The term of the entries that hold the initial membership."""
 
 
 KINDS: Final[dict[type[Message], tuple[str, str]]] = {
@@ -44,7 +44,7 @@ class NodeNumbers:
         self._numbers: dict[str, str] = {NO_NODE: "0"}
 
     def one(self, node_id: str) -> str:
-        """Return the node id as a decimal: its own digits (``n7``, ``7``), or else a number from its hash."""
+        """Return a node id as a decimal string, using its own digits (as in ``n7`` or ``7``) or else its hash."""
         number = self._numbers.get(node_id)
         if number is None:
             number = node_id.removeprefix("n")
@@ -55,12 +55,12 @@ class NodeNumbers:
         return number
 
     def several(self, node_ids: frozenset[str]) -> list[str]:
-        """Return several node ids as decimals, sorted."""
+        """Return the node ids as decimal strings, in numeric order."""
         return sorted(map(self.one, node_ids), key=int)
 
 
 def describe(message: Message, numbers: NodeNumbers) -> dict[str, Any]:
-    """Return the fields of a message in a trace."""
+    """Return a message's fields in trace format."""
     found: dict[str, Any] = {
         "type": KINDS[type(message)][1],
         "term": message.term,
@@ -100,14 +100,15 @@ def _position(index: int, term: int) -> dict[str, int]:
 
 
 def sets(membership: Membership) -> tuple[frozenset[str], frozenset[str], frozenset[str]]:
-    """Return the voters, the outgoing voters and the learners. Membership changes that leave these as they are only
-    update records.
+    """Return the voters, the outgoing voters and the learners.
+
+    A membership change that leaves all three sets unchanged only updates member records.
     """
     return membership.voters, membership.outgoing, membership.learners
 
 
 def single_change(before: Membership, after: Membership) -> tuple[str, str] | None:
-    """Return the changed node and etcd's name of the change, or None if more than one simple change is needed."""
+    """Return the affected node and etcd's name for the change, or None if it is not a single simple change."""
     if after.outgoing or before.outgoing:
         return None
     for node_id in sorted(before.ids ^ after.ids | after.voters ^ before.voters):
@@ -122,7 +123,7 @@ def single_change(before: Membership, after: Membership) -> tuple[str, str] | No
 
 
 def is_traced(message: Message) -> bool:
-    """Return whether traces contain messages of this kind."""
+    """Return whether this kind of message is included in traces."""
     pre_vote = isinstance(message, RequestVote | RequestVoteResponse) and message.pre_vote
     return type(message) in KINDS and not pre_vote
 

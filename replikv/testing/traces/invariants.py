@@ -1,7 +1,7 @@
-"""The state of a node in a trace, and the invariants of etcd's specification between nodes.
+"""The state of a node in a trace, and the cross-node invariants from etcd's specification.
 
-Each position of a log has a number besides its entry. Two logs have the same number at a position exactly if they are
-equal up to there. So comparing two prefixes means comparing two numbers.
+Each log position stores a prefix number alongside its entry. Two logs have the same number at a position if and only if
+they are identical up to that position, so comparing two prefixes takes a single integer comparison.
 """
 
 from __future__ import annotations
@@ -16,16 +16,16 @@ __all__ = ["FIRST_TERM", "NO_NODE", "Entry", "Log", "Node", "Roles", "TraceError
 
 NO_NODE: Final = "0"
 FIRST_TERM: Final = 1
-"""The term of the initial entries of a node."""
+"""The term of a node's initial entries."""
 
 Configuration = tuple[frozenset[str], frozenset[str]]
 """Voters and learners."""
 Entry = tuple[int, str | Configuration]
-"""The term, and the content: a configuration, or a word."""
+"""A log entry's term and content. The content is a configuration or a placeholder string."""
 
 
 class Roles:
-    """The names of roles in a trace."""
+    """The role names used in a trace."""
 
     FOLLOWER: Final = "StateFollower"
     CANDIDATE: Final = "StateCandidate"
@@ -37,8 +37,9 @@ class TraceError(Exception):
 
 
 class Log:
-    """The entries of a log, from index 1 on. All logs of a trace share ``numbers``: (number of the prefix before,
-    entry) -> number.
+    """A log's entries, starting at index 1.
+
+    All logs in a trace share ``numbers``, which maps (previous prefix number, entry) to a prefix number.
     """
 
     def __init__(self, numbers: dict[tuple[int, Entry], int]) -> None:
@@ -62,7 +63,7 @@ class Log:
         del self._entries[length:], self._terms[length:], self._prefixes[length:]
 
     def overwrite(self, previous: int, entries: list[Entry]) -> None:
-        """Store entries that follow ``previous``. Existing entries stay unless one of them conflicts."""
+        """Store entries after index ``previous``. Existing entries are kept unless they conflict with a new one."""
         for index, entry in enumerate(entries, previous + 1):
             if index <= len(self) and self.term(index) != entry[0]:
                 self.truncate(index - 1)
@@ -70,15 +71,15 @@ class Log:
                 self.append(entry)
 
     def entries(self, after: int, last: int) -> list[Entry]:
-        """Return the entries after ``after`` up to ``last``."""
+        """Return the entries from index ``after`` (exclusive) to ``last`` (inclusive)."""
         return self._entries[after:last]
 
     def entry(self, index: int) -> Entry:
-        """Return one entry."""
+        """Return the entry at ``index``."""
         return self._entries[index - 1]
 
     def term(self, index: int) -> int:
-        """Return the term of an entry; 0 before the first."""
+        """Return the term of the entry at ``index``, or 0 for index 0."""
         return self._terms[index - 1] if index else 0
 
     def last(self) -> tuple[int, int]:
@@ -90,13 +91,13 @@ class Log:
         return index == 0 or (index <= len(self) and self.term(index) == term)
 
     def prefix(self, index: int) -> int | None:
-        """Return the number of the prefix up to the index, or None beyond the end."""
+        """Return the number that identifies the prefix ending at ``index``, or None if the log is shorter."""
         if index == 0:
             return 0
         return self._prefixes[index - 1] if index <= len(self) else None
 
     def last_of_term(self, term: int) -> int:
-        """Return the index of the last entry of a term, or 0 if there is none."""
+        """Return the index of the last entry in a term, or 0 if there is none."""
         index = bisect.bisect_right(self._terms, term)
         return index if index and self._terms[index - 1] == term else 0
 
@@ -105,7 +106,7 @@ class Log:
         return bisect.bisect_left(self._terms, term, 0, min(limit, len(self)))
 
     def same_term_up_to(self, other: Log) -> int:
-        """Return the largest index at which both logs have an entry of the same term."""
+        """Return the highest index at which both logs have an entry with the same term."""
         index = min(len(self), len(other))
         while index and self._terms[index - 1] != other._terms[index - 1]:
             index -= 1
@@ -121,7 +122,7 @@ class Node:
     voters: frozenset[str]
     learners: frozenset[str] = frozenset()
     outgoing: frozenset[str] = frozenset()
-    """Always empty: no step of the specification enters a joint configuration."""
+    """Always empty, because no step in the specification enters a joint configuration."""
     term: int = 0
     vote: str = NO_NODE
     role: str = Roles.FOLLOWER
@@ -131,7 +132,7 @@ class Node:
     match: collections.Counter[str] = dataclasses.field(default_factory=collections.Counter)
     pending_change: int = 0
     durable: tuple[int, str, int, int, frozenset[str], frozenset[str]] = (0, NO_NODE, 0, 0, frozenset(), frozenset())
-    """Term, vote, length of the log, commit index, voters and learners at the last ``Ready``."""
+    """The term, vote, log length, commit index, voters and learners as of the last ``Ready``."""
 
     def __str__(self) -> str:
         return f"node {self.id}"
@@ -141,7 +142,7 @@ class Node:
         self.durable = self.term, self.vote, len(self.log), self.commit, self.voters, self.learners
 
     def restart(self) -> None:
-        """Return to the durable state."""
+        """Revert to the durable state, as after a restart."""
         self.term, self.vote, length, self.commit, self.voters, self.learners = self.durable
         self.log.truncate(length)
         self.role, self.pending_change = Roles.FOLLOWER, 0
@@ -161,13 +162,13 @@ class Node:
         return None
 
     def has_unapplied_change(self) -> bool:
-        """Return whether the last committed configuration is not applied yet."""
+        """Return whether the last committed configuration has yet to be applied."""
         change = self.last_committed_change()
         return change is not None and change[1] != (self.voters, self.learners)
 
 
 def check_invariants(node: Node, nodes: Mapping[str, Node]) -> None:
-    """Raise TraceError if a changed node violates an invariant, alone or together with another node."""
+    """Raise TraceError if a node's new state violates an invariant, on its own or in combination with another node."""
     if node.role == Roles.LEADER and node.commit > node.durable[2]:
         raise TraceError(f"leader {node} has committed {node.commit} entries, but only {node.durable[2]} are durable")
     for other in nodes.values():
@@ -202,7 +203,7 @@ def _has_committed(node: Node, other: Node, index: int) -> None:
 
 
 def _check_majority(node: Node, nodes: Mapping[str, Node]) -> None:
-    """Check that every majority of the voters contains a node with all committed entries of this node."""
+    """Check that every majority of the voters includes a node that has all of this node's committed entries."""
     prefix = node.log.prefix(node.commit)
     lacking = [voter for voter in node.voters if nodes[voter].log.prefix(node.commit) != prefix]
     if node.voters and 2 * len(lacking) > len(node.voters):

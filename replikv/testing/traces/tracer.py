@@ -1,39 +1,38 @@
-"""Writes the steps of Raft cores as lines of JSON, in the form of etcd's state tracing.
+"""Writes the steps of Raft cores as JSON lines, in etcd's state tracing format.
 
-A checker of etcd's TLA+ specification can read them::
+The output can be checked against etcd's TLA+ specification::
 
     with Path("trace.ndjson").open("w") as file, tracing(file) as tracer:
-        ...  # clusters of this process, in any event loop
+        ...  # run clusters in this process, in any event loop
     print(tracer.ended)
 
-The core has no code for this. ``tracing`` patches it while the context lasts, and costs nothing otherwise. All cores of
-the process write to one file in their real order, so they must run in one thread.
+The core contains no tracing code. ``tracing`` patches it for the duration of the ``with`` block, so there is no
+overhead otherwise. All cores in the process write to one file in execution order, so they must run in the same thread.
 
-Our core differs from etcd's, and the specification (``Traceetcdraft.tla`` of etcd-io/raft) covers less than either.
-Equivalent steps are translated into its terms:
+replikv's core differs from etcd's, and the specification (``Traceetcdraft.tla`` in etcd-io/raft) covers less than
+either of them. Equivalent steps are translated as follows:
 
-- Its log begins with the first configuration, which our log does not contain. Entry 1 of a trace is the first
-  membership, in term 1. So every index is one more than ours.
-- A pre-candidate keeps its earlier role, follower or candidate. Pre-votes are not traced.
-- A commit index that is sent with entries counts only up to the last of them. The receiver uses it in the same way.
-- An answer with a newer term to the leader of an old term is a rejection.
-- A membership entry that changes only records, or nothing, is a normal entry.
-- An ignored RequestVote (the voter has heard from a leader recently) counts as not received. So does a RequestVote that
-  is rejected because the voter knows a leader of the same term: the specification compares only the logs.
+- The specification's log starts with the initial configuration, but replikv's does not. Entry 1 of a trace is the
+  initial membership, in term 1, so every index in a trace is one higher than in replikv.
+- A pre-candidate keeps its previous role (follower or candidate). Pre-votes are not traced.
+- A commit index that is sent with entries is capped at the last of those entries, which is how the receiver treats it.
+- A response with a newer term to the leader of an older term is traced as a rejection.
+- A membership entry that only updates member records, or changes nothing, is traced as a normal entry.
+- A RequestVote that is ignored because the voter recently heard from a leader is treated as never received. So is one
+  that is rejected because the voter knows of a leader in the same term, since the specification only compares logs.
 
-Where no translation exists, the trace ends before the event, and :attr:`Tracer.ended` says why. The lines up to there
-are valid. These events are:
+If an event cannot be translated, the trace stops before it and :attr:`Tracer.ended` gives the reason. The lines written
+up to that point are valid. The following events cannot be translated:
 
-- a newer term or commit index that a core learns from votes
-- a message that is received twice
-- a snapshot
-- a node that restarts, or that begins with a log or with another first membership
-- a member that is added before it has begun, as with every join by a snapshot, or that returns after its removal
-- a change of more than one member, by a joint configuration, or of a voter into a learner
-- a second change by a leader that was deposed before its first one took effect
-- a deposed leader whose disk then completes a write that commits entries
-- a node that learns of several committed changes at once, where no majority of the voters it knows has all committed
-  entries
+- a core learns a newer term or commit index from vote messages
+- a message is received twice
+- a snapshot is received
+- a node restarts, or starts with an existing log or a different initial membership
+- a member is added before it has started (as in every join via snapshot), or rejoins after being removed
+- a change affects more than one member, uses a joint configuration, or demotes a voter to a learner
+- a leader proposes a second change after being deposed before its first change took effect
+- a deposed leader's disk completes a write that commits entries
+- a node learns of several committed changes at once, and no majority of the voters it knows has all committed entries
 """
 
 from __future__ import annotations
@@ -74,9 +73,9 @@ _ROLES: Final = {Role.FOLLOWER: "StateFollower", Role.CANDIDATE: "StateCandidate
 
 @contextlib.contextmanager
 def tracing(file: TextIO) -> Iterator[Tracer]:
-    """Trace all cores of this process into the file, one line per event, while the context lasts.
+    """Trace all Raft cores in this process to the file, one line per event, for the duration of the ``with`` block.
 
-    Cores that exist already are not traced.
+    Cores that were created earlier are not traced.
     """
     tracer = Tracer(file)
     with Patch() as patch:
@@ -90,48 +89,48 @@ def tracing(file: TextIO) -> Iterator[Tracer]:
 
 @dataclasses.dataclass(slots=True)
 class _View:
-    """The state of a core in the specification that the core itself does not have."""
+    """Per-core state that the specification needs but the core itself does not track."""
 
     role: Role = Role.FOLLOWER
     held: list[dict[str, Any]] = dataclasses.field(default_factory=list)
-    """Events to write before the next event of this core, or never."""
+    """Buffered events, which are either written before this core's next event or discarded."""
     receiving: bool = False
     """Whether the core is processing a traced message."""
     stale: bool = False
-    """Whether that message is of an older term."""
+    """Whether the message being processed is from an older term."""
     untraced: bool = False
-    """Whether the core is processing and answering an untraced message."""
+    """Whether the core is processing and responding to an untraced message."""
     entering: bool = False
-    """Whether the core has won an election and not yet appended its first entry."""
+    """Whether the core has won an election but has not yet appended its first entry."""
     pending_index: int = 0
-    """The index of the last change that the core proposed and has not applied as the leader."""
+    """The index of the last membership change that the core proposed and has not yet applied as leader."""
     deferred_change: dict[str, Any] | None = None
-    """The event of the first of several committed changes, which the specification applies as one."""
+    """The event for the first of several committed changes, which the specification applies in a single step."""
 
 
 class Tracer:
-    """Writes events. :func:`tracing` creates it."""
+    """Writes trace events. Instances are created by :func:`tracing`."""
 
     def __init__(self, file: TextIO) -> None:
         self.ended: str | None = None
-        """Why the trace ends before the run; None if it does not."""
+        """The reason that tracing stopped before the end of the run, or None if it did not stop early."""
         self._file = file
         self._views: dict[Raft, _View] = {}
         self._numbers = NodeNumbers()
         self._first: Membership | None = None
         self._started: set[str] = set()
         self._removed: set[str] = set()
-        # Message -> its written forms, one for each time that it was sent; None if it was not written.
+        # Maps each message to its traced representations, one per send. None marks a send that was not traced.
         self._sent: dict[tuple[object, ...], deque[dict[str, Any] | None]] = {}
 
     def end(self, reason: str) -> None:
-        """End the trace."""
+        """Stop tracing and record the reason."""
         if self.ended is None:
             self.complete()
             self.ended = reason
 
     def complete(self) -> None:
-        """Write the initial state of first members without an event: the specification needs every member."""
+        """Write an InitState event for each initial member that has none, as the specification needs every member."""
         if self.ended is not None or self._first is None:
             return
         voters = self._numbers.several(self._first.voters)
@@ -147,13 +146,13 @@ class Tracer:
             self._file.write(json.dumps(event, separators=(",", ":")) + "\n")
 
     def view(self, raft: Raft) -> _View | None:
-        """Return the view of a core, or None if it is not traced."""
+        """Return the tracer's state for a core, or None if the core is not being traced."""
         return None if self.ended else self._views.get(raft)
 
     # -- events --------------------------------------------------------------------------------------------------------
 
     def event(self, name: str, raft: Raft, **more: Any) -> dict[str, Any]:
-        """Return an event with the current state of the core."""
+        """Build an event from the core's current state."""
         membership = raft.tracker.membership
         return {
             "name": name,
@@ -166,19 +165,20 @@ class Tracer:
         }
 
     def hold(self, name: str, raft: Raft, **more: Any) -> None:
-        """Keep an event with the current state, and write it before the next event of this core."""
+        """Buffer an event with the core's current state, to be written before the core's next event."""
         self._views[raft].held.append(self.event(name, raft, **more))
 
     def write(self, name: str, raft: Raft, **more: Any) -> None:
-        """Write the kept events and one with the current state. While the core processes a message, this waits for its
-        end.
+        """Write the buffered events, followed by a new event with the core's current state.
+
+        If the core is processing a message, writing is deferred until it finishes.
         """
         self.hold(name, raft, **more)
         if not self._views[raft].receiving:
             self.flush(raft)
 
     def flush(self, raft: Raft) -> None:
-        """Write the kept events."""
+        """Write the buffered events."""
         view = self._views[raft]
         held = view.held
         if view.deferred_change is not None and held:
@@ -188,7 +188,7 @@ class Tracer:
         held.clear()
 
     def begin(self, raft: Raft, *, fresh: bool) -> None:
-        """Handle the creation of a core."""
+        """Start tracing a newly created core."""
         membership = raft.tracker.membership
         if raft.id in self._started:
             self.end(f"{raft.id} starts again")
@@ -208,7 +208,7 @@ class Tracer:
     # -- messages ------------------------------------------------------------------------------------------------------
 
     def send(self, raft: Raft, view: _View, message: Message) -> None:
-        """Handle a message that the core has created."""
+        """Trace an outgoing message."""
         name = f"Send{KINDS[type(message)][0]}"
         if view.untraced:
             self._sent.setdefault(identity(message), deque()).append(None)
@@ -226,7 +226,7 @@ class Tracer:
         self.write(name, raft, **more)
 
     def receive(self, raft: Raft, view: _View, message: Message) -> None:
-        """Handle a message before the core processes it."""
+        """Trace an incoming message before the core processes it."""
         if isinstance(message, InstallSnapshot):
             self.end(f"{raft.id} receives a snapshot")
             return
@@ -246,7 +246,7 @@ class Tracer:
         self.hold(f"Receive{KINDS[type(message)][0]}", raft, msg=described)
 
     def received(self, raft: Raft, view: _View, message: Message) -> None:
-        """Handle the end of the processing of a message."""
+        """Finish tracing an incoming message after the core has processed it."""
         if isinstance(message, RequestVote) and len(view.held) == 1:
             view.held.clear()  # the vote request had no effect
         if view.receiving and self._outvoted(raft):
@@ -257,7 +257,7 @@ class Tracer:
     # -- memberships ---------------------------------------------------------------------------------------------------
 
     def propose(self, raft: Raft, view: _View, data: bytes) -> None:
-        """Handle a membership entry before the leader appends it."""
+        """Trace a membership entry before the leader appends it."""
         before = raft.tracker.membership
         after = changer.apply_change(before, MembershipChange.decode(data), raft.log.last_index() + 1)
         if sets(after) == sets(before):
@@ -278,7 +278,7 @@ class Tracer:
             self.hold("ChangeConf", raft, prop={"cc": {"changes": changes}})
 
     def apply(self, raft: Raft, view: _View, entry: Entry, after: Membership) -> None:
-        """Handle a committed change before it takes effect."""
+        """Trace a committed membership change before it takes effect."""
         before = raft.tracker.membership
         if sets(after) == sets(before):
             return
@@ -292,10 +292,10 @@ class Tracer:
             self.flush(raft)
 
     def _outvoted(self, raft: Raft) -> bool:
-        """Return whether a majority of the voters that the node knows lacks some entries that it knows to be committed.
+        """Return whether a majority of the node's current voters lack entries that the node knows are committed.
 
-        With two or more committed but unapplied changes, those voters can differ from the voters that committed the
-        entries.
+        If two or more changes are committed but not yet applied, those voters can differ from the ones that committed
+        the entries.
         """
         committed, voters = raft.log.committed, raft.tracker.membership.voters
         if _changes_between(raft, raft.membership_index + 1, committed) < 2:
@@ -324,7 +324,7 @@ def _changes_between(raft: Raft, low: int, high: int) -> int:
 
 
 def _known_leader_decides(raft: Raft, message: RequestVote) -> bool:
-    """Return whether the node rejects the vote only because it knows a leader of the term."""
+    """Return whether the node rejects the vote request only because it knows of a leader for this term."""
     return (
         message.term == raft.term
         and raft.vote == NO_NODE
@@ -333,7 +333,7 @@ def _known_leader_decides(raft: Raft, message: RequestVote) -> bool:
     )
 
 
-# -- patches of the core -----------------------------------------------------------------------------------------------
+# -- patches to the core -----------------------------------------------------------------------------------------------
 
 
 def _trace_roles(patch: Patch, tracer: Tracer) -> None:
@@ -343,7 +343,7 @@ def _trace_roles(patch: Patch, tracer: Tracer) -> None:
             tracer.begin(self, fresh=not storage.snapshot().index and not storage.last_index())
 
     def follow(self: Raft, term: int, leader_id: str) -> None:
-        view = tracer.view(self)  # None within the constructor, which also calls this
+        view = tracer.view(self)  # None when called from the constructor
         newer = view is not None and term > self.term
         become_follower(self, term, leader_id)
         if view is None:
@@ -400,7 +400,7 @@ def _trace_logs(patch: Patch, tracer: Tracer) -> None:
     def append(raft: Raft, data: bytes, kind: EntryKind, **others: Any) -> int:
         view = tracer.view(raft)
         if view is not None:
-            if view.entering:  # the first entry of a term is an event of its own
+            if view.entering:  # becoming leader is traced when the term's first entry is appended
                 view.entering = False
                 view.role = Role.LEADER
                 tracer.write("BecomeLeader", raft)
@@ -425,7 +425,7 @@ def _trace_logs(patch: Patch, tracer: Tracer) -> None:
         return moved
 
     def commit_saved(self: Raft, index: int) -> None:
-        """Write one event for the entries that the disk has completed and those acknowledged since."""
+        """Write a single Commit event covering both the newly persisted entries and those acknowledged since."""
         if index > self.log.committed and self.role is not Role.LEADER and tracer.view(self) is not None:
             tracer.end(f"{self.id} commits entries that it had counted as the leader")
         saved.append(self)

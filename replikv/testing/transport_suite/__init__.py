@@ -1,4 +1,4 @@
-"""The contract of a transport, as tests: subclass ``TransportSuite`` to run them on your own transport."""
+"""Contract tests for transports. Subclass ``TransportSuite`` to run them against your own transport."""
 
 from replikv.testing.transport_suite.suite import TransportSuite
 

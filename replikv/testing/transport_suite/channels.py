@@ -1,4 +1,4 @@
-"""Tests of channels between peers, and of calls from processes that are no members."""
+"""Tests for channels between peers, and for calls from non-member processes."""
 
 # ruff: noqa: SIM300, ARG001, ARG005 - assertions read expected == actual; callbacks have unused parameters
 
@@ -17,20 +17,20 @@ from replikv.transport.base import Channel, Hello
 __all__ = ["ChannelSuite"]
 
 STRANGERS_MAX: Final = 1000
-"""More calls than any transport should serve at once."""
+"""More concurrent calls than any transport should accept."""
 
 CALLER: Final = Hello(cluster_id="", node_id="newcomer", incarnation="incarnation of a newcomer", address="somewhere")
-"""The hello of a joining process that does not know the cluster yet."""
+"""The hello of a joining process that does not know the cluster id yet."""
 
 
 class ChannelSuite(TransportFixture):
-    """Tests of ``open_channel`` and ``call``."""
+    """Tests for ``open_channel`` and ``call``."""
 
     # -- channels ------------------------------------------------------------------------------------------------------
 
     @in_trio
     async def test_a_channel_carries_frames_both_ways(self) -> None:
-        """Frames arrive unchanged and in order, and ``aclose`` ends the channel for the other side."""
+        """Frames arrive unchanged and in order, and ``aclose`` closes the channel at the remote end too."""
         async with self.running("a", "b") as (a, b):
             ended = trio.Event()
             served: list[str] = []
@@ -55,7 +55,7 @@ class ChannelSuite(TransportFixture):
 
     @in_trio
     async def test_a_channel_ends_when_its_server_returns(self) -> None:
-        """The opener receives every sent frame, then the end."""
+        """When the handler returns, the peer that opened the channel receives all sent frames, then EndOfChannel."""
         async with self.running("a", "b") as (a, b):
 
             async def say_two(node_id: str, channel: Channel) -> None:
@@ -72,7 +72,7 @@ class ChannelSuite(TransportFixture):
 
     @in_trio
     async def test_a_channel_waits_for_a_slow_reader(self) -> None:
-        """``send`` blocks while the other side does not receive, and frames between the peers still pass."""
+        """``send`` blocks while the remote end is not reading, but regular frames between the peers still arrive."""
         async with self.running("a", "b") as (a, b):
 
             async def never_read(node_id: str, channel: Channel) -> None:
@@ -101,7 +101,7 @@ class ChannelSuite(TransportFixture):
 
     @in_trio
     async def test_a_channel_to_nobody(self) -> None:
-        """Opening a channel raises OSError if the peer is unknown, rejects it, or does not listen."""
+        """Opening a channel raises OSError if the peer is unknown, rejects the connection, or is not listening."""
         async with self.running("a", "b") as (a, b):
             with raises(OSError):
                 await a.transport.open_channel("b")
@@ -115,7 +115,7 @@ class ChannelSuite(TransportFixture):
 
     @in_trio
     async def test_a_channel_does_not_outlive_run(self) -> None:
-        """When the transport of either side ends, a waiting ``receive`` raises an error."""
+        """A pending ``receive`` raises an error when either peer's transport stops."""
         for stopped in (0, 1):
             async with self.running("a", "b") as peers:
                 a, b = peers
@@ -129,7 +129,7 @@ class ChannelSuite(TransportFixture):
 
     @in_trio
     async def test_a_channel_closed_under_its_receiver(self) -> None:
-        """``aclose`` makes a waiting ``receive`` of the same side raise ClosedResourceError."""
+        """``aclose`` makes a pending ``receive`` on the same end raise ClosedResourceError."""
         async with self.running("a", "b") as (a, b):
             a.transport.set_peer("b", b.address)
             channel = await a.transport.open_channel("b")
@@ -140,7 +140,7 @@ class ChannelSuite(TransportFixture):
 
     @in_trio
     async def test_a_channel_that_breaks_harms_nobody(self) -> None:
-        """A channel's server that raises one of trio's resource errors ends the channel, not the transport."""
+        """If a channel handler raises a trio resource error, the channel closes but the transport keeps running."""
         async with self.running("a", "b") as (a, b):
 
             async def give_up(node_id: str, channel: Channel) -> None:
@@ -157,7 +157,7 @@ class ChannelSuite(TransportFixture):
 
     @in_trio
     async def test_a_channel_of_a_forgotten_peer_breaks(self) -> None:
-        """``set_peer(None)`` breaks the channels that this peer has opened, on both sides, and no others."""
+        """``set_peer(None)`` breaks both ends of any channel that the removed peer opened, and no other channels."""
         async with self.running("a", "b", "c") as (a, b, c):
             broken: list[str] = []
 
@@ -190,7 +190,7 @@ class ChannelSuite(TransportFixture):
 
     @in_trio
     async def test_a_call_without_run(self) -> None:
-        """A transport that does not run can call a peer. Frames pass both ways, and ``admit`` is not called."""
+        """A transport can call a peer without running. Frames flow both ways, and ``admit`` is not called."""
         async with self.running("b") as (b,):
             channel = await self.make_transport("a").call(b.address, CALLER, self.settings)
             for size in (0, 1, 70_000, self.settings.frame_bytes_max):
@@ -203,7 +203,7 @@ class ChannelSuite(TransportFixture):
 
     @in_trio
     async def test_who_may_call(self) -> None:
-        """A call needs no admission, and may have any cluster id and node id, even the id of the called peer."""
+        """A call bypasses admission and may use any cluster id and node id, even the callee's own."""
         async with self.running("b") as (b,):
             b.receiver.admit_with = lambda hello: "no peer is admitted"
             callers = [
@@ -221,7 +221,7 @@ class ChannelSuite(TransportFixture):
 
     @in_trio
     async def test_a_call_beside_run(self) -> None:
-        """A call does not depend on the caller's running transport, nor on ``set_peer``: it outlives both."""
+        """A call survives both the caller's transport stopping and ``set_peer(None)`` on the callee."""
         async with self.running("a", "b") as (a, b):
             a.receiver.admit_with = lambda hello: "no peer is admitted"
             channel = await a.transport.call(b.address, a.receiver.hello(), self.settings)
@@ -240,7 +240,7 @@ class ChannelSuite(TransportFixture):
 
     @in_trio
     async def test_a_call_ends_when_its_server_is_done(self) -> None:
-        """The caller receives every sent frame, then the end. A call that breaks does not affect later ones."""
+        """The caller receives all sent frames, then EndOfChannel. A broken call does not affect later calls."""
         async with self.running("b") as (b,):
             transport = self.make_transport("a")
 
@@ -264,8 +264,9 @@ class ChannelSuite(TransportFixture):
 
     @in_trio
     async def test_a_call_to_nobody(self) -> None:
-        """A call to an address without a listener raises OSError with the address. An invalid address raises
-        ConfigurationError.
+        """Calling an address with no listener raises an OSError that mentions the address.
+
+        Calling an invalid address raises ConfigurationError.
         """
         async with self.running("b") as (b,):
             await b.stop()
@@ -277,8 +278,9 @@ class ChannelSuite(TransportFixture):
 
     @in_trio
     async def test_strangers_are_bounded(self) -> None:
-        """Above a limit, calls are rejected with a message. Peers still connect, and a call that ends makes room for
-        another.
+        """Calls beyond the concurrency limit are rejected with an error message.
+
+        Peers can still connect, and closing a call frees a slot for another.
         """
         async with self.running("a", "b") as (a, b):
             caller = self.make_transport("c")

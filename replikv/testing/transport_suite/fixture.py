@@ -1,4 +1,4 @@
-"""Helpers of the transport tests: running transports, and receivers that record what they receive."""
+"""Support code for the transport tests: runs transports and records what they receive."""
 
 # ruff: noqa: ARG002, ARG005 - overridden methods and callbacks have unused parameters
 
@@ -17,14 +17,15 @@ from replikv.transport.base import Channel, Hello, Transport
 __all__ = ["RecordingReceiver", "RunningTransport", "TransportFixture", "echo", "in_trio", "raises"]
 
 DEADLINE_S: Final = 60.0
-"""Limit for one test. Tests take milliseconds: this only ends one that hangs."""
+"""The timeout for each test. Tests normally take milliseconds, so this only catches hangs."""
 
 S = TypeVar("S", bound="TransportFixture")
 
 
 class RecordingReceiver:
-    """A Receiver that records its calls. Tests replace its answers: ``admit_with``, ``serve`` (channels) and
-    ``serve_call``.
+    """A Receiver that records the calls made to it.
+
+    Tests can customize its behavior by replacing ``admit_with``, ``serve`` (for channels) and ``serve_call``.
     """
 
     def __init__(self, node_id: str, cluster_id: str = "test-cluster") -> None:
@@ -38,12 +39,12 @@ class RecordingReceiver:
         self.on_frame: Callable[[str, bytes], None] = lambda node_id, frame: None
         self.serve: Callable[[str, Channel], Awaitable[None]] = echo
         self.strangers: list[Hello] = []
-        """The hello of each caller."""
+        """The hellos received from callers."""
         self.serve_call: Callable[[Hello, Channel], Awaitable[None]] = echo
         self._changed = trio.Event()
 
     def hello(self) -> Hello:
-        """Return this receiver's hello. Its attributes show that the transport carries them."""
+        """Return this receiver's hello. It includes attributes so that tests can verify that they are transmitted."""
         return Hello(
             cluster_id=self.cluster_id,
             node_id=self.node_id,
@@ -54,7 +55,7 @@ class RecordingReceiver:
         )
 
     def admit(self, hello: Hello) -> str | None:
-        """Record the hello, and return the answer of ``admit_with``."""
+        """Record the hello and return the result of ``admit_with``."""
         self.hellos.append(hello)
         self._notify()
         return self.admit_with(hello)
@@ -70,7 +71,7 @@ class RecordingReceiver:
         self._event("connected", node_id)
 
     def unreachable(self, node_id: str) -> None:
-        """See :class:`Receiver`. A transport need not call it."""
+        """See :class:`Receiver`. Transports are not required to call this method."""
 
     def disconnected(self, node_id: str) -> None:
         """Record the event."""
@@ -95,17 +96,17 @@ class RecordingReceiver:
         await self.serve_call(hello, channel)
 
     async def wait_until(self, condition: Callable[[], bool]) -> None:
-        """Wait until the condition holds. Each recorded call checks it again."""
+        """Wait until the condition is true, rechecking it after each recorded call."""
         while not condition():
             self._changed = trio.Event()
             await self._changed.wait()
 
     async def wait_event(self, *event: str, times: int = 1) -> None:
-        """Wait until ``times`` recorded events begin with these words."""
+        """Wait until at least ``times`` recorded events start with the given fields."""
         await self.wait_until(lambda: sum(seen[: len(event)] == event for seen in self.events) >= times)
 
     async def wait_frames(self, count: int) -> list[bytes]:
-        """Wait for this many frames, and return all frames so far."""
+        """Wait until at least ``count`` frames have arrived, and return all frames received so far."""
         await self.wait_until(lambda: len(self.frames) >= count)
         return [frame for _, frame in self.frames]
 
@@ -118,7 +119,7 @@ class RecordingReceiver:
 
 
 async def echo(_who: str | Hello, channel: Channel) -> None:
-    """Send each received frame back until the other side closes."""
+    """Echo every received frame until the remote end closes the channel."""
     while True:
         await channel.send(await channel.receive())
 
@@ -149,7 +150,7 @@ class RunningTransport:
 
 
 def in_trio(test: Callable[[S], Awaitable[None]]) -> Callable[[S], None]:
-    """Run an async test as a plain one, so that the suite needs no pytest plugin."""
+    """Wrap an async test as a synchronous one, so that the suite does not need a pytest plugin."""
 
     @functools.wraps(test)
     def run(suite: S) -> None:
@@ -163,7 +164,7 @@ def in_trio(test: Callable[[S], Awaitable[None]]) -> Callable[[S], None]:
 
 
 class TransportFixture:
-    """Runs transports of one kind. A suite overrides ``make_transport`` to choose it."""
+    """A base class that runs transports for tests. Subclasses override ``make_transport`` to select the transport."""
 
     settings = Settings(
         value_bytes_max=8 * 1024,
@@ -178,14 +179,14 @@ class TransportFixture:
         reconnect_delay_s=0.005,
         reconnect_delay_max_s=0.02,
     )
-    """Small limits, so that tests reach them, and short delays."""
+    """Limits that are small enough for tests to reach, and short delays."""
 
     def make_transport(self, node_id: str) -> Transport:
-        """Return a new transport that can reach the others of the same test."""
+        """Return a new transport that can reach the other transports in the same test."""
         raise NotImplementedError("a suite for a transport overrides make_transport")
 
     def run_loop(self, test: Callable[[], Awaitable[None]]) -> None:
-        """Run one test in an event loop of its own."""
+        """Run one test in a fresh event loop."""
         trio.run(test)
 
     def listen_address(self, node_id: str) -> str:
@@ -194,7 +195,7 @@ class TransportFixture:
 
     @contextlib.asynccontextmanager
     async def running(self, *node_ids: str) -> AsyncIterator[list[RunningTransport]]:
-        """Run transports that have no address of each other yet."""
+        """Run one transport per node id. The transports do not know each other's addresses yet."""
         async with trio.open_nursery() as nursery:
             yield [await self.start(nursery, RecordingReceiver(node_id)) for node_id in node_ids]
             nursery.cancel_scope.cancel()
@@ -202,7 +203,7 @@ class TransportFixture:
     async def start(
         self, nursery: trio.Nursery, receiver: RecordingReceiver, listen: str | None = None
     ) -> RunningTransport:
-        """Start one more transport."""
+        """Start an additional transport."""
         transport = self.make_transport(receiver.node_id)
         listen = self.listen_address(receiver.node_id) if listen is None else listen
         running = RunningTransport(transport, receiver, trio.CancelScope(), "")
@@ -220,7 +221,7 @@ class TransportFixture:
 
 @contextlib.contextmanager
 def raises(kind: type[BaseException] | tuple[type[BaseException], ...], text: str = "") -> Iterator[None]:
-    """Like ``pytest.raises``, but without pytest, and also for an exception within groups."""
+    """Work like ``pytest.raises``, but without requiring pytest, and unwrap single-exception groups."""
     try:
         yield
     except BaseException as exc:

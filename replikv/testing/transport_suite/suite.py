@@ -1,4 +1,4 @@
-"""Tests of connections between peers: frames, admission, reconnection."""
+"""Tests for connections between peers: frame delivery, admission and reconnection."""
 
 # ruff: noqa: SIM300, ARG001, ARG005 - assertions read expected == actual; callbacks have unused parameters
 
@@ -16,15 +16,15 @@ __all__ = ["TransportSuite"]
 
 
 class TransportSuite(ChannelSuite):
-    """Tests of the contract of ``Transport``.
+    """Tests that a transport meets the ``Transport`` contract.
 
-    In a test module of yours::
+    Subclass it in your own test module::
 
         class TestMyTransport(TransportSuite):
             def make_transport(self, node_id):
                 return MyTransport(...)
 
-    Each test creates new transports. Create a network that they share in ``setup_method``.
+    Each test creates new transports. If they need a shared network, create it in ``setup_method``.
     """
 
     # -- frames --------------------------------------------------------------------------------------------------------
@@ -42,7 +42,7 @@ class TransportSuite(ChannelSuite):
 
     @in_trio
     async def test_both_directions_and_several_peers(self) -> None:
-        """Each of three peers receives the frames of the two others, and none of its own."""
+        """Each of three peers receives the frames sent by the other two, and none of its own."""
         async with self.running("a", "b", "c") as peers:
             for peer in peers:
                 await peer.connect(*(other for other in peers if other is not peer))
@@ -56,7 +56,7 @@ class TransportSuite(ChannelSuite):
 
     @in_trio
     async def test_receive_is_never_called_within_send(self) -> None:
-        """A receiver that sends from within ``receive`` is not called again before it has returned."""
+        """``receive`` is never re-entered, even if the receiver calls ``send`` from inside it."""
         async with self.running("a", "b") as (a, b):
             depth = deepest = 0
 
@@ -90,7 +90,7 @@ class TransportSuite(ChannelSuite):
 
     @in_trio
     async def test_outbox_is_bounded(self) -> None:
-        """The outbox accepts a burst up to its limit in bytes. Accepted frames arrive, then there is room for more."""
+        """The outbox accepts a burst up to its byte limit. Accepted frames are delivered, which frees up space."""
         async with self.running("a", "b") as (a, b):
             await a.connect(b)
             frame = bytes(100_000)
@@ -106,14 +106,14 @@ class TransportSuite(ChannelSuite):
 
     @in_trio
     async def test_empty_frames_are_bounded_too(self) -> None:
-        """Empty frames count towards the limit of the outbox, too."""
+        """Empty frames also count towards the outbox limit."""
         async with self.running("a", "b") as (a, b):
             await a.connect(b)
             assert any(not a.transport.send("b", b"") for _ in range(self.settings.outbox_bytes_max))
 
     @in_trio
     async def test_statistics(self) -> None:
-        """``statistics`` has five counters for each peer that has an address."""
+        """``statistics`` returns five counters for each peer that has an address."""
         async with self.running("a", "b") as (a, b):
             await a.connect(b)
             await b.connect(a)
@@ -130,7 +130,7 @@ class TransportSuite(ChannelSuite):
 
     @in_trio
     async def test_each_side_hears_the_others_hello(self) -> None:
-        """Dialer and responder each call ``admit`` with the complete hello of the other."""
+        """The dialer and the responder each call ``admit`` with the other's complete hello."""
         async with self.running("a", "b") as (a, b):
             await a.connect(b)
             assert [b.receiver.hello()] == a.receiver.hellos
@@ -138,7 +138,7 @@ class TransportSuite(ChannelSuite):
 
     @in_trio
     async def test_responder_refuses(self) -> None:
-        """The dialer gets the responder's reason and no connection. It connects once the responder admits it."""
+        """A rejected dialer receives the responder's reason, and connects once the responder admits it."""
         async with self.running("a", "b") as (a, b):
             b.receiver.admit_with = lambda hello: f"{hello.node_id} has lost its disk"
             a.transport.set_peer("b", b.address)
@@ -150,7 +150,7 @@ class TransportSuite(ChannelSuite):
 
     @in_trio
     async def test_dialer_refuses(self) -> None:
-        """A dialer that rejects the responder sends it the reason, and tries again later."""
+        """A dialer that rejects the responder sends it the reason and retries later."""
         async with self.running("a", "b") as (a, b):
             a.receiver.admit_with = lambda hello: f"{hello.node_id} is of another cluster"
             a.transport.set_peer("b", b.address)
@@ -164,7 +164,7 @@ class TransportSuite(ChannelSuite):
 
     @in_trio
     async def test_another_peer_at_the_address(self) -> None:
-        """A peer that answers with another id than the dialed one is not connected."""
+        """No connection is established if the responder's node id differs from the one that was dialed."""
         async with self.running("a", "b") as (a, b):
             a.transport.set_peer("c", b.address)
             with trio.move_on_after(0.2):
@@ -176,7 +176,7 @@ class TransportSuite(ChannelSuite):
 
     @in_trio
     async def test_peers_set_before_run_are_dialed(self) -> None:
-        """An address that is set before ``run`` is dialed like one that is set later."""
+        """An address that is set before ``run`` starts is dialed just like one that is set later."""
         async with self.running("b") as (b,), trio.open_nursery() as nursery:
             transport, receiver = self.make_transport("a"), RecordingReceiver("a")
             transport.set_peer("b", b.address)
@@ -191,7 +191,7 @@ class TransportSuite(ChannelSuite):
 
     @in_trio
     async def test_reconnects_to_a_restarted_peer(self) -> None:
-        """The receiver gets one event when a peer stops, and one when it is back at the same address."""
+        """The receiver gets one event when a peer stops, and another when it restarts at the same address."""
         async with trio.open_nursery() as nursery:
             a = await self.start(nursery, RecordingReceiver("a"))
             b = await self.start(nursery, RecordingReceiver("b"))
@@ -208,7 +208,7 @@ class TransportSuite(ChannelSuite):
 
     @in_trio
     async def test_a_forgotten_peer(self) -> None:
-        """``set_peer(None)`` closes the connection, and a new address opens one again."""
+        """``set_peer(None)`` closes the connection, and setting an address again reopens it."""
         async with self.running("a", "b") as (a, b):
             await a.connect(b)
             a.transport.set_peer("b", None)
@@ -222,7 +222,7 @@ class TransportSuite(ChannelSuite):
 
     @in_trio
     async def test_the_same_address_again_changes_nothing(self) -> None:
-        """Setting the same address keeps the connection. Setting another one closes it."""
+        """Setting the same address keeps the connection open, whereas setting a different address closes it."""
         async with self.running("a", "b") as (a, b):
             await a.connect(b)
             a.transport.set_peer("b", b.address)
@@ -236,7 +236,7 @@ class TransportSuite(ChannelSuite):
 
     @in_trio
     async def test_a_cancelled_run_leaves_nothing(self) -> None:
-        """After ``run`` has returned, its address is free, and connected peers have noticed the end."""
+        """After ``run`` returns, its address is free and connected peers see a disconnect."""
         async with trio.open_nursery() as nursery:
             a = await self.start(nursery, RecordingReceiver("a"))
             b = await self.start(nursery, RecordingReceiver("b"))
@@ -249,7 +249,7 @@ class TransportSuite(ChannelSuite):
 
     @in_trio
     async def test_an_address_that_is_taken(self) -> None:
-        """Listening on an address in use raises OSError."""
+        """Listening on an address that is already in use raises OSError."""
         async with self.running("a") as (a,):
             with raises(OSError):
                 await self.make_transport("b").run(RecordingReceiver("b"), listen=a.address, settings=self.settings)
@@ -265,7 +265,7 @@ class TransportSuite(ChannelSuite):
 
     @in_trio
     async def test_a_receiver_that_raises(self) -> None:
-        """An unexpected exception of the receiver ends ``run`` with that exception."""
+        """An unexpected exception in the receiver propagates out of ``run``."""
 
         class PlantedError(Exception):
             pass
@@ -283,9 +283,7 @@ class TransportSuite(ChannelSuite):
 
     @in_trio
     async def test_a_forgotten_peer_notices(self) -> None:
-        """``set_peer(None)`` also closes the connection that the peer has dialed. The peer dials again, and needs a new
-        admission.
-        """
+        """``set_peer(None)`` also closes the peer's inbound connection. The peer redials and must be admitted again."""
         async with self.running("a", "b", "c") as (a, b, c):
             await a.connect(b)
             await c.connect(b)
@@ -304,7 +302,7 @@ class TransportSuite(ChannelSuite):
 
     @in_trio
     async def test_forgetting_a_peer_that_is_heard(self) -> None:
-        """``set_peer(None)`` within ``receive`` closes only the connection of that frame."""
+        """Calling ``set_peer(None)`` from ``receive`` closes only the connection that delivered the frame."""
         async with self.running("a", "b") as (a, b):
             b.receiver.on_frame = lambda node_id, frame: b.transport.set_peer(node_id, None)
             await a.connect(b)

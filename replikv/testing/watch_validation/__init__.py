@@ -1,4 +1,4 @@
-"""A validator of watches: do recorded streams match the history of the map?
+"""Validates recorded watch streams against the map's change history.
 
 ::
 
@@ -12,9 +12,9 @@
     violations = validate(streams, ChangeHistory.of_streams(everything))
     assert not violations, violations
 
-``streams`` has the recorded events and their lines of JSON, ``history`` the changes of the map, ``validation`` compares
-the two. ``python -m replikv.testing.watch_validation FILE...`` validates files; docs/histories.md describes the format
-of the lines, and the nine properties.
+``streams`` defines the recorded events and their JSON Lines format, ``history`` holds the map's changes, and
+``validation`` compares the two. To validate files, run ``python -m replikv.testing.watch_validation FILE...``.
+docs/histories.md describes the file format and the nine properties that are checked.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""``python -m replikv.testing.watch_validation FILE...``: check that recorded streams match one history."""
+"""``python -m replikv.testing.watch_validation FILE...``: check that recorded watch streams agree on one history."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ __all__ = ["main"]
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Validate files, and return the exit code: 0 for valid streams, 1 for a violation, 2 for an unreadable file."""
+    """Validate the files and return the exit code: 0 if valid, 1 for a violation, or 2 for an unreadable file."""
     parser = argparse.ArgumentParser(
         prog="python -m replikv.testing.watch_validation",
         description="Validate recorded streams of watches. The history comes from the streams that contain all changes"

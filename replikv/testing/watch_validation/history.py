@@ -1,4 +1,4 @@
-"""The changes of the map by revision, to compare streams with."""
+"""The map's changes, indexed by revision, against which watch streams are validated."""
 
 from __future__ import annotations
 
@@ -13,28 +13,30 @@ __all__ = ["ChangeHistory", "HistoryChange"]
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class HistoryChange:
-    """One key at one revision."""
+    """A change to one key at one revision."""
 
     rev: int
     key: str
     kind: str
-    """put, delete or expire."""
+    """One of "put", "delete" or "expire"."""
     value: Any = None
     previous: Any = None
-    """The value before; None if there was none."""
+    """The key's previous value, or None if it had none."""
     created: bool = False
     """Whether the put created the key."""
 
 
 class ChangeHistory:
-    """The changes of each revision. Revisions have no gaps: a missing revision below the newest one is unknown.
+    """The changes made at each revision.
 
-    The state before a change comes from the earlier changes. Only where those are unknown, it comes from the change
-    itself.
+    Revisions are contiguous, so any missing revision below the newest one is treated as unknown.
+
+    A key's state before a change is derived from the earlier changes. The change's own ``previous`` and ``created``
+    fields are used only if those earlier changes are unknown.
 
     Args:
-        changes: in any order, and complete for each revision. Raises ValueError if two changes of one revision and key
-            differ.
+        changes: the changes, in any order. Every revision that appears must be complete. Raises ValueError if two
+            changes to the same key at the same revision differ.
     """
 
     def __init__(self, changes: Iterable[HistoryChange]) -> None:
@@ -48,10 +50,10 @@ class ChangeHistory:
 
     @classmethod
     def of_streams(cls, streams: Iterable[WatchStream]) -> ChangeHistory:
-        """Return the history of streams that contain all changes of all keys, such as a final watch from revision 0.
+        """Build a history from unfiltered streams, such as a final watch of all keys from revision 0.
 
-        The last revision of a stream may be incomplete, unless a progress event follows it: it is left out. Raises
-        ValueError for a stream that filters changes, and for two streams that contradict each other.
+        A stream's last revision may be incomplete, so it is omitted unless a progress event follows it. Raises
+        ValueError if a stream is filtered or if two streams contradict each other.
         """
         changes = []
         for stream in streams:
@@ -68,7 +70,10 @@ class ChangeHistory:
         return cls(changes)
 
     def as_stream(self, watcher: str) -> WatchStream:
-        """The stream of a watch of all keys since 0, with a mark at the end. :meth:`of_streams` is the inverse."""
+        """Return the history as a watch of all keys from revision 0, ending with a progress event.
+
+        This is the inverse of :meth:`of_streams`.
+        """
         changes = (change for rev in sorted(self._revisions) for change in self._revisions[rev].values())
         events = [
             StreamEvent(
@@ -85,16 +90,16 @@ class ChangeHistory:
         return WatchStream(watcher=watcher, events=[*events, StreamEvent(event="progress", rev=self.newest)])
 
     def at(self, rev: int) -> Mapping[str, HistoryChange] | None:
-        """Return key -> change, or None for an unknown revision."""
+        """Return a revision's changes, indexed by key, or None if the revision is unknown."""
         return self._revisions.get(rev)
 
     @property
     def unknown(self) -> list[int]:
-        """The unknown revisions up to the newest one."""
+        """The revisions up to ``newest`` that are missing from the history."""
         return [rev for rev in range(1, self.newest + 1) if rev not in self._revisions]
 
     def state(self, rev: int) -> dict[str, Any] | None:
-        """Return key -> value at a revision, or None if an earlier revision is unknown."""
+        """Return the map's contents at a revision, or None if any revision up to that point is unknown."""
         found: dict[str, Any] = {}
         for each in range(1, rev + 1):
             changes = self._revisions.get(each)
@@ -108,9 +113,9 @@ class ChangeHistory:
         return found
 
     def _chain(self) -> None:
-        """Set ``previous`` and ``created`` of each change."""
+        """Derive each change's ``previous`` and ``created`` fields from the earlier changes."""
         values: dict[str, Any] = {}
-        # The keys whose presence is known; None for all keys, until a revision is missing.
+        # The keys whose state is known. None means all keys, which holds until the first missing revision.
         known: set[str] | None = None
         last = 0
         for rev in sorted(self._revisions):

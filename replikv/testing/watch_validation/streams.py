@@ -1,4 +1,4 @@
-"""Streams: the recorded events of watches. As objects, and as lines of JSON."""
+"""Watch streams, which are the recorded events of a watch, as objects and in JSON Lines format."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from replikv.store.change import Change
 __all__ = ["EventKind", "StreamEvent", "StreamRecorder", "WatchStream", "read_streams", "write_streams"]
 
 EventKind: TypeAlias = Literal["change", "progress", "compacted", "lagged", "end"]
-"""The events of a stream after ``begin``."""
+"""The kinds of events that can follow ``begin`` in a stream."""
 
 _EVENTS: Final = frozenset(get_args(EventKind))
 _CHANGES: Final = frozenset({"put", "delete", "expire"})
@@ -23,20 +23,20 @@ _CHANGES: Final = frozenset({"put", "delete", "expire"})
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class StreamEvent:
-    """One event of a stream."""
+    """A single event in a watch stream."""
 
     event: EventKind
     rev: int = 0
-    """For a change: its revision. For progress: the revision up to which the watch has delivered everything, inclusive.
-    For ``lagged``: the ``revision`` of the LaggedError, from which the next stream continues. For ``compacted``: where
-    the history begins."""
+    """For a change, its revision. For ``progress``, the revision up to and including which the watch has delivered
+    everything. For ``lagged``, the LaggedError's ``revision``, from which the next stream resumes. For ``compacted``,
+    the revision at which the retained history starts."""
     kind: str | None = None
-    """For a change: put, delete or expire."""
+    """The kind of change: "put", "delete" or "expire"."""
     key: str | None = None
     value: Any = None
-    """For a put: plain JSON."""
+    """The value written by a put, as plain JSON."""
     previous: Any = None
-    """The value before; None if there was none, or if the watch does not include it."""
+    """The key's previous value, or None if it had none or the watch does not report previous values."""
     created: bool = False
     """Whether the put created the key."""
 
@@ -57,27 +57,28 @@ class StreamEvent:
 
 @dataclasses.dataclass(slots=True, kw_only=True)
 class WatchStream:
-    """One watch: its options and its events."""
+    """The options and recorded events of one watch."""
 
     watcher: str
-    """The name of the watcher. It may have several streams, one after the other."""
+    """The watcher's name. A watcher may have several consecutive streams."""
     stream: int = 1
-    """The number of the stream among those of its watcher."""
+    """The stream's sequence number within its watcher."""
     since: int = 0
-    """The watch delivers the changes after this revision: ``since=``, or else the revision of the replica
-    (``store.revision``) when the block was entered. With ``snapshot``, it is the revision of the state."""
+    """The watch delivers the changes after this revision. It is the ``since=`` argument if one was given, and otherwise
+    the replica's revision (``store.revision``) on entering the ``async with`` block. With ``snapshot``, it is the
+    snapshot's revision."""
     key: str | None = None
     prefix: str = ""
     start: str | None = None
     stop: str | None = None
     kinds: tuple[str, ...] | None = None
-    """None: all."""
+    """The kinds of changes to watch, or None for all kinds."""
     previous: bool = True
     snapshot: bool = False
     events: list[StreamEvent] = dataclasses.field(default_factory=list)
 
     def __contains__(self, key: str) -> bool:
-        """Return whether the watch includes changes of this key."""
+        """Return whether the watch covers this key."""
         if self.key is not None:
             return key == self.key
         return (
@@ -88,7 +89,7 @@ class WatchStream:
 
     @property
     def whole(self) -> bool:
-        """Whether the watch includes all changes of all keys."""
+        """Whether the watch is unfiltered, covering every kind of change to every key."""
         everything = self.key is None and not self.prefix and self.start is None and self.stop is None
         return everything and self.kinds is None
 
@@ -97,16 +98,15 @@ class WatchStream:
 
 
 class StreamRecorder:
-    """Records the events of one watcher, one line each. The file has every event up to the moment when its process is
-    killed.
+    """Records one watcher's events, one per line.
 
-    Values must be plain JSON. Each line is flushed.
+    Each line is flushed, so the file contains every event even if the process is killed. Values must be plain JSON.
 
     Args:
-        watcher: its name.
-        file: a text file, open for writing.
-        first: the number of its first stream. It must be greater than those of an earlier process that wrote to
-            the same file.
+        watcher: the watcher's name.
+        file: a text file that is open for writing.
+        first: the number of the first stream. It must be greater than any stream number that an earlier process wrote
+            to the same file.
     """
 
     def __init__(self, watcher: str, file: TextIO, *, first: int = 1) -> None:
@@ -126,8 +126,9 @@ class StreamRecorder:
         previous: bool = True,
         snapshot: bool = False,
     ) -> None:
-        """Record the begin of a watch with its options. For ``since``, see :class:`WatchStream`; read it before any
-        await.
+        """Record the start of a watch and its options.
+
+        See :class:`WatchStream` for the meaning of ``since``. Read its value before any ``await``.
         """
         self._stream += 1
         options: dict[str, Any] = {"since": since, "key": key, "prefix": prefix, "start": start, "stop": stop}
@@ -143,7 +144,7 @@ class StreamRecorder:
         self._write("change", {**fields, "rev": change.revision, "created": change.created})
 
     def end(self, error: BaseException | None = None) -> None:
-        """Record the end of the watch, by an error or by its reader. A stream without an end is also valid."""
+        """Record that the watch failed with an error or was closed by its reader. Calling this method is optional."""
         if isinstance(error, CompactedError | LaggedError):
             self._write("compacted" if isinstance(error, CompactedError) else "lagged", {"rev": error.revision})
         else:
@@ -159,7 +160,10 @@ class StreamRecorder:
 
 
 def write_streams(streams: Iterable[WatchStream], target: str | os.PathLike[str] | TextIO) -> None:
-    """Write streams as lines of JSON, for :func:`read_streams`, to a path (replacing the file) or an open file."""
+    """Write streams as JSON lines that :func:`read_streams` can read.
+
+    ``target`` is an open file or a path. An existing file at that path is overwritten.
+    """
     if isinstance(target, str | os.PathLike):
         with Path(target).open("w", encoding="utf-8") as file:
             write_streams(streams, file)
@@ -174,11 +178,10 @@ def write_streams(streams: Iterable[WatchStream], target: str | os.PathLike[str]
 
 
 def read_streams(source: str | os.PathLike[str] | Iterable[str]) -> list[WatchStream]:
-    """Read the streams of the file at a path, or of lines: one JSON object a line. Lines of several streams may be
-    mixed.
+    """Read streams from a file path or an iterable of lines, one JSON object per line. Streams may be interleaved.
 
-    Empty lines and unknown fields are ignored, and so is an incomplete last line, which a killed process leaves behind.
-    Raises ValueError with the line number for any other invalid line.
+    Empty lines and unknown fields are ignored, as is a partial last line left by a killed process. Raises ValueError,
+    with the line number, for any other invalid line.
     """
     if isinstance(source, str | os.PathLike):
         with Path(source).open(encoding="utf-8") as file:

@@ -1,20 +1,20 @@
-"""Compares streams with the history: nine properties of watches, with the names of etcd's robustness tests.
+"""Checks streams against the history for nine watch properties, named as in etcd's robustness tests.
 
 ================  ==================================================================================================
 bookmarkable      a progress event comes after all changes up to its revision, and before all later ones
-ordered           revisions never go back
+ordered           revisions never decrease
 unique            no change is delivered twice
 atomic            a watch delivers all requested changes of a revision, or none
-reliable          no revision is missing between two delivered ones, and every delivered change has happened
+reliable          no revision is skipped between two delivered ones, and every delivered change really happened
 resumable         a watch delivers every change after ``since`` and none before; it raises CompactedError only for
                   revisions that it has not delivered yet
-previous          the previous value is right
-created           ``created`` is true exactly for a put of a key that was absent
-filtered          only changes of the requested keys, ranges and kinds are delivered
+previous          the previous value is correct
+created           ``created`` is true if and only if a put wrote a key that did not exist
+filtered          only changes that match the requested keys, ranges and kinds are delivered
 ================  ==================================================================================================
 
-A stream can end after any change, when its reader stops or is killed. So changes of its last revision may be missing,
-unless a progress event or an error confirms that the revision is complete.
+A stream can end after any change, because its reader may stop or be killed. Its last revision may therefore be
+incomplete, unless a progress event or an error confirms that the revision is complete.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ PROPERTIES: Final = (
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Violation:
-    """A violated property."""
+    """A violation of one of the watch properties."""
 
     property: str
     """One of PROPERTIES."""
@@ -56,28 +56,28 @@ class Violation:
 
 
 def validate(streams: Iterable[WatchStream], history: ChangeHistory) -> list[Violation]:
-    """Return the violations of the streams, or an empty list. O(revisions that each stream spans).
+    """Return all violations found in the streams. The cost is linear in the number of revisions each stream spans.
 
-    Changes of revisions that the history does not contain, up to its newest, are not checked.
+    Changes are not checked if their revision falls into a gap in the history.
     """
     return [violation for stream in streams for violation in _Validation(stream, history).run()]
 
 
 class _Validation:
-    """The validation of one stream."""
+    """Validates a single stream."""
 
     def __init__(self, stream: WatchStream, history: ChangeHistory) -> None:
         self._stream = stream
         self._history = history
         self._violations: list[Violation] = []
-        # Revision -> keys, of the delivered changes after ``since``.
+        # Maps each revision after ``since`` to the keys that were delivered for it.
         self._delivered: dict[int, set[str]] = {}
-        # The state at the begin of a stream with ``snapshot``: key -> value.
+        # The keys and values in the initial snapshot, for a stream with ``snapshot``.
         self._state: dict[str, Any] = {}
-        # The revision of the last change or progress event, and the greatest revision of a progress event.
+        # The revision of the last change or progress event, and the highest revision of any progress event.
         self._last = stream.since
         self._progress_revision = stream.since
-        # Whether an event followed the state.
+        # Whether any event has followed the initial snapshot.
         self._begun = not stream.snapshot
 
     def run(self) -> list[Violation]:
@@ -152,7 +152,7 @@ class _Validation:
             )
         self._progress_revision = max(self._progress_revision, event.rev)
 
-    # -- the state at the begin ----------------------------------------------------------------------------------------
+    # -- the initial snapshot ------------------------------------------------------------------------------------------
 
     def _state_change(self, event: StreamEvent) -> None:
         key = str(event.key)
@@ -210,5 +210,5 @@ class _Validation:
 
 
 def _same(one: Any, other: Any) -> bool:
-    """Return whether two values are equal and of the same type: 1 is not True."""
+    """Return whether two values are equal and have the same type, so that 1 and True differ."""
     return type(one) is type(other) and bool(one == other)
