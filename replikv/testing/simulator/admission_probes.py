@@ -40,7 +40,7 @@ def check_refusals(admission: Admission, log: MemoryStorage) -> None:
 
     def expect(invariant: str, word: Refused, hello: Hello) -> str:
         if not (reason := admission._refusal(hello) or "").startswith(word):
-            violated(invariant, f"{own.node_id} would answer {hello} with {reason or 'an admission'}, not with {word}")
+            violated(invariant, f"{own.node_id} would answer {hello} with {reason or 'an admission'} instead of {word}")
         return reason
 
     bound = {node_id for node_id, record in members.items() if record.incarnation}
@@ -62,7 +62,9 @@ def check_refusals(admission: Admission, log: MemoryStorage) -> None:
         own, node_id="forgotten", incarnation="old", bound_index=admission.applied_index
     )
     if admission.applied_index and FOR_SILENCE in expect("removed members stay out", Refused.REMOVED, removed_member):
-        violated("removed members stay out", f"{own.node_id} invites a peer back without knowing why it was removed")
+        violated(
+            "removed members stay out", f"{own.node_id} would let a peer rejoin without knowing why it was removed"
+        )
 
 
 def _check_admissions(admission: Admission, pending: set[str]) -> None:
@@ -81,14 +83,21 @@ def _check_admissions(admission: Admission, pending: set[str]) -> None:
             continue
         scratch = _copy(admission)
         if (reason := scratch.admit(hello)) is not None or not scratch.accepts_data_from(node_id):
-            violated("members are admitted", f"{own.node_id} would refuse {node_id}, bound at {index}: {reason}")
+            violated(
+                "members are admitted",
+                f"{own.node_id} would refuse {node_id}, which was bound at index {index}: {reason}",
+            )
         earlier = dataclasses.replace(hello, incarnation="earlier", bound_index=min(index, admission.applied_index))
         if index < later and not (scratch.replaces(earlier) and scratch._refusal(earlier)):
             violated("lost disks do not vote", f"{own.node_id} would admit an earlier incarnation of {node_id}")
         unaware = dataclasses.replace(hello, attributes={ORIGIN: ""})
         first_time = node_id in admission.membership.ids and admission._bound(node_id) is None
         if admission.origin and not first_time and (admission.other_cluster(unaware) is None) != (index < later):
-            violated("one origin", f"{own.node_id} would misjudge {node_id}, bound at {index}, which has no origin")
+            violated(
+                "one origin",
+                f"{own.node_id} would misjudge a hello without an origin from {node_id}, which was bound at index"
+                f" {index}",
+            )
 
 
 def _check_first_hellos(admission: Admission) -> None:
@@ -103,7 +112,9 @@ def _check_first_hellos(admission: Admission) -> None:
             first, second = (scratch.admit(dataclasses.replace(hello, incarnation=one)) for one in "ab")
             if first is not None or second is None:
                 violated(
-                    "lost disks do not vote", f"{own.node_id} would answer two disks of {node_id}: {first}, {second}"
+                    "lost disks do not vote",
+                    f"{own.node_id} should admit only the first of two incarnations of {node_id}, but its"
+                    f" refusals would be {first} and {second}",
                 )
 
 

@@ -53,7 +53,8 @@ def deterministic_trio(world: World) -> Iterator[None]:
         owner, _, last = name.rpartition(".")
         if not hasattr(getattr(_TRIO, owner, None) if owner else _TRIO, last):
             raise ConfigurationError(
-                f"the simulator needs trio._core._run.{name}, which trio {trio.__version__} lacks: use 0.29 to 0.35"
+                f"the simulator needs trio._core._run.{name}, which is missing from trio {trio.__version__}; use trio"
+                " 0.29 to 0.35"
             )
     with Patch() as patch, contextlib.ExitStack() as stack:
         patch.set(_TRIO, "_ALLOW_DETERMINISTIC_SCHEDULING", True)
@@ -206,4 +207,4 @@ class BaseProcess(trio.abc.Clock):
             if not self._runner.runq:
                 self._skipped_s += 1.0
             round_()
-        violated("liveness", f"{self.name} does not end when it is cancelled")
+        violated("liveness", f"{self.name} did not exit after being cancelled")

@@ -148,7 +148,10 @@ class Client(Actor):
         if number != self._number:
             return
         if overdue_ticks > _OVERDUE_TICKS_MAX:
-            violated("answered in time", f"{self.name} waits for {process.name} longer than request_timeout_s")
+            violated(
+                "answered in time",
+                f"{self.name} waited longer than request_timeout_s for a response from {process.name}",
+            )
         overdue = not process.stalled and process.current_time() > began + options.request_timeout_s
         tick_s = process.node.driver.settings.heartbeat_interval_s / process.host.rate + options.turn_s
         self.world.after(tick_s, self._check_time, process, number, began, overdue_ticks + 1 if overdue else 0)

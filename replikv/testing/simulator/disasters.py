@@ -104,14 +104,14 @@ class Disasters:
         joins = self._world.counts["peers joined"]
         self._try_start(volume, 5.0, lambda: self._world.counts["peers joined"] > joins, node_id="n0", **arguments)
         if self._world.counts["peers joined"] == joins and self._options.fast:
-            violated("one cluster", "a process with another members= list has not joined the running cluster")
+            violated("one cluster", "a process with a different members= list did not join the running cluster")
         return True
 
     def _expect_rejected(self, invariant: str, volume: Volume, **arguments: Any) -> None:
         """Check that a process on a new host fails to open its cluster, and that the existing cluster keeps working."""
         _, errors = self._try_start(volume, self._options.calm_s, **arguments)
         if not errors or not isinstance(errors[0], WrongClusterError):
-            violated(invariant, f"the process has not ended with WrongClusterError: {errors}")
+            violated(invariant, f"expected the process to exit with WrongClusterError, but got {errors}")
         self._site.network.heal()
         self._expect_writable(self._hosts, self._origin)
 
@@ -119,7 +119,10 @@ class Disasters:
         """Check that an empty peer does not join while its join addresses point to two different clusters."""
         volume, settings = Volume(SimulatedDisk(self._random)), self._site.settings
         if self._options.fast and self._try_start(volume, 1.0, node_id="n0", join=addresses, settings=settings)[0]:
-            violated("one cluster", "a new peer has joined one of the two clusters that its addresses lead to")
+            violated(
+                "one cluster",
+                "a new peer joined a cluster even though its join addresses point to two different clusters",
+            )
 
     def _try_start(
         self, volume: Volume, limit_s: float, done: Callable[[], bool] | None = None, **arguments: Any
@@ -163,7 +166,8 @@ class Disasters:
         self._expect_writable_or_diagnosed(self._hosts)
         if set(self._written.values()) - {"", self._origin}:
             violated(
-                "one cluster", f"a second cluster acknowledges writes, while {survivor.name} has the data of the first"
+                "one cluster",
+                f"a second cluster acknowledged writes while {survivor.name} still has the first cluster's data",
             )
         return True
 
@@ -245,11 +249,18 @@ class Disasters:
         if site.oracle.membership.voters != voters:
             return False
         if leader.raft.term != term:
-            violated("stable leader", f"{leader.node_id} has lost term {term}, although a majority has heard it")
+            violated(
+                "stable leader",
+                f"{leader.node_id} was deposed in term {term} even though a majority was still hearing from it",
+            )
         own.enabled = False
         own.kill()
         if not self._world.advance_until(lambda: site.leader() is not None, 0.75 * timeout_s, 0.01):
-            violated("fast failover", f"{leader.node_id} was killed, and the others wait for their timeout")
+            violated(
+                "fast failover",
+                f"{leader.node_id} was killed, but the other voters waited for their election timeout instead of"
+                " failing over",
+            )
         return True
 
     def isolated(self) -> bool:
@@ -261,7 +272,7 @@ class Disasters:
         self._site.network.partition(between([host], self._hosts), seconds + 1.0, "isolation")
         self._world.advance(seconds)
         if any(process.cluster.ready() for process in host.processes.values()) or not host.doctor_findings():
-            violated("member or reason", f"{host.name} is cut off, but ready() or doctor() does not say so")
+            violated("member or reason", f"{host.name} is partitioned, but ready() or doctor() does not report it")
         return True
 
     def _waiting(self, hosts: list[Host]) -> list[Host]:
@@ -290,7 +301,11 @@ class Disasters:
             violated("liveness", f"{host.name} cannot write after the disaster: {host.doctor_findings()}")
         origins = {self._written[process] for host in hosts for process in host.processes.values()}
         if len(origins) > 1 or (origin is not None and origins != {origin}):
-            violated("one cluster", f"writes are acknowledged by {sorted(origins)}, and the data is that of {origin}")
+            violated(
+                "one cluster",
+                f"writes were acknowledged by clusters with the origins {sorted(origins)}, but the expected origin is"
+                f" {origin}",
+            )
         return origins.pop()
 
     def _expect_writable_or_diagnosed(self, hosts: list[Host]) -> None:
@@ -299,4 +314,4 @@ class Disasters:
             lambda: all(host.doctor_findings() for host in self._waiting(hosts)), self._options.calm_s
         ):
             silent = [host.name for host in self._waiting(hosts) if not host.doctor_findings()]
-            violated("member or reason", f"{', '.join(silent)} cannot write, and doctor() does not say why")
+            violated("member or reason", f"{', '.join(silent)} cannot write, and doctor() does not report why")

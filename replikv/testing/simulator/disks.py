@@ -181,10 +181,13 @@ class CheckedStorage(DiskStorage):
         """Check that all durable writes survived, and that either all or none of the in-flight writes did."""
         volume, reasons = self._volume, []
         if self.identity is None or self.identity.incarnation != volume.incarnation:
-            violated("durable is durable", f"{name} has lost its identity")
+            violated("durable is durable", f"{name} lost its identity across a restart")
         files = SimulatedDisk(volume.disk.random, files=volume.disk.files())  # a copy without injected faults
         if scan_log(files, DIRECTORY / "wal").tail is not Tail.CLEAN:
-            violated("torn is not damaged", f"{name} keeps the rest of a torn frame, which may look like damage later")
+            violated(
+                "torn is not damaged",
+                f"{name} left the remains of a torn frame in its log, which could later be mistaken for corruption",
+            )
         for in_flight in ((), volume.in_flight_writes):
             expected = volume.durable.copy()
             for write in in_flight:
@@ -192,7 +195,7 @@ class CheckedStorage(DiskStorage):
             if (reason := _difference(self.image, expected, volume.snapshot_index)) is None:
                 return
             reasons.append(reason)
-        violated("durable is durable", f"{name} has lost synced data: {'; or '.join(dict.fromkeys(reasons))}")
+        violated("durable is durable", f"{name} lost synced data: {'; or '.join(dict.fromkeys(reasons))}")
 
 
 class SimulatedPersister(Persister):
@@ -297,9 +300,9 @@ def _difference(image: MemoryStorage, expected: MemoryStorage, snapshot_index: i
     if image.hard_state[:2] != (term, vote):
         return f"expected term {term} and vote {vote!r}, found {image.hard_state[:2]}"
     if image.last_index() != last_index:
-        return f"expected entries up to {last_index}, found them up to {image.last_index()}"
+        return f"expected the log to end at index {last_index}, but it ends at {image.last_index()}"
     first = max(image.first_index(), expected.first_index())
     for index in range(first, min(last_index, expected.last_index()) + 1):
         if image.entries(index, index + 1) != expected.entries(index, index + 1):
-            return f"found another entry {index} than expected"
+            return f"entry {index} differs from the entry that was written"
     return None

@@ -45,7 +45,11 @@ class ElectionInvariants(Invariants):
         """Check a Raft core, including that a new leader received votes from a majority (paper 5.2)."""
         super().observe(raft)
         if raft.leader and self._leaders_seen.setdefault(raft.term, raft.leader) != raft.leader:
-            violated("election safety", f"{raft.id} takes {raft.leader} for the leader of term {raft.term}")
+            violated(
+                "election safety",
+                f"{raft.id} considers {raft.leader} the leader of term {raft.term}, but that term had a different"
+                " leader",
+            )
         if raft.role is Role.LEADER and self._elected.get(raft.id) != raft.term:
             self._elected[raft.id] = raft.term
             self._expect_majority("elected by a majority", raft, raft.term, pre_vote=False)
@@ -82,8 +86,8 @@ class ElectionInvariants(Invariants):
         if not membership.is_voter(raft.id) or not is_majority(membership, responsive):
             violated(
                 "check quorum",
-                f"{raft.id} leads term {raft.term} of {raft.tracker.voters()} from tick {since} to {ticks}, but"
-                f" has heard only from {sorted(responsive)} since {cutoff}",
+                f"{raft.id} stayed leader of term {raft.term} with voters {raft.tracker.voters()} from tick {since}"
+                f" to {ticks}, but has only heard from {sorted(responsive)} since tick {cutoff}",
             )
 
     def restarted(self, node_id: str) -> None:
@@ -98,7 +102,9 @@ class ElectionInvariants(Invariants):
         known = [self._memberships[index] for index in indexes[-_CONFIGURATIONS:]]
         if not any(is_majority(membership, votes) for membership in (raft.membership, *known)):
             violated(
-                invariant, f"{raft.id} has only the votes of {sorted(votes)} for term {term} of {raft.tracker.voters()}"
+                invariant,
+                f"{raft.id} received votes for term {term} only from {sorted(votes)}, which is not a majority of"
+                f" {raft.tracker.voters()}",
             )
 
 

@@ -103,7 +103,7 @@ class LeaseHolder(Actor):
         self.world.counts["leases kept alive"] += 1
         if not held.is_relied_on():
             held.released = True  # a holder that has seen its lease expire must stop using it
-            raise LeaseExpiredError(f"lease {held.lease} was not kept alive in time")
+            raise LeaseExpiredError(f"lease {held.lease} was not renewed in time")
         held.expires = max(held.expires, sent + ttl_s * (1 - MARGIN))
         self.oracle.lease_invariants.record_holder(held)
 

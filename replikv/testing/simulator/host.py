@@ -313,7 +313,10 @@ class Host(BaseHost):
                 self.site.deleted.append(self)
                 self.site.publish()
         if self.volume.disk.syncs_after_failure and not self.workers:
-            violated("failed syncs are final", f"{self.name} syncs again: {self.volume.disk.syncs_after_failure}")
+            violated(
+                "failed syncs are final",
+                f"{self.name} synced again after a failed sync: {self.volume.disk.syncs_after_failure}",
+            )
 
     def cut_power(self) -> None:
         """Cut the power. The host stops responding, and loses some or all of its unsynced data."""
@@ -361,7 +364,7 @@ class Host(BaseHost):
             self.errors.append(error)
         elif isinstance(error, CorruptionError):
             if not self.volume.flipped:
-                violated("torn is not damaged", f"{self.name} reports a damaged disk, but it is not damaged: {error}")
+                violated("torn is not damaged", f"{self.name} reported corruption on an intact disk: {error}")
             self.lose_disk()
         elif isinstance(error, StorageError) and (
             options.full_disks or options.failing_syncs or options.failing_writes
@@ -379,7 +382,7 @@ class Host(BaseHost):
             and self.may_reach_other_cluster
             and "join= leads to another" in str(error)
         ):
-            violated("ends for a reason", f"{process.name} has ended with {type(error).__name__}: {error}")
+            violated("ends for a reason", f"{process.name} exited unexpectedly with {type(error).__name__}: {error}")
 
     # -- disks ---------------------------------------------------------------------------------------------------------
 

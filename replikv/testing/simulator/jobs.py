@@ -88,7 +88,9 @@ class Jobs:
             await trio.sleep(self._random.random() * job.period_s * (0.2 if self._world.faults_ended else 1.2))
             if not run.remaining_s:
                 await trio.sleep(0.01)
-                self._world.fail(InvariantViolationError(f"holders stop in time: {job.name} goes on without its lease"))
+                self._world.fail(
+                    InvariantViolationError(f"holders stop in time: {job.name} kept running after its lease expired")
+                )
             job.calls[run.token] = self._random.choice(("done", "done", "done", "failed"))
             if job.calls[run.token] == "failed":
                 raise JobError
@@ -102,13 +104,13 @@ class Jobs:
         self.on_run(process.host)
         job.clock = process.host.time_of_day
         if run.token in job.calls:
-            violated("jobs run once", f"the run of {job.name} with token {run.token} begins twice")
+            violated("jobs run once", f"the run of {job.name} with token {run.token} started twice")
         if job.active is not None and self._world.options.drift <= SAFE_DRIFT_MAX:
             other, earlier = job.active
             if not other.exited and earlier.remaining_s:
-                violated("jobs run once", f"{process.name} begins {job.name} while {other.name} is running it")
+                violated("jobs run once", f"{process.name} started {job.name} while {other.name} was still running it")
         if run.token < job.token and self._world.options.drift <= SAFE_DRIFT_MAX:
-            violated("jobs run once", f"{process.name} begins a run of {job.name} after a later one was claimed")
+            violated("jobs run once", f"{process.name} started a run of {job.name} after a later run was claimed")
         job.calls[run.token], job.active, job.called_at = "cut off", (process, run), self._world.now
 
     def _changed(self, job: _Job, keys: JobKeys, revision: int, changes: Changes | None) -> None:
@@ -118,19 +120,22 @@ class Jobs:
             value = value_of(record)
             if key == keys.running and value and previous is not None:
                 violated(
-                    "jobs run once", f"a run of {job.name} is claimed at {revision} while another one holds its lease"
+                    "jobs run once",
+                    f"a run of {job.name} was claimed at revision {revision} while another run still held its lease",
                 )
             if key == keys.running and not value and job.active and self._world.options.drift <= SAFE_DRIFT_MAX:
                 process, run = job.active
                 if run.token == job.token and not process.exited and run.remaining_s:
-                    violated("jobs run once", f"the fence of {job.name} breaks while {process.name} is running it")
+                    violated(
+                        "jobs run once", f"the fence for {job.name} became invalid while {process.name} was running it"
+                    )
             if key != keys.state or not value:
                 continue
             before, job.state = job.state, JobState.of(decode_value(value))
             if (before.paused and not (job.state.paused or job.state.resumed)) or (
                 before.asked and not job.state.asked and job.state.run == before.run
             ):
-                violated("jobs keep their plan", f"a pause or a request is lost: {before} -> {job.state}")
+                violated("jobs keep their plan", f"a pause or a manual run request was lost: {before} -> {job.state}")
             if job.state.run != before.run and job.state.outcome == "running":
                 if job.token and (fault := self._claim_violation(job, before, job.state)):
                     violated(
@@ -154,7 +159,9 @@ class Jobs:
         if job.state.resumed and not before.resumed:
             job.resumed_at = now
         if wrong:
-            violated("jobs keep their plan", f"the plan of {job.name} changes from {before} to {job.state}")
+            violated(
+                "jobs keep their plan", f"the schedule of {job.name} changed unexpectedly from {before} to {job.state}"
+            )
 
     def _check_outcome(self, job: _Job, before: JobState) -> None:
         outcome, truth = job.state.outcome, job.calls.get(job.token, "not begun")
@@ -163,28 +170,31 @@ class Jobs:
         # knows.
         guessed = before.outcome == "running" and outcome == "cut off" and job.state.duration_s < 0
         if outcome != truth and not guessed:
-            violated("jobs keep their plan", f"the run of {job.name} with token {job.token} is recorded as {outcome}")
+            violated(
+                "jobs keep their plan",
+                f"the run of {job.name} with token {job.token} was incorrectly recorded as {outcome}",
+            )
 
     def _claim_violation(self, job: _Job, before: JobState, claim: JobState) -> str:
         late_s = claim.started - claim.due
         owed = before.outcome == "not begun" or (job.cut_off == "repeat" and before.outcome == "cut off")
         if before.asked and not claim.asked and claim.next == before.next:
-            return "" if claim.due != before.due else "forgets a request"
+            return "" if claim.due != before.due else "dropped a manual run request"
         if before.paused:
-            return "runs while it is paused"
+            return "ran while paused"
         if claim.due == before.due:
             self._world.counts["runs repeated"] += 1
-            return "" if owed else "repeats a run"
+            return "" if owed else "repeated a run"
         if owed and not (job.missed == "skip" and job.cut_off == "skip"):
-            return "drops a run"
+            return "dropped a run"
         if claim.due != before.next or late_s < -_SLACK_S:
-            return "runs at the wrong time"
+            return "ran at the wrong time"
         if job.missed == "all":
-            return "" if abs(claim.next - claim.due - job.period_s) < _SLACK_S else "skips a run"
+            return "" if abs(claim.next - claim.due - job.period_s) < _SLACK_S else "skipped a run"
         if job.missed == "skip" and late_s > LATE_S + _SLACK_S:
-            return "begins a run too late"
+            return "started a run too late"
         return (
             ""
             if 0.9 * job.period_s - _SLACK_S <= claim.next - claim.started <= job.period_s + _SLACK_S
-            else "plans the next run wrongly"
+            else "scheduled its next run incorrectly"
         )

@@ -82,7 +82,10 @@ class LeaseInvariants:
         """Record that a lease was granted or renewed for ``ttl_s``, counted from when the request was sent."""
         ended = self._ended.get(lease)
         if ended is not None and ended[0] < sent:
-            violated("ended leases are over", f"lease {lease} is renewed at {sent:.3f}, but ended at {ended[0]:.3f}")
+            violated(
+                "ended leases are over",
+                f"lease {lease} was renewed at {sent:.3f}, but had already ended at {ended[0]:.3f}",
+            )
         before = self._promised.get(lease, (0.0, 0.0))
         self._promised[lease] = max(before, (sent, ttl_s))
         if ended is not None and ended[1]:
@@ -116,7 +119,7 @@ class LeaseInvariants:
             violated(
                 "holders stop in time",
                 f"{held.process.name} relies on lease {held.lease} for another"
-                f" {held.expires - held.process.current_time():.3f} s on its clock, but it ended at"
+                f" {held.expires - held.process.current_time():.3f} s by its own clock, but the lease ended at"
                 f" {ended[0]:.3f}",
             )
 
@@ -132,7 +135,7 @@ class LeaseInvariants:
         tracked = {number for _, number in server._heap} | ending
         for lease, ttl_ms in leases.table.items():
             if ttl_ms and number_of(lease) <= server._newest and number_of(lease) not in tracked:
-                violated("leases end", f"{leader.name} neither has a timer for lease {lease} nor is revoking it")
+                violated("leases end", f"{leader.name} has no timer for lease {lease} and is not revoking it")
         for lease, held in self._held_leases.items() if self._clocks_agree else ():
             if (deadline := deadlines.get(number_of(lease))) is not None and held.is_relied_on():
                 granted_s = (deadline - leader.current_time()) / leader.host.rate
@@ -141,8 +144,8 @@ class LeaseInvariants:
                 if counted_s + margin_s > granted_s + 1e-6:
                     violated(
                         "holders count less",
-                        f"{held.process.name} relies on lease {lease} for another {counted_s:.3f} s, and the leader"
-                        f" {leader.name} grants {granted_s:.3f} s",
+                        f"{held.process.name} relies on lease {lease} for another {counted_s:.3f} s, but the leader"
+                        f" {leader.name} will expire it in {granted_s:.3f} s",
                     )
 
     def _check_lasted(self, lease: int, ended: float) -> None:
@@ -152,8 +155,8 @@ class LeaseInvariants:
         if ended < sent + ttl_s / self._rate_max - 1e-6:
             violated(
                 "leases last",
-                f"lease {lease} of {ttl_s} s was ended {ended - sent:.3f} s after the question for its last renewal"
-                " was sent",
+                f"lease {lease} with a TTL of {ttl_s} s expired only {ended - sent:.3f} s after its last renewal"
+                " request was sent",
             )
 
     # -- locks ---------------------------------------------------------------------------------------------------------
@@ -169,12 +172,15 @@ class LeaseInvariants:
         if others:
             violated(
                 "lock exclusivity",
-                f"{held.process.name} takes {lock} by lease {held.lease}, and {others[0].process.name}"
-                f" relies on it by lease {others[0].lease} until {others[0].expires:.3f} on its clock",
+                f"{held.process.name} acquired {lock} with lease {held.lease}, but {others[0].process.name} still"
+                f" holds it with lease {others[0].lease} until {others[0].expires:.3f} by its own clock",
             )
         self._holders[lock] = [held]
         if token <= self._tokens.get(lock, 0):
-            violated("tokens grow", f"{lock} is taken with token {token} after {self._tokens[lock]}")
+            violated(
+                "tokens grow",
+                f"{lock} was acquired with token {token}, which is not above the previous token {self._tokens[lock]}",
+            )
         self._tokens[lock] = token
 
     def wrote(self, lock: str, token: int, revision: int) -> None:
@@ -186,4 +192,4 @@ class LeaseInvariants:
         for lock, writes in self._fenced.items():
             tokens = [token for _, token in sorted(writes)]
             if tokens != sorted(tokens):
-                violated("fenced writes", f"under {lock} was written with the tokens {tokens}, in this order")
+                violated("fenced writes", f"writes fenced by {lock} took effect out of token order: {tokens}")

@@ -65,7 +65,11 @@ class Observer(ObservedNode):
     def read_started(self, context: int) -> None:
         """Record the start of a linearizable read, and check that no earlier process used the same context."""
         if self.oracle.readers.setdefault((self.node_id, context), self.process) is not self.process:
-            violated("linearizable reads", f"{self.node_id} would take a late answer to its former process for its own")
+            violated(
+                "linearizable reads",
+                f"{self.node_id} reused a read context, so it could accept a late response meant for its previous"
+                " process",
+            )
         self.oracle.core.read_requested(self.node_id, context)
 
     @_check
@@ -154,7 +158,9 @@ class ObservedSnapshotTaker(SnapshotTaker):
 
         if not self.observer.driver.applier.at_boundary:
             self.observer.process.world.fail(
-                InvariantViolationError("equal snapshots: one begins in the middle of an entry")
+                InvariantViolationError(
+                    "equal snapshots: a snapshot was started while an entry was only partially applied"
+                )
             )
         self.observer.notify_oracle(Oracle.compare_machines)
         super().begin(metadata, hashed())

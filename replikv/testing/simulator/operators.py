@@ -85,7 +85,9 @@ class Operator:
         self.world.after(1.0, self._poll)
         for node_id in site.removals:
             if site.oracle.removed.get(node_id) is False and not self._removal_requests[node_id]:
-                violated("changes take effect", f"{node_id} is removed, although each request for that was refused")
+                violated(
+                    "changes take effect", f"{node_id} was removed even though every request to remove it was rejected"
+                )
         if leader is None:
             return
         membership = leader.raft.membership
@@ -131,7 +133,7 @@ class Operator:
             ):
                 violated(
                     "changes take effect",
-                    f"promoting {promote} and removing {remove} is confirmed, but has not happened",
+                    f"the request to promote {promote} and remove {remove} was confirmed, but never took effect",
                 )
             self.world.counts["membership changes confirmed"] += 1
 

@@ -310,7 +310,7 @@ class Options:
         changes: dict[str, Any] = {}
         for name, text in values.items():
             if name not in FIELDS:
-                raise ValueError(f"there is no option {name!r}: the options are {', '.join(FIELDS)}")
+                raise ValueError(f"unknown option {name!r}; the options are {', '.join(FIELDS)}")
             changes[name] = _parse_value(name, text, type(getattr(self, name)))
         base = self if changes.get("focus", self.focus) == self.focus else Options.draw(self.seed, changes["focus"])
         return dataclasses.replace(base, **changes)
@@ -395,21 +395,21 @@ _BOOLEANS: Final = {"1": True, "true": True, "yes": True, "0": False, "false": F
 def _parse_value(name: str, text: str, kind: type) -> str | bool | int | float:
     if kind is str:
         if name in _CHOICES and not set(text.split("+") if name == "disaster" else [text]).issubset(_CHOICES[name]):
-            raise ValueError(f"{name} is one of {', '.join(_CHOICES[name])}, not {text!r}")
+            raise ValueError(f"{name} must be one of {', '.join(_CHOICES[name])}, not {text!r}")
         return text
     if kind is bool:
         if (truth := _BOOLEANS.get(text.lower())) is None:
-            raise ValueError(f"{name} is true or false, not {text!r}")
+            raise ValueError(f"{name} must be true or false, not {text!r}")
         return truth
     try:
         value = int(text) if kind is int else float(text)
     except ValueError:
-        raise ValueError(f"{name} is a {'whole ' * (kind is int)}number, not {text!r}") from None
+        raise ValueError(f"{name} must be a {'whole ' * (kind is int)}number, not {text!r}") from None
     least = int(kind is int and name not in _MAY_BE_ZERO)
     most = _PEERS_MAX if name == "peers" else 1 if name in _PROBABILITIES else math.inf
     if not least <= value <= most or math.isinf(value):
         bounds = f"between {least} and {most}" if most < math.inf else f"{least} or more"
-        raise ValueError(f"{name} is {bounds}, not {text}")
+        raise ValueError(f"{name} must be {bounds}, not {text}")
     return value
 
 

@@ -228,7 +228,7 @@ class Oracle:
         origin = node.driver.admission.origin
         self._cluster_id, self._origin = self._cluster_id or node.cluster_id, self._origin or origin
         if node.cluster_id != self._cluster_id or origin not in ("", self._origin):
-            violated("one cluster", f"{node.node_id} has committed entries of a second cluster")
+            violated("one cluster", f"{node.node_id} committed entries that belong to a second cluster")
         index = node.raft.membership_index
         if index > max(self.memberships, default=-1) and self.membership != node.raft.membership:
             self.memberships[index] = self.membership = node.raft.membership
@@ -243,7 +243,10 @@ class Oracle:
             and record.incarnation in logs
             and logs[record.incarnation].hard_state.term
         ):
-            violated("lost disks do not vote", f"{node.node_id} votes or acknowledges with another disk than its own")
+            violated(
+                "lost disks do not vote",
+                f"{node.node_id} voted or acknowledged entries in place of an earlier incarnation",
+            )
 
     # -- consensus -----------------------------------------------------------------------------------------------------
 
@@ -265,7 +268,7 @@ class Oracle:
         """Check a node's Raft core and commit index."""
         raft = node.raft
         if node.driver.outdated and node.incarnation not in self.lost and self.is_member(node):
-            violated("no false alarm", f"{node.node_id} takes its disk for an old one, but it has lost nothing")
+            violated("no false alarm", f"{node.node_id} reported a disk rollback, but has not lost any data")
         if raft.log.committed:
             self._check_cluster(node)
         if not self._is_bound(node):
@@ -290,8 +293,8 @@ class Oracle:
         if not applied <= min(log.committed, durable):
             violated(
                 "durable before applied",
-                f"{node.node_id} has applied {applied}, but its commit index is {log.committed}, and {durable} is on"
-                " its disk",
+                f"{node.node_id} applied entry {applied}, but its commit index is {log.committed} and its last"
+                f" durable entry is {durable}",
             )
         admission = node.driver.admission
         if admission.applied_index != applied or not (
@@ -299,13 +302,16 @@ class Oracle:
             or admission.membership is node.raft.membership
             or admission.membership == node.raft.membership
         ):
-            violated("one configuration", f"{node.node_id} admits peers by other members than those at entry {applied}")
+            violated(
+                "one configuration",
+                f"{node.node_id} admits peers based on a membership other than the one at entry {applied}",
+            )
         if node.rejections_checked_index != node.raft.membership_index:
             self._check_refusals(node)
         if node.volume is not None:
             if node.volume.outdated_incarnation == node.incarnation and not node.driver.outdated:
                 violated(
-                    "old disks do not vote", f"{node.node_id} takes part with a disk that it has marked as outdated"
+                    "old disks do not vote", f"{node.node_id} is participating with a disk that it marked as outdated"
                 )
             node.volume.snapshot_index = node.image.snapshot().index
         self._compare_digest(node)
@@ -320,8 +326,8 @@ class Oracle:
         if term == raft.term and committed < raft.log.committed and raft.log.term(raft.log.committed) != raft.term:
             violated(
                 "commits in the own term",
-                f"{node.node_id} leads term {raft.term}, but commits entry {raft.log.committed} of term"
-                f" {raft.log.term(raft.log.committed)} by counting",
+                f"{node.node_id} is leader of term {raft.term}, but committed entry {raft.log.committed} from term"
+                f" {raft.log.term(raft.log.committed)} by counting replicas",
             )
         node.led = (raft.term, raft.log.committed)
 
@@ -337,8 +343,8 @@ class Oracle:
                 if voters and 2 * len(holding) <= len(voters):
                     violated(
                         "majority before committed",
-                        f"{node.node_id} commits entry {index} of term {term}, which is only on the disks of"
-                        f" {sorted(holding)}, of the voters {sorted(voters)}",
+                        f"{node.node_id} committed entry {index} from term {term}, which is durable only on"
+                        f" {sorted(holding)} out of the voters {sorted(voters)}",
                     )
         self.committed_index = index
 
@@ -349,7 +355,7 @@ class Oracle:
         expected = previous + 1
         for entry in entries:
             if entry.index != expected:
-                violated("applied in order", f"{node.node_id} applies {entry.index}, but {expected} is next")
+                violated("applied in order", f"{node.node_id} applied entry {entry.index} instead of entry {expected}")
             expected += 1
             if entry.kind == EntryKind.MEMBERSHIP and entry.index > max(self.memberships, default=0):
                 for change in MembershipChange.decode(entry.data).changes:
@@ -374,11 +380,15 @@ class Oracle:
                 if known[0] == command and command[1] == _CUSTOM:
                     violated(
                         "state machine",
-                        f"that of {node.node_id} has another result for {command[HEADER_BYTES:]!r:.100} at position"
-                        f" {position} than others: apply depends on more than the commands",
+                        f"the state machine on {node.node_id} returned a different result from other replicas for"
+                        f" {command[HEADER_BYTES:]!r:.100} at position {position}: apply must depend only on the"
+                        " commands",
                     )
                 what = "result" if known[0] == command else "command"
-                violated("equal replicas", f"{node.node_id} has another {what} at position {position} than others")
+                violated(
+                    "equal replicas",
+                    f"{node.node_id} has a different {what} from other replicas at position {position}",
+                )
         machine_factory = self.machine_factory
         if machine_factory is not None and machine_factory.violation:
             violated("state machine", machine_factory.violation)
@@ -406,7 +416,9 @@ class Oracle:
             # A repeated sequence number must return the cached result, byte for byte, including its revision.
             first = self._executed.setdefault((session, sequence), result)
             if first != result:
-                violated("exactly once", f"command {sequence} of session {session} is applied again at {position}")
+                violated(
+                    "exactly once", f"command {sequence} of session {session} was applied again at position {position}"
+                )
 
     def _record_changes(self, node: ObservedNode) -> None:
         """Record the changes that this replica is the first to apply, and compare the rest with the recorded ones."""
@@ -417,7 +429,10 @@ class Oracle:
                 if revision > self.revision:
                     self._record_change(node, revision, changes)
                 elif self.changes[revision] not in (None, changes):
-                    violated("equal changes", f"{node.node_id} has other changes at revision {revision} than others")
+                    violated(
+                        "equal changes",
+                        f"{node.node_id} has different changes from other replicas at revision {revision}",
+                    )
         except CompactedError:
             self.changes |= dict.fromkeys(range(self.revision + 1, keyspace.revision + 1))
             self.map, self.revision = dict(keyspace.scan()), keyspace.revision
@@ -428,19 +443,21 @@ class Oracle:
 
     def _record_change(self, node: ObservedNode, revision: int, changes: Changes) -> None:
         if revision != self.revision + 1:
-            violated("chained changes", f"{node.node_id} has revision {revision} after {self.revision}")
+            violated("chained changes", f"{node.node_id} jumped from revision {self.revision} to {revision}")
         if not changes:
-            violated("chained changes", f"revision {revision} of {node.node_id} changes nothing")
+            violated("chained changes", f"revision {revision} on {node.node_id} contains no changes")
         for key, record, previous in changes:
             if self.map.get(key) != previous:
-                violated("chained changes", f"{node.node_id} has a wrong previous value of {key!r} at {revision}")
+                violated(
+                    "chained changes", f"{node.node_id} has the wrong previous value for {key!r} at revision {revision}"
+                )
             created, modified, version, _, live = RECORD_HEADER.unpack_from(record)
             if live:
                 before = RECORD_HEADER.unpack_from(previous) if previous is not None else (revision, 0, 0, 0, 1)
                 if (created, modified, version) != (before[0], revision, before[2] + 1):
                     violated(
                         "chained changes",
-                        f"{key!r} has a wrong create revision, revision or version: {created, modified, version}",
+                        f"{key!r} has the wrong create revision, mod revision or version: {created, modified, version}",
                     )
                 self.map[key] = record
             else:
@@ -455,9 +472,14 @@ class Oracle:
         """Check the digest of a snapshot that a node has taken."""
         self.world.counts["snapshots taken"] += 1
         if self._snapshots.setdefault(metadata.index, digest) != digest:
-            violated("equal snapshots", f"{node.node_id} has another state at {metadata.index} than others")
+            violated(
+                "equal snapshots",
+                f"the snapshot on {node.node_id} at index {metadata.index} differs from those of other replicas",
+            )
         if not self.core.is_membership_at(metadata.index, metadata.membership):
-            violated("equal snapshots", f"the snapshot of {node.node_id} at {metadata.index} has the wrong members")
+            violated(
+                "equal snapshots", f"the snapshot on {node.node_id} at index {metadata.index} has the wrong membership"
+            )
 
     def _compare_digest(self, node: ObservedNode) -> None:
         applier = node.driver.applier
@@ -478,7 +500,7 @@ class Oracle:
             self.world.counts["replicas compared"] += 1
             self.compare_machines(node)
             if node.replica.digest() != known:
-                violated("equal replicas", f"{node.node_id} has another state at entry {index} than others")
+                violated("equal replicas", f"{node.node_id} has a different state from other replicas at entry {index}")
 
     def compare_machines(self, node: ObservedNode) -> None:
         """Compare the application's state machine across replicas. Call this before comparing full state digests."""
@@ -489,8 +511,8 @@ class Oracle:
         if self._machine_states.setdefault(node.driver.applier.index, state) != state:
             violated(
                 "state machine",
-                f"after the same {replica.position} commands, that of {node.node_id} has another state than others:"
-                f" apply, snapshot or restore depends on more than the commands",
+                f"after the same {replica.position} commands, the state machine on {node.node_id} differs from other"
+                " replicas: apply, snapshot and restore must depend only on the commands",
             )
 
 

@@ -129,12 +129,14 @@ class Outage:
         if self._writes_within(_RESUME_S):
             return True
         if self._is_minority():
-            self._fail(f"no write within {_RESUME_S:g} s")
+            self._fail(f"no write succeeded within {_RESUME_S:g} s")
         return False
 
     def _fail(self, message: str) -> None:
         names, membership = [host.name for host in self._faulty_hosts], describe(self._site.oracle.membership)
-        violated("minority outage", f"{message} while {names} are {self._world.options.outage}, of {membership}")
+        violated(
+            "minority outage", f"{message} while {names} were {self._world.options.outage} (membership: {membership})"
+        )
 
     def _watch(self) -> None:
         world, hosts = self._world, self._working_voters()
@@ -157,10 +159,10 @@ class Outage:
             and leader.volume.hung_s(world.now)
             and self._is_minority()
         ):
-            self._fail(f"{leader.node_id} still leads")
+            self._fail(f"{leader.node_id} remained leader with a hung disk")
         too_long = max(stalls, default=0.0) > _STALL_TIMEOUTS_MAX * self._timeout_s
         if (too_long or len(stalls) > _STALLS_MAX) and self._is_minority():
-            self._fail(f"writes stall for {', '.join(f'{gap:.1f} s' for gap in stalls)}")
+            self._fail(f"writes stalled for {', '.join(f'{gap:.1f} s' for gap in stalls)}")
 
     async def _wait_ready(self, process: Process) -> None:
         """Check that ``wait_ready()`` blocks on the leader if stopping one more voter would lose the quorum.
@@ -175,7 +177,7 @@ class Outage:
             leads = process.node is self._site.leader()
             if leads and not self._finished and 2 * (len(voters) - len(missing) - 1) <= len(voters) and missing:
                 violated(
-                    "ready means ready", f"wait_ready() returns on {process.name} while {sorted(missing)} are down"
+                    "ready means ready", f"wait_ready() returned on {process.name} while {sorted(missing)} were down"
                 )
 
     def _remove_voter(self) -> None:
@@ -184,7 +186,7 @@ class Outage:
             self._chaos.operator.request([], [self._random.choice(hosts).node_id])
             self._world.advance(3 * self._timeout_s)
             if not self._writes_within(_RESUME_S):
-                self._fail("the removal of a voter has cost the quorum")
+                self._fail("removing a voter caused a loss of quorum")
 
     def _mount_late(self) -> None:
         """Restart a healthy voter on an empty directory, and then on its real one."""
@@ -205,7 +207,7 @@ class Outage:
             self._random.choice(hosts).delete(gracefully=True)
             self._world.advance(3 * self._timeout_s)
             if not self._writes_within(_RESUME_S):
-                self._fail("a graceful shutdown has cost the quorum")
+                self._fail("a graceful shutdown caused a loss of quorum")
 
     def _await_successors(self) -> None:
         """Check that a learner replaces an unresponsive voter.
@@ -225,4 +227,4 @@ class Outage:
         if options.outage != "hung" and due_s < 10:
             self._world.advance(max(0.0, self._began + max(due_s, 5 * self._timeout_s) + 1.5 - self._world.now))
             if after_s < 10 and len(self._faulty_hosts) == 1 and not self._world.advance_until(replaced, _RESUME_S):
-                self._fail("no learner has replaced the silent voter")
+                self._fail("no learner replaced the unresponsive voter")

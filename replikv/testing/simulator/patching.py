@@ -29,7 +29,7 @@ class Patch:
         """
         if module := compiled_module(owner):
             raise ConfigurationError(
-                f"{module} is compiled, and cannot be changed: use the pure Python build of replikv"
+                f"{module} is compiled and cannot be patched; use the pure Python build of replikv"
             )
         before = vars(owner)[name] if name in vars(owner) else getattr(owner, name)
         self._before.append((owner, name, before))

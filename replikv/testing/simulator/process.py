@@ -75,7 +75,7 @@ class Process(BaseProcess):
         """The result of a readiness probe, which is also checked for correctness. A paused process is not ready."""
         peer = self.cluster._peer
         if self.is_open and peer is not None and peer.shutdown_deadline.peer_is_stopping and peer.monitor.ready:
-            violated("ready means ready", f"{self.name} is ready while it shuts down")
+            violated("ready means ready", f"{self.name} reports ready while it is shutting down")
         if not self.is_open or self.stalled or self.stopping or peer is None or not peer.monitor.ready:
             return False
         membership = peer.supervisor.runtime.admission.membership
@@ -83,7 +83,10 @@ class Process(BaseProcess):
         record = membership.members.get(node_id)
         waits = node_id in membership.learners and len(membership.voters) < peer.settings.voters_max
         if record is None or membership.joint or (waits and not is_permanent_learner(record.attributes)):
-            violated("ready means ready", f"{self.name} is ready before {node_id} votes: {describe(membership)}")
+            violated(
+                "ready means ready",
+                f"{self.name} reports ready before {node_id} has become a voter: {describe(membership)}",
+            )
         return True
 
     @property
@@ -98,7 +101,10 @@ class Process(BaseProcess):
         with self._stopping:
             async with self.cluster, trio.open_nursery() as nursery:
                 if self.world.options.backup and not self.node.raft.log.last_index():
-                    violated("recovery keeps the newest data", f"the block of {self.name} begins before the restore")
+                    violated(
+                        "recovery keeps the newest data",
+                        f"{self.name} opened its cluster before the backup was restored",
+                    )
                 self._application = nursery
                 if self.world.options.drills or self.world.options.focus == "deploy":
                     self.spawn(Process._await_ready)
@@ -111,7 +117,7 @@ class Process(BaseProcess):
         committed = self.oracle.committed_index
         await self.cluster.wait_ready()
         if not self.oracle.closed and self.node.driver.applier.index < committed:
-            violated("ready means ready", f"wait_ready() returns in {self.name} before it has entry {committed}")
+            violated("ready means ready", f"wait_ready() returned on {self.name} before entry {committed} was applied")
 
     def compute(self, *, busy: bool) -> None:
         """Start or stop simulating a CPU-bound application."""

@@ -37,9 +37,12 @@ class QueueLedger:
         size = found.waiting + found.held + found.dead + found.delayed
         least, most = len(self.put - self.delivered), len(self.offered - self.acknowledged)
         if not least <= size <= most:
-            violated("queues", f"{size} items are left, but there must be {least} to {most}")
+            violated("queues", f"{size} items are left in the queue, but {least} to {most} were expected")
         if left := ServiceRegistry(store).resolve("service"):
-            violated("services", f"{left[0].address} is registered after the end of its block and of all leases")
+            violated(
+                "services",
+                f"{left[0].address} is still registered after its context manager exited and all leases ended",
+            )
 
 
 class RecipeUser(Actor):
@@ -70,14 +73,20 @@ class RecipeUser(Actor):
                 await trio.sleep(self.random.expovariate(1 / self._ttl_s))
                 if not claim.lease.remaining_s:
                     await trio.sleep(0.01)
-                    violated("holders stop in time", f"the block of {process.name} goes on without its lease")
+                    violated(
+                        "holders stop in time",
+                        f"the async with block in {process.name} kept running after its lease expired",
+                    )
                 if written := await cluster.store.txn([claim.fence], [Put(f"f{name}", claim.token)]):
                     lease_invariants.wrote(name, claim.token, written.revision)
             finally:
                 with trio.CancelScope(shield=True):
                     await trio.sleep(self.random.choice((0.0, 0.1)))  # cleanup that must finish before the revocation
                 if lease_invariants.was_revoked(claim.lease.id) and not process.exited:
-                    violated("holders stop in time", f"the lease of {process.name} was revoked while its block ran")
+                    violated(
+                        "holders stop in time",
+                        f"the lease held by {process.name} was revoked before its async with block exited",
+                    )
                 held.released = True
 
     async def _lose_lease(self, process: Process) -> None:
@@ -88,7 +97,10 @@ class RecipeUser(Actor):
             await store.revoke_lease(lease.id)
             await trio.sleep(self._ttl_s)
             await trio.sleep(0.01)
-            violated("holders stop in time", f"the block of {process.name} outlasts its revoked lease")
+            violated(
+                "holders stop in time",
+                f"the async with block in {process.name} kept running after its lease was revoked",
+            )
 
     async def _use_queue(self, process: Process) -> None:
         ledger, queue = self._ledger, Queue(process.cluster.store, "queue", visibility_s=self._ttl_s)
@@ -101,7 +113,7 @@ class RecipeUser(Actor):
             ledger.delivered.add(delivery.item)
             await delivery.acknowledge()
             if delivery.item in ledger.acknowledged:
-                violated("queues", f"{delivery.item} is acknowledged twice")
+                violated("queues", f"{delivery.item} was acknowledged twice")
             ledger.acknowledged.add(delivery.item)
             self.world.counts["items acknowledged"] += 1
 
@@ -110,6 +122,6 @@ class RecipeUser(Actor):
         async with registry.register("service", self.name):
             found = [endpoint.address for endpoint in registry.resolve("service")]
             if self.name not in found and self.world.now < began + self._ttl_s / 2:
-                violated("services", f"{self.name} has registered, but finds only {found}")
+                violated("services", f"{self.name} registered, but resolving the service returned only {found}")
             self.world.counts["services registered"] += 1
             await trio.sleep(self.random.expovariate(1 / self._ttl_s))

@@ -47,20 +47,31 @@ def check_recovery(site: Site, node: ObservedNode) -> None:
     quorum = all(2 * len(half & present) > len(half) for half in (newest.voters, newest.outgoing) if half)
     # empty initial members may be stuck waiting for the member that restores the backup
     if quorum and node.raft.log.last_index():
-        violated("recovery is the last resort", f"{node.node_id} recovers although {sorted(present)} are a quorum")
+        violated(
+            "recovery is the last resort",
+            f"{node.node_id} started a recovery even though {sorted(present)} form a quorum",
+        )
     if durable := [name for name in newest.members if name in site.durable]:
-        violated("recovery is the last resort", f"{node.node_id} recovers although {durable} are durable")
+        violated(
+            "recovery is the last resort",
+            f"{node.node_id} started a recovery even though {durable} are durable members",
+        )
     for other in (node, *running):
         leaderless_s = site.oracle.leaderless_s(other)
         if leaderless_s < 0.7 * dns_staleness_max_s(node.driver.settings) and not site.world.options.clock_jumps:
             violated(
-                "recovery is the last resort", f"{other.node_id} had a leader {leaderless_s:.1f} s before a recovery"
+                "recovery is the last resort",
+                f"{other.node_id} had a leader only {leaderless_s:.1f} s before a recovery",
             )
         if other.raft.log.last_entry_id()[::-1] > node.raft.log.last_entry_id()[::-1]:
-            violated("recovery keeps the newest data", f"{node.node_id} recovers, but {other.node_id} has a newer log")
+            violated(
+                "recovery keeps the newest data",
+                f"{node.node_id} started a recovery, but {other.node_id} has a newer log",
+            )
     if holders := [process.name for process, lease in site.long_leases if not process.exited and lease.remaining_s]:
         violated(
-            "holders stop in time", f"{node.node_id} recovers, which ends all leases, but {holders} rely on theirs"
+            "holders stop in time",
+            f"{node.node_id} started a recovery, which ends all leases, but {holders} still rely on their leases",
         )
 
 
@@ -273,7 +284,7 @@ class Recoveries(Disasters):
             for process in list(host.processes.values()):
                 process.stop() if gracefully else host.kill()
         if not world.advance_until(lambda: not any(host.processes for host in hosts), self._options.calm_s):
-            violated("liveness", "a graceful shutdown does not end")
+            violated("liveness", "a graceful shutdown did not finish")
         for host in hosts:
             host.lose_disk()
             host.down = False
@@ -289,7 +300,7 @@ class Recoveries(Disasters):
             if self._world.counts["quorum recoveries"] > recoveries:
                 return
             if self._world.now > until + 20.0:
-                violated("liveness", "survivors that restart again and again never recover")
+                violated("liveness", "survivors that kept restarting never recovered the quorum")
             self._world.counts["restarts while waiting for recovery"] += 1
             for host in hosts:
                 host.kill()
@@ -346,14 +357,21 @@ class Recoveries(Disasters):
         for process in (process for process in site.processes() if self._written.get(process)):
             keyspace = process.node.replica.keyspace
             if missing := sorted(key for key in kept if keyspace.get_value(key) is None):
-                violated("recovery keeps the newest data", f"{process.name} lacks {missing[0]} to {missing[-1]}")
+                violated(
+                    "recovery keeps the newest data",
+                    f"{process.name} is missing the keys {missing[0]} to {missing[-1]}",
+                )
             if keyspace.get_value("staging") is not None:
-                violated("recovery keeps the newest data", f"{process.name} has the data of another cluster")
+                violated("recovery keeps the newest data", f"{process.name} has data from another cluster")
             if renumbered and keyspace.revision < issued + 1_000_000:
-                violated("tokens grow", f"{process.name} continues at revision {keyspace.revision}, after {issued}")
+                violated(
+                    "tokens grow",
+                    f"{process.name} resumed at revision {keyspace.revision}, which is not far enough above the last"
+                    f" issued revision {issued}",
+                )
             held = keyspace.get("held")  # a grant that was waiting for a leader may succeed after the recovery
             if renumbered and held is not None and mod_revision_of(held) < issued + 1_000_000:
-                violated("ended leases are over", f"{process.name} has a key of a lease from before the recovery")
+                violated("ended leases are over", f"{process.name} still has a key whose lease predates the recovery")
 
 
 def _nodes(hosts: Iterable[Host]) -> list[ObservedNode]:

@@ -191,7 +191,8 @@ class Simulation(World):
     def _record_lost_majority(self) -> None:
         if self.options.undisturbed:
             violated(
-                "graceful shutdown", f"graceful shutdowns have cost the quorum of {describe(self.oracle.membership)}"
+                "graceful shutdown",
+                f"graceful shutdowns caused a loss of quorum (membership: {describe(self.oracle.membership)})",
             )
         self.counts["majorities lost for good"] += 1
 
@@ -220,7 +221,7 @@ class Simulation(World):
         """Check that the cluster fully recovers within the time limit. Return False if faults destroyed a majority."""
         began, options = self.now, self.options
         answered = {client.name: client.answered for client in self.clients}
-        reason: str | None = "no client has tried"
+        reason: str | None = "no client has made a request yet"
         # The term, and the time since which everything except leases has been healthy in that term. The deadline for
         # lease expiry counts from that time.
         healthy_since: tuple[int, float] = (-1, 0.0)
@@ -236,7 +237,7 @@ class Simulation(World):
                 if all(host.doctor_findings() for host in self.site.hosts if host.processes):
                     self._record_lost_majority()
                     return False
-                reason = "the majority is lost, and doctor() does not say so everywhere"
+                reason = "the majority is lost, but doctor() does not report it on every host"
             if reason is None and (job := self.site.jobs.idle(began)):
                 reason = f"the job {job} has not run"
             if leader is None or reason is not None:
@@ -245,7 +246,7 @@ class Simulation(World):
                 self.counts["seconds to recover"] += round(self.now - began)
                 return True
             healthy_since = max(healthy_since, (leader.raft.term, self.now), key=lambda since: since[0])
-            reason = f"lease {min(abandoned)} has not expired, although it has no holder"
+            reason = f"lease {min(abandoned)} has not expired even though it has no holder"
             if self.now > healthy_since[1] + lease_bound_s:
                 break
         return violated("liveness", f"{self.now - began:.1f} s after the last fault: {reason}")
@@ -263,7 +264,7 @@ class Simulation(World):
         """Return the reason why the cluster is not healthy yet, or None if it is."""
         membership = leader.raft.membership
         if membership.joint or leader.raft.pending_membership_index > leader.raft.log.applied:
-            return f"{leader.node_id} has not completed a change: {describe(membership)}"
+            return f"{leader.node_id} has not completed a membership change: {describe(membership)}"
         for host in self.site.hosts:
             working = sum(process.is_open and not process.stalled for process in host.processes.values())
             if host.enabled and working < (host.workers or 1):
@@ -271,18 +272,18 @@ class Simulation(World):
             for node in (node for process in host.processes.values() for node in process.nodes.values()):
                 record = membership.members.get(node.node_id)
                 if record is None or record.incarnation != node.incarnation or node.driver.ended:
-                    return f"{node.node_id} is no member, and has not ended: {host.doctor_findings()}"
+                    return f"{node.node_id} is not a member, but is still running: {host.doctor_findings()}"
                 if node.driver.applier.index < committed or node.raft.leader != leader.node_id:
-                    return f"{node.node_id} lags behind: {host.doctor_findings()}"
+                    return f"{node.node_id} is lagging behind: {host.doctor_findings()}"
                 if not record.address.startswith(host.address.partition(":")[0]) or not node.driver.admission.origin:
-                    return f"the address or the origin of {node.node_id} is not recorded"
+                    return f"the address or origin of {node.node_id} has not been recorded"
             if host.enabled and not host.ready:
                 return f"{host.name} is not ready: {host.doctor_findings()}"
         gone = membership.ids - {node.node_id for node in self.oracle.running()}
         if gone and self.options.remove_after_s and self.options.disposable:
-            return f"{min(gone)} is gone, and has not been removed"
+            return f"{min(gone)} is gone, but has not been removed"
         unanswered = (client.name for client in self.clients if client.answered <= answered[client.name])
-        return next((f"{name} has got no answer" for name in unanswered), None)
+        return next((f"{name} has not received a response" for name in unanswered), None)
 
     def _check_final_state(self, recovered: bool) -> None:
         """Check the replicas, leases, watches and client history at the end of a run."""
@@ -293,11 +294,14 @@ class Simulation(World):
                 self.oracle.compare_machines(node)
                 index, digest = node.driver.applier.index, node.replica.digest()
                 if digests.setdefault(index, digest) != digest:
-                    violated("equal replicas", f"{node.node_id} has another state at entry {index} in the end")
+                    violated(
+                        "equal replicas",
+                        f"{node.node_id} finished the run with a different state from other replicas at entry {index}",
+                    )
             if keyspace.revision == self.oracle.revision and dict(keyspace.scan()) != self.oracle.map:
-                violated("equal changes", f"{node.node_id} has another map in the end than its changes give")
+                violated("equal changes", f"the final map on {node.node_id} does not match its history of changes")
             if stray := keyspace.attachments.leases() - node.replica.map.leases.table.keys():
-                violated("leases last", f"{node.node_id} has keys of leases {sorted(stray)} that are not there")
+                violated("leases last", f"{node.node_id} has keys attached to the nonexistent leases {sorted(stray)}")
         self.oracle.lease_invariants.check_fenced_writes()
         self._check_watchers()
         history = self.whole_history()
@@ -331,7 +335,8 @@ class Simulation(World):
             found = 0 if value is None else decode_value(value)
             if not sure <= found <= sure + unsure:
                 violated(
-                    "exactly once", f"{key} is {found} after {sure} increments and {unsure} with an unknown outcome"
+                    "exactly once",
+                    f"{key} is {found} after {sure} successful increments and {unsure} with an unknown outcome",
                 )
 
 
@@ -361,6 +366,6 @@ def _location_of(exc: BaseException) -> str:
     while traceback is not None and traceback.tb_next is not None:
         traceback = traceback.tb_next
     if traceback is None:
-        return "nowhere"
+        return "an unknown location"
     name = traceback.tb_frame.f_code.co_filename.rpartition("replikv/")[2]
     return f"{name}:{traceback.tb_lineno}"

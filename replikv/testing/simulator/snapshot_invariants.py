@@ -24,7 +24,7 @@ class SnapshotInvariants:
         if self._held is not None:
             source, keyspace, expected, late = self._held
             if source.keyspace is keyspace and list(late) != expected:
-                violated("equal snapshots", "a snapshot has changes that were applied after it began")
+                violated("equal snapshots", "a snapshot includes changes that were applied after it was taken")
         self._held = replica, replica.keyspace, list(replica.snapshot()), replica.snapshot()
 
     def applied(self, replica: Replica) -> None:
@@ -37,5 +37,7 @@ class SnapshotInvariants:
             copy = restored.map.leases
             if (copy.table, copy.ending, copy.numbers) != (leases.table, leases.ending, leases.numbers):
                 violated(
-                    "equal snapshots", f"a snapshot changes the leases {leases.table}, of which {leases.ending} end"
+                    "equal snapshots",
+                    f"restoring a snapshot altered the leases {leases.table}, of which {leases.ending} are being"
+                    " revoked",
                 )

@@ -47,15 +47,15 @@ class StateMachineFactory:
             self._commands = found
         else:
             raise ValueError(
-                f"there are no commands for {machine}: give it a static method commands(random) that returns one, or"
-                " name a function with --commands MODULE:FUNCTION"
+                f"no command generator for {machine}; give it a static method commands(random) that returns a"
+                " command, or name a function with --commands MODULE:FUNCTION"
             )
         try:
             command = self._commands(random.Random(0))  # noqa: S311  # a trial call before the run
         except Exception as exc:
-            raise ValueError(f"the function for commands raised {type(exc).__name__}: {exc}") from exc
+            raise ValueError(f"the command generator raised {type(exc).__name__}: {exc}") from exc
         if type(command) is not bytes:
-            raise ValueError(f"the function for commands must return bytes, not {type(command).__name__}")
+            raise ValueError(f"the command generator must return bytes, not {type(command).__name__}")
         self.violation = ""
         """A description of the state machine's contract violation, if any.
 
@@ -117,8 +117,8 @@ class CheckedStateMachine(StateMachine):
             where = _caller(frame)
             if where is not None:
                 self._factory.violation = (
-                    f"{self._name}.apply calls {called} at {where}, so replicas would differ: make its result a part of"
-                    " the command"
+                    f"{self._name}.apply calls {called} at {where}, so replicas would diverge; include that value in"
+                    " the command instead"
                 )
 
     def snapshot(self) -> Iterator[bytes]:
@@ -134,8 +134,8 @@ class CheckedStateMachine(StateMachine):
         self._pinned = (expected, chunks, left - 1) if left > 1 else None
         if self._pinned is None and b"".join(chunks) != expected:
             self._factory.violation = (
-                f"{self._name}.snapshot shares state with the machine: commands that were applied after the call have"
-                " changed its chunks, so return a copy"
+                f"{self._name}.snapshot shares state with the state machine, so commands applied after the call"
+                " changed its chunks; return a copy instead"
             )
 
     def restore(self, chunks: Iterable[bytes]) -> None:
@@ -144,14 +144,14 @@ class CheckedStateMachine(StateMachine):
         expected = list(chunks)
         self._machine.restore(iter(expected))
         if self.content() != b"".join(expected):
-            violated("state machine", f"{self._name} has another snapshot after restore than the one that it was given")
+            violated("state machine", f"the state of {self._name} after restore differs from the snapshot it was given")
 
 
 def _load(name: str) -> Any:
     """Import and return the object named by ``module:name``. Raises ValueError if that fails."""
     module, colon, attribute = name.partition(":")
     if not colon or not attribute:
-        raise ValueError(f"expected MODULE:NAME, as in bank:Bank, not {name!r}")
+        raise ValueError(f"expected MODULE:NAME, such as bank:Bank, not {name!r}")
     try:
         found = importlib.import_module(module)
         for part in attribute.split("."):

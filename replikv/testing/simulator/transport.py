@@ -78,7 +78,7 @@ class SimulatedTransport(LinkedTransport):
     def check_address(self, address: str) -> None:
         """See :meth:`Transport.check_address`."""
         if ":" not in address:
-            raise ConfigurationError(f"an address is host:port, not {address!r}")
+            raise ConfigurationError(f"an address must have the form host:port, not {address!r}")
 
     async def resolve(self, address: str) -> Sequence[str]:
         """See :meth:`Transport.resolve`."""

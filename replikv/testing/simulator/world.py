@@ -93,7 +93,7 @@ class World:
             self.now, _, event, arguments = heapq.heappop(heap)
             event(*arguments)
             if len(heap) > self._pending_events_max:
-                violated("bounded traffic", f"more than {self._pending_events_max:,} frames and timers wait")
+                violated("bounded traffic", f"more than {self._pending_events_max:,} frames and timers are pending")
         if self._failure is not None:
             raise self._failure
         self.now = until

@@ -42,6 +42,6 @@ class InFlightCalls:
         """Check that all calls return now that there is a leader. They may fail only after ``request_timeout_s``."""
         cluster = self._cluster
         in_time = cluster.world.now + cluster.timeout_s < self._began + cluster.options.request_timeout_s
-        cluster.expect(lambda: not self._open, "calls are still waiting", timeouts * cluster.timeout_s)
+        cluster.expect(lambda: not self._open, "calls are still pending", timeouts * cluster.timeout_s)
         if self._errors and in_time:
-            cluster.fail(f"a call has failed: {self._errors[0]}")
+            cluster.fail(f"a call failed: {self._errors[0]}")

@@ -138,9 +138,9 @@ class DrillCluster:
 
     def expect_removed(self, host: Host, errors: list[ReplikvError], limit_s: float) -> None:
         """Check that a running process exits with RemovedError."""
-        self.expect(lambda: errors, f"{host.name} runs on after its removal", limit_s)
+        self.expect(lambda: errors, f"{host.name} is still running after its removal", limit_s)
         if not isinstance(errors[0], RemovedError):
-            self.fail(f"{host.name} is removed, and ends with {errors[0]!r}")
+            self.fail(f"{host.name} was removed, but exited with {errors[0]!r} instead of RemovedError")
 
     def start(self, host: Host) -> None:
         """Start a host that is down."""
@@ -203,7 +203,7 @@ class DrillCluster:
         self.world.advance(0.3 * self.timeout_s)
         for host in self.up():
             if not host.ready or host.processes[0].node.raft.term != term:
-                self.fail(f"{host.name} has lost the leader of term {term} for no reason")
+                self.fail(f"{host.name} unexpectedly lost contact with the leader of term {term}")
 
     def _unhealthy_reason(self) -> str:
         membership, hosts, leader = self.site.oracle.membership, self.site.enabled_hosts(), self.site.leader()
@@ -212,17 +212,17 @@ class DrillCluster:
         willing = {host.node_id for host in hosts if not host.learner}
         enough = min(len(willing), self.options.voters_max) <= len(membership.voters)
         if not (enough and membership.voters <= willing and membership.ids == {host.node_id for host in hosts}):
-            return f"{sorted(willing)} may vote, and the members are {describe(membership)}"
+            return f"{sorted(willing)} are eligible to vote, but the membership is {describe(membership)}"
         if leader is None or leader.raft.transferee or leader.raft.pending_membership_index > leader.raft.log.applied:
-            return "the leader has not finished a change"
+            return "the leader has not completed a membership change or leadership transfer"
         for host in hosts:
             node, record = host.processes[0].node, membership.members[host.node_id]
             follows = node.raft.leader == leader.node_id and node.raft.membership == membership
             if not follows or node.driver.applier.index < leader.raft.log.committed:
-                return f"{host.name} lags behind"
+                return f"{host.name} is lagging behind"
             truth = node.incarnation, host.address, not self.options.disposable
             if (record.incarnation, record.address, is_durable(record.attributes)) != truth:
-                return f"the record of {host.node_id} is {record}"
+                return f"the member record for {host.node_id} is incorrect: {record}"
             needed = (membership.ids if host.node_id in membership.voters else membership.voters) - {host.node_id}
             if absent := [
                 node_id for node_id in sorted(needed) if not runtime_of(host).address_book.connected(node_id)

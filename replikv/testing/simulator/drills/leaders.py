@@ -47,7 +47,7 @@ def lose_leader(cluster: DrillCluster) -> None:
     # time to wait for a learner to replace the leader
     waits_s = timeout_s * (way == "stopped" and cluster.options.disposable)
     limit_s = waits_s + (0.75 if prompt else 8) * timeout_s
-    cluster.expect(lambda: site.leader() not in (None, old), "nobody else leads", limit_s)
+    cluster.expect(lambda: site.leader() not in (None, old), "no new leader has been elected", limit_s)
     calls.expect_answers()
     host.volume.hangs_until = world.now
     host.volume.disk.heal()
@@ -67,7 +67,7 @@ def fail_transfer(cluster: DrillCluster) -> None:
     async def transfer(process: Process) -> None:
         with contextlib.suppress(UnavailableError):
             await process.cluster.transfer_leadership(successor.node_id)
-            cluster.fail("the transfer is reported as done")
+            cluster.fail("the leadership transfer was incorrectly reported as successful")
 
     random.choice(cluster.up(successor)).processes[0].spawn(transfer)
     calls = InFlightCalls(cluster, cluster.up(successor), lease)
@@ -133,8 +133,10 @@ def renew_late(cluster: DrillCluster) -> None:
 
     world.advance(cluster.random.choice((0.7, 1.6, 1.6)) * ttl_s)
     host.processes[0].spawn(renew)
-    cluster.expect(lambda: lease not in host.processes[0].node.replica.map.leases.table, "it lasts", 3 * ttl_s)
-    cluster.expect(notified.is_set, "its holder has not been told", 2 * cluster.timeout_s)
+    cluster.expect(
+        lambda: lease not in host.processes[0].node.replica.map.leases.table, "the lease has not expired", 3 * ttl_s
+    )
+    cluster.expect(notified.is_set, "the lease holder has not been notified", 2 * cluster.timeout_s)
 
 
 def split(cluster: DrillCluster) -> None:
@@ -157,7 +159,7 @@ def split(cluster: DrillCluster) -> None:
     InFlightCalls(cluster, [host for host in pair if host.processes[0].is_open], 1 << 40)
     world.advance(7 * cluster.timeout_s)
     if any(host.ready for host in pair):
-        cluster.fail("one of them is ready")
+        cluster.fail("one of the partitioned members reports ready")
     for host in pair:
         host.join_override = []
 
@@ -187,4 +189,4 @@ def load_leader(cluster: DrillCluster) -> None:
     for host in cluster.up():
         host.processes[0].compute(busy=False)
     if len(set(leaders)) < len(leaders) or (pinned and len(leaders) > 1) or (moves and len(leaders) == 1):
-        cluster.fail(f"the leaders are {[host.name for host in leaders]}")
+        cluster.fail(f"unexpected sequence of leaders: {[host.name for host in leaders]}")

@@ -48,19 +48,19 @@ def end_holder(cluster: DrillCluster) -> None:
     for _ in range(3):  # like jobs, these run as peer tasks, which outlive the application's ``async with`` block
         process.do(process.cluster._open_peer().start_soon, partial(hold, process), "holder")
     process.spawn(hold)
-    cluster.expect(lambda: len(leases) == 4, "no lease is granted")
+    cluster.expect(lambda: len(leases) == 4, "not all leases have been granted")
     world.advance(4 * timeout_s if way == "gone" or options.pods else 0.1)
     if len(process.cluster._open_peer().lease_holders.running & held()) < 4:
-        cluster.fail("a lease has ended while its holder runs")
+        cluster.fail("a lease ended while its holder was still running")
     errors, committed = cluster.expect_exit(host), process.node.raft.log.committed
     host.down = way != "restarted"
     if way == "stopped":
         host.stop(process)
         cluster.expect(lambda: process.exited, f"{host.name} has not stopped", (0.9 + options.disposable) * timeout_s)
         if options.disposable and cluster.site.oracle.membership.is_voter(host.node_id):
-            cluster.fail(f"{host.name} has stopped with its vote")
+            cluster.fail(f"{host.name} stopped without giving up its vote")
         if not options.in_memory and host.volume.durable.hard_state.commit < committed:
-            cluster.fail(f"{host.name} has not saved its commit index")
+            cluster.fail(f"{host.name} did not persist its commit index")
     elif way == "removed":
         cluster.remove(host)
         cluster.expect_removed(host, errors, timeout_s)
@@ -69,7 +69,7 @@ def end_holder(cluster: DrillCluster) -> None:
         host.kill()
         host.start()
     limit_s = {"gone": 10 * timeout_s, "restarted": LIMIT_S}.get(way, 0.5 * timeout_s)
-    cluster.expect(lambda: not held(), "its leases have not ended", limit_s)
+    cluster.expect(lambda: not held(), "the process's leases have not ended", limit_s)
     cluster.start(host)
 
 
@@ -105,7 +105,7 @@ def replace_members(cluster: DrillCluster) -> None:
         cluster.call(new, "replace them", lambda one: one.change_members(promote=promote, remove=names))
     membership, able = new.processes[0].node.raft.membership, [one for one in cluster.up(*old) if not one.learner]
     if membership.joint or membership.ids & {*names} or len(membership.voters) < min(wanted, len(able)):
-        cluster.fail(f"the change is confirmed, and the voters are {sorted(membership.voters)}")
+        cluster.fail(f"the change was confirmed, but the voters are {sorted(membership.voters)}")
     for host, errors in zip(old, ends, strict=True):
         cluster.expect_removed(host, errors, 2 * cluster.timeout_s)
         host.start_mode = "join" if cluster.options.in_memory else "usual"

@@ -34,7 +34,7 @@ def risk_quorum(cluster: DrillCluster) -> None:
     async def change(process: Process) -> None:
         try:
             await process.cluster.change_members(promote=promote, remove=remove)
-            cluster.fail("the change is made")
+            cluster.fail("an unsafe membership change was accepted")
         except UnavailableError as exc:
             errors.append(exc)
 
@@ -42,9 +42,9 @@ def risk_quorum(cluster: DrillCluster) -> None:
     for asked in (leader, random.choice(cluster.up(host))):  # the second request overlaps with the first
         asked.processes[0].spawn(change)
         world.advance(0.1)
-    cluster.expect(lambda: len(errors) == 2, "the requests have no answer", 3.5 * cluster.timeout_s)
+    cluster.expect(lambda: len(errors) == 2, "the requests have not been answered", 3.5 * cluster.timeout_s)
     if cluster.site.oracle.membership.ids != before:
-        cluster.fail("the change is refused, and made")
+        cluster.fail("the change was rejected, but took effect anyway")
     host.volume.hangs_until = world.now
 
 
@@ -72,10 +72,10 @@ def take_address(cluster: DrillCluster) -> None:
     new.node_id, new.start_mode = old.node_id, "join"
     errors = cluster.expect_exit(new)
     new.enable()
-    cluster.expect(lambda: errors, f"{new.name} has not ended", 2 * LIMIT_S)
+    cluster.expect(lambda: errors, f"{new.name} has not exited", 2 * LIMIT_S)
     new.delete(gracefully=False)
     if not isinstance(errors[0], WrongClusterError | ConfigurationError) or not old.ready:
-        cluster.fail(f"{new.name} has ended with {errors[0]!r}")
+        cluster.fail(f"{new.name} exited with {errors[0]!r}")
 
 
 def stay_joint(cluster: DrillCluster) -> None:
@@ -103,6 +103,6 @@ def stay_joint(cluster: DrillCluster) -> None:
         process.do(node.transfer_leadership, others[0].node_id)
         cluster.world.advance(1.5 * cluster.timeout_s)
         if process.node.raft.membership.joint:
-            cluster.fail("the leader has not left the joint configuration")
+            cluster.fail("the leader did not leave the joint configuration")
     process.do(process.node.driver.wake)
     cluster.world.advance(0.2)

@@ -181,9 +181,11 @@ class AbsenceDrill:
         cluster.start(host)
         if expected == {"rejoins"} and host.starts > starts and host.start_mode != "directory":
             self._interrupt(errors)
-        cluster.expect(lambda: _outcome(host, errors, self._incarnation), f"{host.name} is not back, and has not ended")
+        cluster.expect(
+            lambda: _outcome(host, errors, self._incarnation), f"{host.name} has neither returned nor exited"
+        )
         if (outcome := _outcome(host, errors, self._incarnation)) not in expected:
-            cluster.fail(f"{host.name}: {errors or outcome}, instead of {' or '.join(sorted(expected))}")
+            cluster.fail(f"{host.name}: got {errors or outcome}, expected {' or '.join(sorted(expected))}")
         world.counts[f"returns: {outcome}"] += 1
         return outcome
 

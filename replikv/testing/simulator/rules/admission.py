@@ -70,15 +70,24 @@ class AdmissionChecks(Checks):
         recent = {address for address, at in called.items() if self._world.now < at + self._options.name_age_s}
         called |= {hello.address: self._round_began[bootstrap] for hello in hellos}
         if not (silent or self._options.clock_jumps) and (dropped := recent - {hello.address for hello in hellos}):
-            violated("agreed bootstrap", f"the view of {process.name} loses {min(dropped)} to a stale answer")
+            violated(
+                "agreed bootstrap",
+                f"{process.name} dropped {min(dropped)} from its view because of a stale DNS response",
+            )
         if isinstance(result, Membership) and len(result.voters) != min(
             self._options.peers, self._options.voters_max, 5
         ):
-            violated("agreed bootstrap", f"{process.name} bootstraps with the voters {sorted(result.voters)}")
+            violated(
+                "agreed bootstrap",
+                f"{process.name} bootstrapped with the wrong number of voters: {sorted(result.voters)}",
+            )
         resolved = host_of(process).site.resolved.get(process, ())
         answered = {own.address, *(hello.address for hello in others)}.issuperset(resolved)
         if result is not None and not (agreed and first and enough and answered):
-            violated("agreed bootstrap", f"{process.name} bootstraps: {agreed=}, {first=}, {enough=}, {answered=}")
+            violated(
+                "agreed bootstrap",
+                f"{process.name} bootstrapped too early: {agreed=}, {first=}, {enough=}, {answered=}",
+            )
 
     def _check_bootstrap(self, process: Process, runtime: Runtime, **_: object) -> None:
         """Check that with ``members=``, the first election needs all members, or a majority and half the timeout."""
@@ -86,15 +95,17 @@ class AdmissionChecks(Checks):
         if bootstrap is None or runtime.driver.bootstrapping or self._options.start == "expect":
             return
         if self._options.start == "both" and runtime._campaigns_first and runtime.identity.node_id != first[0].node_id:
-            violated("agreed bootstrap", f"{process.name} starts the first election, and is not the first by name")
+            violated(
+                "agreed bootstrap", f"{process.name} started the first election, but does not have the lowest node id"
+            )
         if any(node.raft.term for node in oracle.nodes.values()) or oracle.lost:
             return
         started = sum(host.starts > 0 for host in first)
         may_guess = self._options.start == "members" and 2 * started > len(first) and self._world.now >= 1.5
         if self._options.start == "both" and self._world.now < host_of(process).site.network.dns_down_until:
-            violated("agreed bootstrap", f"{process.name} bootstraps without having asked the addresses of join=")
+            violated("agreed bootstrap", f"{process.name} bootstrapped without contacting the join= addresses")
         if started < len(first) and not may_guess:
-            violated("agreed bootstrap", f"{process.name} bootstraps with {started} of {len(first)} members")
+            violated("agreed bootstrap", f"{process.name} bootstrapped with only {started} of {len(first)} members")
 
     def _check_empty_member(self, process: Process, runtime: Runtime, *_: object, **__: object) -> None:
         """Check that with ``join=``, a wiped member would ignore all candidates, whichever hellos it has received."""
@@ -108,7 +119,7 @@ class AdmissionChecks(Checks):
                 request.pre_vote = term > 1 or sender != host_of(process).site.initial_hosts[0].node_id
                 invited = bootstrap._invited or not runtime.driver.bootstrapping
                 if not invited and copy.copy(bootstrap).accepts(request, runtime.address_book.connected):
-                    violated("lost disks do not vote", f"{process.name} has lost its data, and would answer {request}")
+                    violated("lost disks do not vote", f"{process.name} has lost its data, but would answer {request}")
 
     def _check_hello(self, process: Process, connections: Connections, result: Hello) -> None:
         """Check that a hello describes its sender accurately, since voting, repair and recovery all depend on it."""
@@ -125,10 +136,12 @@ class AdmissionChecks(Checks):
         }
         record = membership.members.get(node.node_id)
         if record and record.incarnation == node.incarnation and result.bound_index != record.bound_index:
-            violated("true hellos", f"{process.name} says that it is bound at {result.bound_index}")
+            violated("true hellos", f"{process.name} sent a hello with the wrong bound index {result.bound_index}")
         if false_attributes := [name for name in wrong if wrong[name]]:
             violated(
-                "true hellos", f"{process.name} sends {false_attributes[0]}={attributes.get(false_attributes[0])!r}"
+                "true hellos",
+                f"{process.name} sent a hello with the incorrect attribute"
+                f" {false_attributes[0]}={attributes.get(false_attributes[0])!r}",
             )
 
     @staticmethod
@@ -145,14 +158,14 @@ class AdmissionChecks(Checks):
         if result is not None:
             self._world.counts[f"refusals: {result.partition(':')[0]}"] += 1
         elif _is_replaced(hello, admission.membership):
-            violated("lost disks do not vote", f"{process.name} admits an earlier incarnation of {hello.node_id}")
+            violated("lost disks do not vote", f"{process.name} admitted an earlier incarnation of {hello.node_id}")
         elif record is None and hello.bound_index <= admission.applied_index:
-            violated("removed members stay out", f"{process.name} admits {hello.node_id}, which is not a member")
+            violated("removed members stay out", f"{process.name} admitted {hello.node_id}, which is not a member")
         elif record is None:
             self._world.counts["newer members admitted"] += 1
             if hello.node_id not in connections._runtime().address_book.dialed:
                 violated(
-                    "members find each other", f"{process.name} does not dial {hello.node_id}, which may be its leader"
+                    "members find each other", f"{process.name} is not dialing {hello.node_id}, which may be its leader"
                 )
 
     def _check_frame(self, process: Process, driver: Driver, sender: str, _: bytes) -> None:
@@ -161,16 +174,18 @@ class AdmissionChecks(Checks):
         if (hello := admission.hello_of(sender)) is None:
             return
         if hello.attributes.get(ORIGIN) not in (None, "", admission.origin):
-            violated("one origin", f"{process.name} takes a frame of {sender} without having its origin")
+            violated("one origin", f"{process.name} accepted a frame from {sender}, which has a different origin")
         if _is_replaced(hello, admission.membership):
-            violated("lost disks do not vote", f"{process.name} takes a frame of an earlier incarnation of {sender}")
+            violated(
+                "lost disks do not vote", f"{process.name} accepted a frame from an earlier incarnation of {sender}"
+            )
 
     def _check_join(self, process: Process, joiner: Joiner, *_: object) -> None:
         node = process.nodes.get(joiner._node_id)
         if node is None or not node.driver.admission.origin:
             return
         if joiner._other_cluster(foreign_hello(node.driver.admission, "x", "x")) is None:
-            violated("one origin", f"{node.node_id} would rejoin a cluster with another origin")
+            violated("one origin", f"{node.node_id} would rejoin a cluster with a different origin")
 
 
 def _is_replaced(hello: Hello, membership: Membership) -> bool:

@@ -65,7 +65,9 @@ class LeaderChecks(Checks):
         slack_s = 2 * tick_s + 4 * options.turn_s * node.raft.leader_contact_elapsed
         if node.raft.leader_contact_elapsed > 1 and abs(counted_s - silent_s) > slack_s:
             violated(
-                "failures are noticed", f"{node.node_id} takes a silence of {silent_s:.2f} s for {counted_s:.2f} s"
+                "failures are noticed",
+                f"{node.node_id} counted {counted_s:.2f} s since it last heard from its leader, but"
+                f" {silent_s:.2f} s have passed",
             )
 
     def _check_demoted_leader(self, _: Process, driver: Driver, *__: object, **___: object) -> None:
@@ -73,7 +75,7 @@ class LeaderChecks(Checks):
         raft = driver.node.raft
         demoted = raft.role is Role.LEADER and not raft.membership.is_voter(raft.id)
         if demoted and (raft.transferee not in raft.membership.voters or leader._still_leading(raft)):
-            violated("check quorum", f"{raft.id} has lost its vote, and would go on leading")
+            violated("check quorum", f"{raft.id} is no longer a voter, but would remain leader")
 
     def _check_read_quorum(self, process: Process, owner: ReadQueue | ReadLease, position: int) -> None:
         """Check that reads and read leases are confirmed by responses from a majority."""
@@ -83,16 +85,20 @@ class LeaderChecks(Checks):
         answered = {node_id for node_id, known in raft.reads.acknowledged.items() if known >= position}
         if position and not is_majority(raft.membership, answered):
             violated(
-                "linearizable reads", f"{raft.id} confirms round {position}, which only {sorted(answered)} answered"
+                "linearizable reads",
+                f"{raft.id} confirmed heartbeat round {position}, which only {sorted(answered)} acknowledged",
             )
 
     def _check_campaign(self, process: Process, raft: Raft) -> None:
         """Check that a candidate has applied all membership changes known to be committed, and is past bootstrap."""
         known = [index for index in process.oracle.memberships if raft.membership_index < index <= raft.log.committed]
         if known and raft.role is Role.FOLLOWER:
-            violated("elected by a majority", f"{raft.id} campaigns before it has applied the change at {known[0]}")
+            violated(
+                "elected by a majority",
+                f"{raft.id} campaigned before applying the membership change at index {known[0]}",
+            )
         if process.nodes[raft.id].driver.bootstrapping:
-            violated("agreed bootstrap", f"{raft.id} campaigns while it waits for the other members")
+            violated("agreed bootstrap", f"{raft.id} campaigned while still waiting for the other initial members")
 
     def _check_vote_commit(self, _: Process, raft: Raft, message: RequestVoteResponse, **__: object) -> None:
         """Check that a candidate learns the commit index from a vote response.
@@ -101,14 +107,15 @@ class LeaderChecks(Checks):
         """
         if raft.log.committed < message.commit and raft.log.matches(message.commit, message.commit_term):
             violated(
-                "commits spread", f"{raft.id} has not learned from {message.sender} that {message.commit} is committed"
+                "commits spread",
+                f"{raft.id} did not learn from {message.sender} that entry {message.commit} is committed",
             )
 
     def _check_reported_commit(self, process: Process, node: RawNode, index: int, term: int) -> None:
         newest = max(one.raft.term for one in process.oracle.nodes.values())
         log = node.raft.log
         if term > newest or (log.first_index() <= index <= log.committed and log.term(index) != term):
-            violated("commits spread", f"{node.raft.id} takes entry {index} of term {term} for committed")
+            violated("commits spread", f"{node.raft.id} incorrectly treats entry {index} from term {term} as committed")
 
     def _record_lease_request(self, process: Process, _: LeaseMessages, sender: str, content: object) -> None:
         if isinstance(content, LeaseRequests):
@@ -121,14 +128,15 @@ class LeaderChecks(Checks):
         node = _node_with(process, server)
         for asker, answers in result:
             if node.driver.applier.index < (committed := self._commit_at_request[asker, answers.number]):
-                violated("ended leases are over", f"{node.node_id} answers about leases before it applies {committed}")
+                violated(
+                    "ended leases are over",
+                    f"{node.node_id} answered a lease request before applying entry {committed}",
+                )
 
     def _check_revocation(self, process: Process, server: LeaseServer, number: int, _: int) -> None:
         node = _node_with(process, server)
         if node.raft.role is not Role.LEADER or node.driver.applier.term != node.raft.term:
-            violated(
-                "leases last", f"{node.node_id} ends lease {number} before it has applied an entry of its own term"
-            )
+            violated("leases last", f"{node.node_id} revoked lease {number} before applying an entry from its own term")
 
 
 def _node_with(process: Process, server: LeaseServer) -> ObservedNode:

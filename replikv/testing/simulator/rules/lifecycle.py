@@ -51,7 +51,10 @@ class LifecycleChecks(Checks):
     def _check_caught_up(self, process: Process, decisions: Decisions, **_: object) -> None:
         node = node_of(decisions._runtime.driver)
         if node.driver.applier.index < node.committed_before:
-            violated("ready means ready", f"{process.name} lacks writes from before its start, and counts as caught up")
+            violated(
+                "ready means ready",
+                f"{process.name} counts as caught up, but is missing writes that were committed before it started",
+            )
 
     def _check_quiescence(self, process: Process, quiescence: Quiescence, **_: object) -> None:
         """Check that a quiescent follower wakes up within an election timeout of its leader's last message."""
@@ -59,7 +62,10 @@ class LifecycleChecks(Checks):
         self._world.counts["followers that rest"] += silent_s > 0
         paused = process.stalled_until > self._world.now - silent_s - 1 or self._options.clock_jumps
         if silent_s > quiescence._settings.election_timeout_s and not paused:
-            violated("failures are noticed", f"{process.name} has slept for {silent_s:.1f} s without a leader")
+            violated(
+                "failures are noticed",
+                f"{process.name} stayed quiescent for {silent_s:.1f} s without hearing from a leader",
+            )
 
     def _record_lease(self, process: Process, lease: Lease, *_: object, **__: object) -> None:
         process.oracle.lease_invariants.record_holder(ManagedLease(process, lease))
@@ -71,18 +77,25 @@ class LifecycleChecks(Checks):
         record = node.driver.admission.membership.members.get(node.node_id)
         needed = oracle.membership.is_voter(node.node_id) or (record and record.incarnation == node.incarnation)
         if oracle.is_member(node) and needed and node.incarnation not in oracle.lost:
-            violated("members stay", f"{node.node_id} is a member with all its data, and gives that up: {decision!r}")
+            violated(
+                "members stay",
+                f"{node.node_id} is a member with intact data, but decided to give up its membership: {decision!r}",
+            )
         lately_s = min(node.driver.settings.election_timeout_s, self._world.now - node.began_at)
         heard = oracle.leaderless_s(node) < lately_s and not self._options.clock_jumps
         if oracle.removed.get(node.node_id):
             self._world.counts["members that return after their removal for silence"] += 1
             if isinstance(decision, RemovedError) and FORGOTTEN not in str(decision):
-                violated("members stay", f"{node.node_id} was removed for its silence, and stops: {decision}")
+                violated(
+                    "members stay",
+                    f"{node.node_id} was removed as unresponsive, but stopped instead of rejoining: {decision}",
+                )
         elif node.node_id in oracle.removed and heard and record is None:
             self._world.counts["running members removed"] += 1
             if not isinstance(decision, RemovedError) and not decisions._removed_before:
                 violated(
-                    "removed members stay out", f"{node.node_id} was removed on request, and rejoins: {decision!r}"
+                    "removed members stay out",
+                    f"{node.node_id} was removed on request, but decided to rejoin: {decision!r}",
                 )
 
     def _check_heartbeat_commit(
@@ -95,7 +108,10 @@ class LifecycleChecks(Checks):
         raft = check._raft
         commits = type(message) is Heartbeat and message.term >= raft.term and message.commit > raft.log.committed
         if commits and result is None and raft.log.last_entry_id()[1] != message.term:
-            violated("old disks do not vote", f"{process.name} commits entries that it has not compared")
+            violated(
+                "old disks do not vote",
+                f"{process.name} committed entries without checking that they match the leader's log",
+            )
 
     def _check_rollback(
         self, process: Process, decisions: Decisions, message: Message, *_: object, **__: object
@@ -105,16 +121,19 @@ class LifecycleChecks(Checks):
             return
         self._world.counts["old disks healed in place"] += 1
         if node.raft.term <= message.term:
-            violated("old disks do not vote", f"{node.node_id} stays in a term whose leader relies on its lost entries")
+            violated(
+                "old disks do not vote", f"{node.node_id} stayed in a term whose leader relies on entries it has lost"
+            )
         if len(sender.raft.membership.voters) != 2 and len(process.oracle.membership.voters) != 2:
-            violated("old disks do not vote", f"{node.node_id} has noticed a disk rollback, and continues")
+            violated("old disks do not vote", f"{node.node_id} detected a disk rollback, but kept participating")
 
     def _check_rejoin(self, process: Process, supervisor: Supervisor, rejoin: Rejoin) -> None:
         node = node_of(supervisor.driver)
         if rejoin.outdated and node.volume is not None:
             if not any(path.name == "outdated" for path in node.volume.disk.files()):
                 violated(
-                    "old disks do not vote", f"{process.name} has not marked its disk, so it would after a restart"
+                    "old disks do not vote",
+                    f"{process.name} did not mark its disk as outdated, so it would vote again after a restart",
                 )
             node.volume.outdated_incarnation = node.incarnation
 
@@ -137,14 +156,14 @@ class LifecycleChecks(Checks):
         limit_s = node.driver.settings.shutdown_timeout_s / (1 - self._options.drift) + 0.3
         since = max(process.stopped_at, process.stalled_until, self._answered_at.get(process, 0.0))
         if len(process.nodes) == 1 and self._world.now > since + limit_s:
-            violated("graceful shutdown", f"{process.name} needs longer than shutdown_timeout_s")
+            violated("graceful shutdown", f"{process.name} took longer than shutdown_timeout_s to stop")
         if node not in self._shutting_down or not self._options.undisturbed:
             return
         self._world.counts["graceful shutdowns"] += 1
         if self._options.disposable and membership.is_voter(node.node_id) and membership.voters != {node.node_id}:
-            violated("graceful shutdown", f"{node.node_id} stops with its vote: {describe(membership)}")
+            violated("graceful shutdown", f"{node.node_id} stopped without giving up its vote: {describe(membership)}")
         if self._shutting_down[node] and self._is_steady(process):
             if node.raft.role is Role.LEADER:
-                violated("graceful shutdown", f"{node.node_id} stops without transferring leadership")
+                violated("graceful shutdown", f"{node.node_id} stopped without transferring leadership")
             if held := supervisor.lease_holders.running:
-                violated("graceful shutdown", f"{node.node_id} stops without releasing the leases {sorted(held)}")
+                violated("graceful shutdown", f"{node.node_id} stopped without releasing the leases {sorted(held)}")

@@ -48,7 +48,10 @@ class PeerStateChecks(Checks):
         before, self._known[runtime] = self._known.get(runtime, membership), membership
         for node_id in sorted(before.ids - membership.ids - {own}):
             if node_id in admission._claimed or admission.hello_of(node_id):
-                violated("members are admitted", f"{own} would not let the removed {node_id} start afresh")
+                violated(
+                    "members are admitted",
+                    f"{own} would not let the removed member {node_id} rejoin with a new incarnation",
+                )
         self._check_dialing(runtime)
         self._check_records(runtime)
         if own in membership.ids:
@@ -57,7 +60,8 @@ class PeerStateChecks(Checks):
         recovers = self._options.pods and not host_of(process).site.durable and "expect" in process.arguments
         if recovers and "." not in own and admission.recovers_after_s() > dns_staleness_max_s(runtime.settings):
             violated(
-                "holders stop in time", f"holders in {process.name} would rely on a lease beyond a quorum recovery"
+                "holders stop in time",
+                f"lease holders in {process.name} would still rely on their leases after a quorum recovery",
             )
 
     def _check_start(self, process: Process, runtime: Runtime) -> None:
@@ -80,13 +84,17 @@ class PeerStateChecks(Checks):
             BACKUP: (BACKUP in told) != options.backup,
         }
         if names := [name for name in wrong if wrong[name]]:
-            violated("true hellos", f"{process.name} starts with {dict(given)}, and is wrong about {names[0]}")
+            violated(
+                "true hellos", f"{process.name} started with {dict(given)}, but has the wrong value for '{names[0]}'"
+            )
 
     def _on_tick(self, process: Process, runtime: Runtime, **_: object) -> None:
         node = node_of(runtime.driver)
         bound = node.raft.role is not Role.LEADER and process.oracle.read_leases.binds(node.node_id)
         if bound and not elections.in_leader_lease(node.raft):
-            violated("promises are kept", f"{node.node_id} would vote, just after it has answered a leader")
+            violated(
+                "promises are kept", f"{node.node_id} would grant a vote right after answering a leader's heartbeat"
+            )
         if runtime.driver.ticks % runtime.settings.election_ticks == 0 and not runtime.driver.outdated:
             self._check_dialing(runtime)
             self._check_situation(process, runtime)
@@ -100,7 +108,10 @@ class PeerStateChecks(Checks):
         lost = raft.role is not Role.LEADER and raft.leader_contact_elapsed > 6 * runtime.settings.election_ticks
         needed = membership.ids if membership.is_voter(own) or lost else membership.voters | membership.outgoing
         if missing := needed - runtime.address_book.dialed - {own}:
-            violated("members find each other", f"{own} does not dial {sorted(missing)} of {describe(membership)}")
+            violated(
+                "members find each other",
+                f"{own} is not dialing {sorted(missing)} (membership: {describe(membership)})",
+            )
 
     def _check_records(self, runtime: Runtime) -> None:
         """Check that, if this peer became leader, recording hellos would preserve attributes set by the cluster."""
@@ -113,7 +124,7 @@ class PeerStateChecks(Checks):
             lost = [name for name in kept if before.get(name) and after.get(name) != before[name]]
             foreign = hello is not None and record.incarnation not in ("", hello.incarnation)
             if lost or foreign or (record.incarnation and one.incarnation):
-                violated("true records", f"{runtime.identity.node_id} would change {record} by {one}")
+                violated("true records", f"{runtime.identity.node_id} would incorrectly apply {one} to {record}")
 
     def _check_shutdown(self, runtime: Runtime, membership: Membership) -> None:
         """Check that a member connected to all voters would delay shutdown until it is a non-promotable learner."""
@@ -122,11 +133,15 @@ class PeerStateChecks(Checks):
         if others and all(map(runtime.address_book.connected, others)) and not runtime.driver.bootstrapping:
             free = not membership.is_voter(own) and LEARNER in membership.members[own].attributes
             if demotion._needed(runtime) == free:
-                violated("graceful shutdown", f"{own} would {'wait' if free else 'stop'} in {describe(membership)}")
+                violated(
+                    "graceful shutdown",
+                    f"{own} would incorrectly {'wait' if free else 'stop'} during a shutdown (membership:"
+                    f" {describe(membership)})",
+                )
         connected = filter(runtime.address_book.connected, sorted(membership.learners))
         candidates = list(filter(runtime.admission.is_promotable, connected))
         if membership.voters == {own} and candidates and not demotion._needed(runtime):
-            violated("graceful shutdown", f"the only voter {own} would stop before one of {candidates} votes")
+            violated("graceful shutdown", f"the only voter, {own}, would stop before one of {candidates} is promoted")
 
     def _check_readiness(self, runtime: Runtime, membership: Membership) -> None:
         """Check that, with voters down, ``wait_ready()`` would return only if one more voter could safely stop."""
@@ -134,7 +149,10 @@ class PeerStateChecks(Checks):
         for down in range(len(voters)) if own in voters and not membership.joint else ():
             spare = not down or 2 * (len(voters) - down - 1) > len(voters)
             if bool(readiness.unready_reason(own, membership, voters[:down], runtime.settings)) == spare:
-                violated("ready means ready", f"wait_ready() is wrong while {down} of {len(voters)} voters are down")
+                violated(
+                    "ready means ready",
+                    f"wait_ready() would misjudge readiness while {down} of {len(voters)} voters are down",
+                )
 
     def _check_situation(self, process: Process, runtime: Runtime) -> None:
         """Check the facts that a peer uses to decide whether to stay, rejoin or stop."""
@@ -163,5 +181,7 @@ class PeerStateChecks(Checks):
         }
         if names := [name for name in wrong if wrong[name]]:
             violated(
-                "members stay", f"{node.node_id} is wrong about {names[0]} after {leaderless_s:.1f} s: {situation}"
+                "members stay",
+                f"{node.node_id} has the wrong value for '{names[0]}' after {leaderless_s:.1f} s without a"
+                f" leader: {situation}",
             )

@@ -47,7 +47,10 @@ class RecoveryChecks(Checks):
         lag_s = 1.5 * driver.settings.election_timeout_s
         exact = not (self._options.clock_jumps or process.stalled_until)
         if exact and result > true_s * (1 + self._options.drift) + lag_s:
-            violated("recovery is the last resort", f"{process.name} counts {result:.1f} s of {true_s:.1f} s")
+            violated(
+                "recovery is the last resort",
+                f"{process.name} counted {result:.1f} s without a leader, but only {true_s:.1f} s have passed",
+            )
 
     def _record_survivors(
         self, process: Process, _: object, runtime: Runtime, survivors: Sequence[StrandedMember], *__: object
@@ -69,7 +72,7 @@ class RecoveryChecks(Checks):
         Only a backup can override them.
         """
         if not self._options.backup and result.position != self._log_ends[runtime]:
-            violated("recovery keeps the newest data", f"{process.name} recovers without the end of its log")
+            violated("recovery keeps the newest data", f"{process.name} dropped the tail of its log during a recovery")
 
     def _check_new_log(
         self,
@@ -100,13 +103,16 @@ class RecoveryChecks(Checks):
             "no mark": RECOVERED not in records[own].attributes,
         }
         if names := [name for name in wrong if wrong[name]]:
-            violated("recovery keeps the newest data", f"the log that {process.name} starts is wrong by {names[0]}")
+            violated(
+                "recovery keeps the newest data",
+                f"the new log that {process.name} started failed the check '{names[0]}'",
+            )
 
     def _check_backup_origin(self, process: Process, backup: ContinuousBackup, generation: Generation) -> None:
         runtime = backup._runtime()
         if runtime.driver.node.raft.log.last_index() and generation.origin != runtime.admission.origin:
             violated(
-                "recovery keeps the newest data", f"{process.name} has data, and reads the backup of another cluster"
+                "recovery keeps the newest data", f"{process.name} has its own data, but read another cluster's backup"
             )
 
     def _check_backup_saved(self, process: Process, backup: ContinuousBackup, wanted: int, **_: object) -> None:

@@ -76,7 +76,11 @@ class VariationChecks(Checks):
             decision = rejoining.decide_on_refusal(it, word, cause, recognized=recognized)
             rejoins = isinstance(decision, Rejoin) and ("outdated" if decision.outdated else "rejoins")
             if (rejoins or ("stays" if decision is None else "stops")) != expected:
-                violated("members stay", f"{it}, refused as {word} ({cause}; {recognized=}), decides {decision!r}")
+                violated(
+                    "members stay",
+                    f"a peer in {it} would incorrectly decide {decision!r}"
+                    f" when refused with {word} ({cause}; {recognized=})",
+                )
         follows = (
             it.leaderless and not it.replaces if it.unused else recognized or (it.leaderless and not it.has_origin)
         )
@@ -85,7 +89,7 @@ class VariationChecks(Checks):
             or bool(rejoining.decide_on_existing_cluster(it, "")) != (it.bootstrapping and may_join)
             or bool(rejoining.decide_on_other_cluster(it, "")) != (it.alone or it.leaderless)
         ):
-            violated("one cluster", f"{it} is wrong about a peer of another cluster ({recognized=})")
+            violated("one cluster", f"a peer in {it} would mishandle a peer from another cluster ({recognized=})")
 
     def _check_rollback(self, runtime: Runtime) -> None:
         """Check that the peer would detect every sign of losing an acknowledged entry, with no false positives."""
@@ -108,7 +112,11 @@ class VariationChecks(Checks):
         )
         for message, is_evidence in messages:
             if (check.inspect(message) is not None) != is_evidence:
-                violated("old disks do not vote", f"{own}, whose log ends at {last}, would misjudge {message}")
+                violated(
+                    "old disks do not vote",
+                    f"{own}, whose log ends at index {last}, would misjudge whether {message} indicates a disk"
+                    " rollback",
+                )
 
     def _check_first_votes(self, runtime: Runtime) -> None:
         """Check that with ``join=``, an empty peer votes and bootstraps only as ``bootstrap.py`` describes."""
@@ -134,10 +142,11 @@ class VariationChecks(Checks):
         vouched = any(states[name] == "bound" for name in admitting) or (admitting and empty | admitting == {*others})
         if bootstrap.accepts(request, admitting.__contains__) != bool(invited or vouched):
             violated(
-                "lost disks do not vote", f"{own} would be wrong about {request}: {states}, admitted by {admitting}"
+                "lost disks do not vote",
+                f"{own} would make the wrong decision on {request}: {states}, admitted by {admitting}",
             )
         if bootstrap.can_start != (asked and own == first and empty == {*others}):
-            violated("agreed bootstrap", f"{own} would be wrong to start or to wait: {states}, {asked=}")
+            violated("agreed bootstrap", f"{own} would misjudge whether to bootstrap: {states}, {asked=}")
 
     # -- leader decisions (times are in election timeouts) -------------------------------------------------------------
 
@@ -181,12 +190,18 @@ class VariationChecks(Checks):
                 and not (stayed & pods and len(after) > 3)
             )
         if not right:
-            violated("voters are chosen well", f"a leader would promote {promoted} and demote {demoted} of {states}")
+            violated(
+                "voters are chosen well",
+                f"a leader would incorrectly promote {promoted} and demote {demoted}, given {states}",
+            )
         wanted = {one.node_id for one in states if (self._random.random() < 0.75) == one.voter}
         working = {one.node_id for one in states if one.caught_up} & alive
         safe = _is_majority(working, before) and _is_majority(working, wanted) and wanted - before <= working
         if (voters.quorum_risk(states, wanted, alive_within_s=1) is None) != safe:
-            violated("changes keep the quorum", f"a leader would be wrong about the voters {wanted} of {states}")
+            violated(
+                "changes keep the quorum",
+                f"a leader would misjudge whether changing the voters to {wanted} is safe, given {states}",
+            )
 
     def _check_removals(self, states: Sequence[MemberState]) -> None:
         removed = {one.node_id for one in voters.plan_removals(states, alive_within_s=1)}
@@ -195,7 +210,7 @@ class VariationChecks(Checks):
         gone = [one for one in states if one.gone and has_quorum]
         due = {one.node_id for one in gone if not one.voter or one.volatile or len(before) > 3}
         if not due - before <= removed <= due or len(removed & before) != min(1, len(due & before)):
-            violated("removed for a reason", f"a leader would remove {removed} of {states}")
+            violated("removed for a reason", f"a leader would make the wrong removals ({removed}), given {states}")
 
 
 def _is_majority(some: Collection[str], among: set[str]) -> bool:

@@ -71,7 +71,11 @@ class VoterChecks(Checks):
         since, others = self._first_ticks[leader], leader.raft.membership.ids - {leader.node_id}
         unheard = [node_id for node_id in others if manager.last_contact.get(node_id, 0) < since]
         if unheard and leader.driver.ticks - since < leader.driver.settings.election_ticks - 1 and manager.settled:
-            violated("changes keep the quorum", f"the new leader of term {leader.raft.term} takes {unheard} for alive")
+            violated(
+                "changes keep the quorum",
+                f"the new leader of term {leader.raft.term} assumes that {unheard} are alive without having heard"
+                " from them",
+            )
 
     def _after_tick(self, process: Process, manager: VoterManager, *_: object, **__: object) -> None:
         leader = process.nodes[manager._node.raft.id]
@@ -88,7 +92,7 @@ class VoterChecks(Checks):
         self._check_quorum(process, leader, after, hung_s=math.inf)
         self._check_promotions(process, leader, after.voters - before.voters)
         if len(after.voters) > max(len(before.voters), settings.voters_max):
-            violated("voters are chosen well", f"{leader.node_id} exceeds voters_max: {describe(after)}")
+            violated("voters are chosen well", f"{leader.node_id} exceeded voters_max: {describe(after)}")
         self._check_demotions(leader, after)
         self._check_removals(leader, change, after)
 
@@ -102,7 +106,8 @@ class VoterChecks(Checks):
         for node_id in sorted(voters) if working != voters else ():
             if 2 * len(working - {node_id}) <= len(voters) - 1 and manager.quorum_risk(voters - {node_id}) is None:
                 violated(
-                    "changes keep the quorum", f"{leader.node_id} would remove {node_id}; only {sorted(working)} work"
+                    "changes keep the quorum",
+                    f"{leader.node_id} would remove {node_id} even though only {sorted(working)} are healthy",
                 )
 
     def _probe_shutdowns(self, leader: ObservedNode, manager: VoterManager) -> None:
@@ -121,13 +126,17 @@ class VoterChecks(Checks):
             promoted = {one.node_id for one in manager.replacements(after) if one.kind is ChangeKind.ADD_VOTER}
             room = min(len(before.voters), settings.voters_max) - len(after.voters)
             if not promoted <= willing or not min(room, len(able)) <= len(promoted) <= max(0, room):
-                violated("voters are chosen well", f"{sorted(promoted)} of {sorted(able)} would succeed {node_id}")
+                violated(
+                    "voters are chosen well",
+                    f"{node_id} would be replaced by {sorted(promoted)}, but the eligible learners are {sorted(able)}",
+                )
             dead = {one for one in after.voters if _silent_s(leader, one) > settings.election_timeout_s + 1e-6}
             demoted = {one.node_id for one in manager.silent_voter_demotions(after)}
             needed = self._options.pods and after.voters & alive and 2 * len(dead) >= len(after.voters)
             if demoted & alive or (demoted and not self._options.pods) or (needed and demoted < dead and led_long):
                 violated(
-                    "graceful shutdown", f"if {node_id} stopped, {sorted(demoted)} of {sorted(dead)} would be demoted"
+                    "graceful shutdown",
+                    f"if {node_id} stopped, {sorted(demoted)} would be demoted, but the dead voters are {sorted(dead)}",
                 )
 
     def _check_demotions(self, leader: ObservedNode, after: Membership) -> None:
@@ -143,7 +152,10 @@ class VoterChecks(Checks):
                 and len(after.voters) >= min(len(before.voters), _VOTERS_MIN)
             )
             if not (replaced or evened or vanished):
-                violated("voters are chosen well", f"{node_id} is demoted after {silent_s:.1f} s: {describe(after)}")
+                violated(
+                    "voters are chosen well",
+                    f"{node_id} was incorrectly demoted after {silent_s:.1f} s without contact: {describe(after)}",
+                )
 
     def _check_removals(self, leader: ObservedNode, change: MembershipChange, after: Membership) -> None:
         before, settings = leader.raft.membership, leader.driver.settings
@@ -156,7 +168,9 @@ class VoterChecks(Checks):
                 early = silent_s < max(limit_s or math.inf, 5 * settings.election_timeout_s)
                 if needed or early or SILENT not in (one.attributes or {}):
                     violated(
-                        "removed for a reason", f"{one.node_id} is removed after {silent_s:.1f} s: {describe(after)}"
+                        "removed for a reason",
+                        f"{one.node_id} was incorrectly removed after {silent_s:.1f} s without contact:"
+                        f" {describe(after)}",
                     )
 
     def _check_requested_change(
@@ -172,7 +186,9 @@ class VoterChecks(Checks):
         for node_id in sorted(before.ids - after.ids - named):
             answers = node_id in running and _silent_s(leader, node_id) == 0
             if answers or (not self._options.disposable and "." not in node_id):
-                violated("removed for a reason", f"{node_id} is removed for the address that {min(named)} has")
+                violated(
+                    "removed for a reason", f"{node_id} was removed only because {min(named)} has the same address"
+                )
         self._check_promotions(process, leader, after.voters - before.voters - named)
         if len(after.voters) < min(len(before.voters), leader.driver.settings.voters_max):
             for node_id in sorted(before.learners & after.learners - named):
@@ -180,13 +196,14 @@ class VoterChecks(Checks):
                 progress = leader.raft.tracker.progress[node_id]
                 if able and progress.match >= result[0] - 1 and progress.state is ProgressState.REPLICATE:
                     violated(
-                        "voters are chosen well", f"{node_id} could succeed a voter that leaves: {describe(after)}"
+                        "voters are chosen well",
+                        f"{node_id} could have replaced a departing voter, but was not promoted: {describe(after)}",
                     )
         if request.forced:
             self._demoted.update(process.oracle.nodes[node_id] for node_id in named)
             self._world.counts["votes given up"] += 1
             if not all(LEARNER in after.members[node_id].attributes for node_id in named):
-                violated("graceful shutdown", f"{min(named)} gives up its vote, and any leader may give it back")
+                violated("graceful shutdown", f"{min(named)} gave up its vote, but any leader could promote it again")
         elif after.voters != before.voters:
             self._check_quorum(process, leader, after, hung_s=3 * leader.driver.settings.election_timeout_s)
 
@@ -200,7 +217,10 @@ class VoterChecks(Checks):
 
         for voters in (leader.raft.membership.voters, after.voters):
             if 2 * len(working := sorted(filter(works, voters))) <= len(voters):
-                violated("changes keep the quorum", f"{leader.node_id} proposes {describe(after)}; only {working} work")
+                violated(
+                    "changes keep the quorum",
+                    f"{leader.node_id} proposed {describe(after)} even though only {working} are healthy",
+                )
 
     def _check_promotions(self, process: Process, leader: ObservedNode, promoted: frozenset[str]) -> None:
         for node_id in sorted(promoted):
@@ -208,13 +228,13 @@ class VoterChecks(Checks):
             marked = LEARNER in leader.raft.membership.members[node_id].attributes
             if marked or "." in node_id or process.oracle.nodes.get(node_id) in self._demoted:
                 violated(
-                    "voters are chosen well", f"{node_id} is promoted, but is a permanent learner or shutting down"
+                    "voters are chosen well", f"{node_id} was promoted, but is a permanent learner or is shutting down"
                 )
             if (
                 self._is_behind(leader, node_id)
                 or _silent_s(leader, node_id) > leader.driver.settings.election_timeout_s + 1e-6
             ):
-                violated("voters are chosen well", f"{node_id} is promoted, but is silent or lags behind")
+                violated("voters are chosen well", f"{node_id} was promoted, but is unresponsive or lagging behind")
 
     def _is_behind(self, leader: ObservedNode, node_id: str) -> bool:
         """Return whether a member is missing entries that were committed an election timeout ago."""
@@ -244,8 +264,16 @@ class VoterChecks(Checks):
             and successor.volume.hung_s(now) > timeout_s
             and self._is_behind(leader, raft.transferee)
         ):
-            violated("leadership moves for a reason", f"{raft.id} transfers it to {raft.transferee}, whose disk hangs")
+            violated(
+                "leadership moves for a reason",
+                f"{raft.id} transferred leadership to {raft.transferee}, whose disk is hung",
+            )
         if computes or not process.busy:
-            violated("leadership moves for a reason", f"{raft.id} transfers it to {raft.transferee}, which is as busy")
+            violated(
+                "leadership moves for a reason",
+                f"{raft.id} transferred leadership to {raft.transferee}, which is at least as busy",
+            )
         if term == raft.term and now < at + 10 * timeout_s and not self._options.clock_jumps:
-            violated("leadership moves for a reason", f"{raft.id} blocks writes again for a transfer that has failed")
+            violated(
+                "leadership moves for a reason", f"{raft.id} blocked writes again to retry a failed leadership transfer"
+            )
