@@ -39,7 +39,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return 1
     except UnicodeEncodeError as exc:  # a name or raw bytes that the locale's encoding cannot represent
         print(
-            f"replikv: {exc.object!a:.200} is no text in {exc.encoding}: use a locale that fits it (LC_ALL)",
+            f"replikv: {exc.object!a:.200} cannot be encoded as {exc.encoding}; set LC_ALL to a suitable locale",
             file=sys.stderr,
         )
         return 1

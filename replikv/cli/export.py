@@ -20,8 +20,8 @@ def add_export(commands: Commands) -> None:
     """Register the ``export`` subcommand."""
     parser = commands.add_parser(
         "export",
-        help="write the map as lines of JSON",
-        description="Write the map in a backup, or in the directory of a peer that is not running, as lines of JSON.",
+        help="write the map as JSON Lines",
+        description="Read the map from a backup or a stopped peer's data directory, and write it as JSON Lines.",
     )
     parser.add_argument("source", type=Path, metavar="BACKUP|DATA_DIR", help="the backup or directory to read")
     parser.set_defaults(run=run_export)

@@ -26,14 +26,14 @@ PORT: Final = 7080
 TOKEN_VARIABLE: Final = "REPLIKV_PAGE_TOKEN"  # noqa: S105 - the name of an environment variable
 
 DESCRIPTION: Final = """\
-Show a running cluster in a browser, live: members, load, keys, locks, and what is wrong. The page is served on
-127.0.0.1, from a process of its own, until Ctrl-C. It may begin before the peer.
+Serve a live dashboard for a running cluster, showing its members, load, keys, locks and problems. The dashboard runs
+in its own process and listens on 127.0.0.1 until Ctrl-C. It can be started before the peer.
 
-Every user of this machine can read it, and so the whole map. With --private, only those can who open the link that the
-command prints. With --write, they can also change keys and jobs. The token in the link is that of the environment
-variable REPLIKV_PAGE_TOKEN, or a new one.
+By default, every user on this host can open the dashboard and read the whole map. With --private, reading requires the
+link that this command prints. With --write, anyone with that link can also change keys and jobs. The token in the link
+is taken from the REPLIKV_PAGE_TOKEN environment variable, or generated if that is not set.
 
-To see the page of another machine, forward the port: ssh -L 7080:127.0.0.1:7080 HOST
+To view the dashboard of another host, forward the port: ssh -L 7080:127.0.0.1:7080 HOST
 """
 
 
@@ -50,10 +50,10 @@ def add_page(commands: Commands) -> None:
         type=Path,
         metavar="DIR",
         default=default_data_dir(),
-        help="the data_dir of the running peer, or its socket; by default REPLIKV_DATA_DIR, or in .replikv",
+        help="the running peer's data_dir or socket (default: REPLIKV_DATA_DIR, then a peer in .replikv)",
     )
-    parser.add_argument("--port", type=int, default=PORT, help=f"by default {PORT}; 0 takes a free one")
-    parser.add_argument("--write", action="store_true", help="let those who have the token change keys and jobs")
+    parser.add_argument("--port", type=int, default=PORT, help=f"the port, or 0 for any free port (default: {PORT})")
+    parser.add_argument("--write", action="store_true", help="allow users with the token to change keys and jobs")
     parser.add_argument("--private", action="store_true", help="require the token for reading, too")
     parser.set_defaults(run=_serve)
 
@@ -61,7 +61,7 @@ def add_page(commands: Commands) -> None:
 def _serve(options: argparse.Namespace) -> int:
     """Serve the dashboard until stopped by a signal. Raise ReplikvError on failure."""
     if options.data_dir is None:
-        raise ConfigurationError("name the data_dir of the running peer: --data-dir DIR, or REPLIKV_DATA_DIR")
+        raise ConfigurationError("specify the running peer's data_dir with --data-dir DIR or REPLIKV_DATA_DIR")
     try:
         import uvicorn  # noqa: PLC0415 - the dependencies are optional
 
@@ -69,12 +69,12 @@ def _serve(options: argparse.Namespace) -> int:
     except ModuleNotFoundError as exc:
         if exc.name not in {"starlette", "uvicorn"}:
             raise
-        raise ConfigurationError(f"the page needs the package {exc.name}: pip install 'replikv[web]'") from exc
+        raise ConfigurationError(f"the dashboard needs the package {exc.name}: pip install 'replikv[web]'") from exc
     token = (os.environ.get(TOKEN_VARIABLE) or secrets.token_urlsafe()) if options.write or options.private else None
     page = status_page(options.data_dir, token=token, private=options.private, read_only=not options.write)
     with _listen(options.port) as listener:
         address = f"http://{HOST}:{listener.getsockname()[1]}/"
-        print(f"The page is at {address}{f'#token={token}' if token else ''}", flush=True)
+        print(f"The dashboard is at {address}{f'#token={token}' if token else ''}", flush=True)
         # Uvicorn shuts down on these signals and then re-raises them to the previous handler.
         for number in (signal.SIGINT, signal.SIGTERM):
             signal.signal(number, lambda *_: None)
@@ -88,4 +88,6 @@ def _listen(port: int) -> socket.socket:
         return socket.create_server((HOST, port))
     except (OSError, OverflowError) as exc:
         number, reason = (exc.errno, exc.strerror) if isinstance(exc, OSError) else (errno.EINVAL, exc)
-        raise AddressError(number, f"cannot serve the page at {HOST}:{port} ({reason}): choose another --port") from exc
+        raise AddressError(
+            number, f"cannot serve the dashboard at {HOST}:{port} ({reason}); choose another --port"
+        ) from exc

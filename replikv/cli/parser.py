@@ -26,7 +26,7 @@ def run_command(args: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(
         prog="replikv",
         description="A replicated map inside your own processes.",
-        epilog="'replikv COMMAND --help' explains a command, and has examples.",
+        epilog="Run 'replikv COMMAND --help' for details and examples.",
     )
     parser.add_argument("--version", action="version", version=f"replikv {__version__}{' (compiled)' * COMPILED}")
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
@@ -43,9 +43,9 @@ def run_command(args: Sequence[str]) -> int:
         commands.add_parser(name, help=what)
     if args and not args[0].startswith("-"):
         if meant := suggestion(args, commands.choices):
-            parser.error(f"there is no such command: did you mean 'replikv {meant}'?")
+            parser.error(f"unknown command: did you mean 'replikv {meant}'?")
         if args[0] not in commands.choices:
-            parser.error(f"there is no command {args[0]!r}: 'replikv --help' lists them")
+            parser.error(f"unknown command {args[0]!r}; run 'replikv --help' for a list of commands")
     options = parser.parse_args(args)
     try:
         return int(options.run(options))

@@ -23,12 +23,12 @@ WIDTH: Final = 100
 _NO_ADDRESS: Final = "no address"
 
 DESCRIPTION: Final = """\
-Make the data of one survivor a new cluster, when a majority of the voters is lost for good.
+Create a new cluster from one surviving peer's data, after a majority of the voters is permanently lost.
 
-Writes that the lost peers acknowledged and the survivor has not received are lost. Stop every process of
-the old cluster first. Of several survivors, recover the one whose log ends at the highest term, and among
-those the one with the highest index. To see both and change nothing, run the command without --yes and
-without a terminal (</dev/null).
+Writes that the lost peers acknowledged but the survivor never received are lost. Stop every process of
+the old cluster first. If there are several survivors, recover the one whose log ends at the highest term,
+breaking ties by the highest index. To see the term and index without changing anything, run the command
+without --yes and without a terminal (</dev/null).
 """
 
 
@@ -36,7 +36,7 @@ def add_recover(commands: Commands) -> None:
     """Register the ``recover`` subcommand."""
     parser = commands.add_parser(
         "recover",
-        help="make one survivor's data a new cluster, when a majority is lost for good",
+        help="create a new cluster from one survivor after permanent loss of quorum",
         description=DESCRIPTION,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
@@ -47,9 +47,9 @@ def add_recover(commands: Commands) -> None:
         action="extend",
         required=True,
         metavar="ID[=ADDRESS]",
-        help="all members of the new cluster, the survivor included; new and moved members need an address",
+        help="all members of the new cluster, including the survivor; new and moved members need an address",
     )
-    parser.add_argument("--yes", action="store_true", help="do not ask")
+    parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
     parser.set_defaults(run=run_recover)
 
 
@@ -62,7 +62,7 @@ def run_recover(options: argparse.Namespace) -> int:
         print(_format_plan(recovery.survivor, recovery.members))
         if not options.yes:
             if not sys.stdin.isatty():
-                reason = "nothing was changed: there is no terminal to ask at, and --yes was not given"
+                reason = "nothing was changed: there is no terminal to confirm on, and --yes was not given"
                 print(f"replikv recover: {reason}", file=sys.stderr)
                 return 2
             if not _confirmed():
@@ -78,7 +78,7 @@ def parse_members(args: Iterable[str]) -> dict[str, str | None]:
     for member in ",".join(args).split(","):
         node_id, equals, address = member.partition("=")
         if node_id in members:
-            raise ConfigurationError(f"{node_id!r} is twice in --members: remove one")
+            raise ConfigurationError(f"{node_id!r} appears twice in --members; remove the duplicate")
         members[node_id] = str(parse_address(address)) if equals else None
     return members
 
@@ -103,11 +103,11 @@ def _format_plan(survivor: Survivor, members: Membership) -> str:
     risks = [f"All writes that the old cluster acknowledged after index {survivor.last_index} are lost."]
     if survivor.uncertain:
         risks += [
-            f"{survivor.uncertain} entries, from index {survivor.commit_index + 1} on, are not known to be committed.",
+            f"{survivor.uncertain} entries (index {survivor.commit_index + 1} onwards) are not known to be committed.",
             "They are kept and applied, since they may have been acknowledged.",
         ]
     risks += [
-        "If a majority of the voters can still be started, do not recover: start them.",
+        "If a majority of the voters can still be started, start them instead of recovering.",
         "If another survivor's log ends at a higher term, or in the same term at a higher index, recover that one.",
     ]
     return f"""\
@@ -131,17 +131,17 @@ def _report(recovered: Recovered) -> str:
     """Describe the new cluster and the next steps."""
     directory, node_id = recovered.survivor.directory, recovered.survivor.node_id
     others = _names(recovered.members.learners)
-    steps = [f"Start {node_id!r} with Cluster(data_dir={str(directory)!r}); without members= of the old cluster."]
+    steps = [f"Start {node_id!r} with Cluster(data_dir={str(directory)!r}), without the old cluster's members=."]
     if others:
         steps += [
             f"Move the old directories of {others} away. The new cluster rejects them.",
-            "Do not start a majority of the old voters with their old data: the old cluster would run beside the new.",
+            "Do not start a majority of the old voters with their old data, or both clusters will run side by side.",
             f"Start {others} with node_id, address, an empty data_dir, and join=[{recovered.address!r}].",
-            "Each joining peer catches up, and then becomes a voter by itself.",
+            "Each joining peer catches up and then becomes a voter automatically.",
         ]
     steps += [
-        f"Revisions continue at {recovered.revision + 1}: a watch since an older one gets CompactedError.",
-        f"Keep {recovered.kept} until you are sure.",
+        f"Revisions continue at {recovered.revision + 1}. Watching from an older revision raises CompactedError.",
+        f"Keep {recovered.kept} until you are sure that the recovery worked.",
         f"To undo this: stop {node_id!r}, move {directory} away, and rename {recovered.kept} to {directory}.",
     ]
     return f"""\
@@ -151,7 +151,7 @@ RECOVERED
     learners    {others or "none"}
     log         continues after term {recovered.term}, index {recovered.index}
     map         {recovered.survivor.keys} keys at revision {recovered.revision}
-    kept        {recovered.kept}, which is {directory} as it was
+    kept        {recovered.kept}, the original contents of {directory}
 
 NEXT
 {bullet_list(steps)}"""

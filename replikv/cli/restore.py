@@ -21,10 +21,10 @@ if TYPE_CHECKING:
 __all__ = ["add_directory", "add_restore", "checked_address", "leased_keys_note", "report"]
 
 DESCRIPTION: Final = """\
-Make a new cluster that begins with the state in a backup. The cluster that wrote the backup may still run.
+Create a new cluster from the state in a backup. The cluster that wrote the backup may still be running.
 
-To begin with one member, restore the backup once; other peers then join with empty directories. To begin with
-several, restore the same backup on each of their machines, with the same --members.
+To start with one member, restore the backup once; other peers then join with empty directories. To start with
+several members, restore the same backup on each of their hosts, with the same --members.
 """
 
 
@@ -32,12 +32,12 @@ def add_restore(commands: Commands) -> None:
     """Register the ``restore`` subcommand."""
     parser = commands.add_parser(
         "restore",
-        help="make a new cluster from a backup",
+        help="create a new cluster from a backup",
         description=DESCRIPTION,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("backup", type=Path, metavar="BACKUP", help="the file that cluster.backup() has written")
-    parser.add_argument("--check", action="store_true", help="only read and check the backup, and describe it")
+    parser.add_argument("backup", type=Path, metavar="BACKUP", help="a file written by cluster.backup()")
+    parser.add_argument("--check", action="store_true", help="verify and describe the backup without restoring it")
     add_directory(parser, required=False)
     parser.add_argument(
         "--members",
@@ -45,13 +45,13 @@ def add_restore(commands: Commands) -> None:
         action="extend",
         default=[],
         metavar="ID=ADDRESS",
-        help="the first voters, this peer included; by default, this peer alone",
+        help="the initial voters, including this peer (default: only this peer)",
     )
     parser.add_argument(
         "--cluster-name",
         default="",
         metavar="NAME",
-        help="a new name each time that the same backup is restored with the same several members",
+        help="use a new name each time you restore the same backup with the same set of two or more members",
     )
     parser.set_defaults(run=run_restore)
 
@@ -59,11 +59,15 @@ def add_restore(commands: Commands) -> None:
 def add_directory(parser: argparse.ArgumentParser, *, required: bool) -> None:
     """Add the arguments that describe the new data directory and its peer."""
     parser.add_argument(
-        "--data-dir", type=Path, required=required, metavar="DIR", help="the new data directory: missing or empty"
+        "--data-dir",
+        type=Path,
+        required=required,
+        metavar="DIR",
+        help="the new data directory, which must be missing or empty",
     )
     parser.add_argument("--node-id", required=required, metavar="ID", help="the node id of the peer")
     parser.add_argument("--address", metavar="HOST:PORT", help="the address that other members dial")
-    parser.add_argument("--listen", metavar="HOST:PORT", help="the address to bind, if it is another one")
+    parser.add_argument("--listen", metavar="HOST:PORT", help="the address to bind, if different from --address")
 
 
 def run_restore(options: argparse.Namespace) -> int:
@@ -72,7 +76,7 @@ def run_restore(options: argparse.Namespace) -> int:
         print(_format_backup(options.backup, check_backup(options.backup)))
         return 0
     if options.data_dir is None or options.node_id is None:
-        raise ConfigurationError("--data-dir and --node-id are missing; to only check the backup, add --check")
+        raise ConfigurationError("--data-dir and --node-id are required; to only check the backup, add --check")
     members = _members(options.node_id, checked_address(options.address), options.members)
     restored = restore(
         options.backup,
@@ -105,18 +109,20 @@ def _members(node_id: str, address: str, args: Sequence[str]) -> dict[str, str]:
 def _format_backup(path: Path, backup: Backup) -> str:
     machine = "with" if backup.machine else "without"
     return f"""\
-{path} is whole.
+{path} is intact.
 
     cluster     {backup.cluster_id}
     written by  {backup.node_id}, at {backup.created.isoformat(timespec="seconds")}
     map         {backup.keys} keys at revision {backup.revision}
-    machine     {machine} state of the application's own"""
+    contents    {machine} an application state machine"""
 
 
 def leased_keys_note(keys: int) -> str:
     """Return the note about leased keys that were omitted from an export or import."""
     what = "1 key with a lease was" if keys == 1 else f"{keys} keys with a lease were"
-    return f"{what} left out (locks, leaderships, services ...): such a key exists only while its process runs"
+    return (
+        f"{what} left out (locks, leaderships, services, etc.), because a leased key only lives as long as its process"
+    )
 
 
 def report(what: str, restored: Restored) -> str:
@@ -126,18 +132,18 @@ def report(what: str, restored: Restored) -> str:
     others = ", ".join(sorted(members.keys() - {node_id}))
     steps = []
     if user_id() == 0 and restored.directory.stat().st_uid == 0:
-        steps += [f"If the peer runs as another user than root, first: chown -R USER {restored.directory}"]
-    steps += [f"Start {node_id!r} with Cluster(data_dir={str(restored.directory)!r}); without members=."]
+        steps += [f"If the peer runs as a user other than root, first run: chown -R USER {restored.directory}"]
+    steps += [f"Start {node_id!r} with Cluster(data_dir={str(restored.directory)!r}), without members=."]
     if others:
         steps += [
-            f"Restore the same backup for {others}, with the same --members, and start them likewise.",
-            "There is no leader before a majority of them is started.",
+            f"Restore the same backup for {others}, with the same --members, and start them the same way.",
+            "No leader can be elected until a majority of the voters is running.",
         ]
     elif restored.address:
-        steps += [f"Others join with node_id, address, an empty data_dir, and join=[{restored.address!r}]."]
+        steps += [f"Other peers join with node_id, address, an empty data_dir, and join=[{restored.address!r}]."]
     else:
-        steps += ["Other peers can join only if this one has an address: then start it with address=."]
-    steps += [f"Revisions continue at {restored.revision + 1}: a watch since an older one gets CompactedError."]
+        steps += ["Other peers can join only if this one has an address. To set one, start it with address=."]
+    steps += [f"Revisions continue at {restored.revision + 1}. Watching from an older revision raises CompactedError."]
     return f"""\
 {what}
     cluster     {restored.cluster_id}

@@ -31,20 +31,20 @@ FIRST_NODE_ID: Final = "a"
 """The default node id in a single-member cluster."""
 
 DESCRIPTION: Final = """\
-Run a peer until SIGTERM or Ctrl-C. With --etcd, it serves etcd's clients.
+Run a peer until SIGTERM or Ctrl-C. With --etcd, the peer also serves etcd clients.
 
-To begin with one member, --data-dir is enough. To begin with several, start each with the same --members. To add a
-member later, start it with --node-id, --address and --join. The directory keeps all this for the next start, but not
-the other arguments. Peers read their secret from the environment variable REPLIKV_SECRET.
+A single-member cluster only needs --data-dir. To bootstrap several members, start each with the same --members. To add
+a member later, start it with --node-id, --address and --join. The data directory remembers these arguments for the next
+start, but not the others. Peers read their shared secret from the REPLIKV_SECRET environment variable.
 
---config reads these arguments from a TOML file. An argument on the command line takes the place of that in the file:
+--config reads arguments from a TOML file. Arguments on the command line override those in the file:
 
   data-dir = "/var/lib/replikv"
   etcd = "127.0.0.1:2379"
   members = { a = "10.0.0.1:7001", b = "10.0.0.2:7001", c = "10.0.0.3:7001" }
   set = { history_revisions = 100000 }
 
-Only the file has users. With them, etcd's clients need a name and a password:
+Users can only be defined in the file. If there are any, etcd clients must log in with a name and password:
 
   [users]
   patroni = { password = "...", write = ["/service/"], read = ["config/"] }
@@ -55,48 +55,56 @@ def add_run(commands: Commands) -> None:
     """Register the ``run`` subcommand."""
     parser = commands.add_parser(
         "run",
-        help="run a peer that serves etcd's clients",
+        help="run a standalone peer that can serve etcd clients",
         description=DESCRIPTION,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("--data-dir", type=Path, metavar="DIR", help="the directory of the peer's data; required")
+    parser.add_argument("--data-dir", type=Path, metavar="DIR", help="the peer's data directory (required)")
     parser.add_argument("--config", type=Path, metavar="FILE", help="a TOML file with these arguments")
-    parser.add_argument("--etcd", metavar="HOST:PORT", help="serve etcd's clients at this address")
+    parser.add_argument("--etcd", metavar="HOST:PORT", help="serve etcd clients at this address")
     parser.add_argument(
         "--json",
         nargs="+",
         action="extend",
         metavar="PREFIX",
-        help="prefixes below which all values are JSON for etcd's clients; the same ones on every peer",
+        help="key prefixes under which etcd clients read and write values as JSON; must be the same on every peer",
     )
     parser.add_argument(
-        "--etcd-cert", type=Path, metavar="FILE", help="serve etcd's clients by TLS, with this certificate"
+        "--etcd-cert", type=Path, metavar="FILE", help="serve etcd clients over TLS with this certificate"
     )
     parser.add_argument(
-        "--etcd-key", type=Path, metavar="FILE", help="its private key, unless that is in the same file"
+        "--etcd-key", type=Path, metavar="FILE", help="the certificate's private key, if it is in a separate file"
     )
     parser.add_argument(
-        "--etcd-client-ca", type=Path, metavar="FILE", help="etcd's clients need a certificate of this authority"
+        "--etcd-client-ca", type=Path, metavar="FILE", help="require client certificates signed by this CA"
     )
     parser.add_argument(
-        "--etcd-hosts", nargs="+", action="extend", metavar="NAME", help="further host names of the JSON API"
+        "--etcd-hosts",
+        nargs="+",
+        action="extend",
+        metavar="NAME",
+        help="additional host names that the JSON API accepts",
     )
     parser.add_argument(
-        "--etcd-token-ttl-s", type=float, metavar="SECONDS", help="how long an idle user stays logged in; 300"
+        "--etcd-token-ttl-s", type=float, metavar="SECONDS", help="how long an idle user stays logged in (default: 300)"
     )
-    parser.add_argument("--node-id", metavar="ID", help=f"the node id of the peer; {FIRST_NODE_ID!r} for a single one")
+    parser.add_argument(
+        "--node-id", metavar="ID", help=f"the peer's node id (default: {FIRST_NODE_ID!r} in a single-member cluster)"
+    )
     parser.add_argument("--address", metavar="HOST:PORT", help="the address that other members dial")
-    parser.add_argument("--listen", metavar="HOST:PORT", help="the address to bind, if it is another one")
+    parser.add_argument("--listen", metavar="HOST:PORT", help="the address to bind, if different from --address")
     parser.add_argument(
-        "--members", nargs="+", action="extend", metavar="ID=ADDRESS", help="the first voters, this peer included"
+        "--members", nargs="+", action="extend", metavar="ID=ADDRESS", help="the initial voters, including this peer"
     )
-    parser.add_argument("--join", nargs="+", action="extend", metavar="ADDRESS", help="members of a running cluster")
+    parser.add_argument(
+        "--join", nargs="+", action="extend", metavar="ADDRESS", help="member addresses of a running cluster to join"
+    )
     parser.add_argument(
         "--set",
         nargs="+",
         action="extend",
         metavar="NAME=VALUE",
-        help="settings, as in history_revisions=100000; the same ones on every peer",
+        help="settings, e.g. history_revisions=100000; must be the same on every peer",
     )
     parser.set_defaults(run=functools.partial(_run_configured, parser), users=None)
 
@@ -122,7 +130,7 @@ def _read(file: Path) -> dict[str, Any]:
     except OSError as exc:
         raise ConfigurationError(f"cannot read {file}: {exc.strerror}") from exc
     except ValueError as exc:  # invalid UTF-8 or invalid TOML
-        raise ConfigurationError(f"{file} is not TOML: {exc}") from exc
+        raise ConfigurationError(f"{file} is not valid TOML: {exc}") from exc
 
 
 def _config_args(file: Path, config: Mapping[str, Any], known: Sequence[str]) -> list[str]:
@@ -131,7 +139,7 @@ def _config_args(file: Path, config: Mapping[str, Any], known: Sequence[str]) ->
     for name, value in config.items():
         if name.replace("-", "_") not in known:
             names = ", ".join(known).replace("_", "-")
-            raise ConfigurationError(f"{file}: there is no argument {name!r}: choose from {names}")
+            raise ConfigurationError(f"{file}: unknown argument {name!r}; choose from {names}")
         values = [f"{key}={_text(each)}" for key, each in value.items()] if isinstance(value, dict) else value
         option = name.replace("_", "-")
         args += [f"--{option}={_text(each)}" for each in (values if isinstance(values, list) else [values])]
@@ -165,7 +173,7 @@ async def _run(cluster: Cluster, gateway: EtcdGateway | None) -> None:
     with stop_on_signal():
         async with cluster, gateway or contextlib.nullcontext():
             await cluster.wait_leader()  # the peer logs what it is waiting for
-            serves = f"serves etcd's clients at {gateway.address}" if gateway else "runs"
+            serves = f"is serving etcd clients at {gateway.address}" if gateway else "is running"
             print(f"{cluster.status().node_id} {serves}", flush=True)
             await trio.sleep_forever()
 
@@ -184,12 +192,12 @@ def _settings(args: Iterable[str]) -> Settings:
     for arg in args:
         name, _, text = arg.partition("=")
         if name not in defaults:
-            raise ConfigurationError(f"--set {arg}: there is no setting {name!r}")
+            raise ConfigurationError(f"--set {arg}: unknown setting {name!r}")
         kind = type(defaults[name])
         try:
             chosen[name] = {"true": True, "false": False}[text.lower()] if kind is bool else kind(text)
         except (KeyError, ValueError) as exc:
-            raise ConfigurationError(f"--set {arg}: the value must be of the type {kind.__name__}") from exc
+            raise ConfigurationError(f"--set {arg}: the value must be of type {kind.__name__}") from exc
     return Settings(**chosen)
 
 
@@ -226,6 +234,6 @@ def _tls(certificate: Path | None, key: Path | None, authority: Path | None) -> 
         try:
             context.load_verify_locations(authority)
         except OSError as exc:
-            raise ConfigurationError(f"cannot load the authority {authority}: {exc}") from exc
+            raise ConfigurationError(f"cannot load the CA certificate {authority}: {exc}") from exc
         context.verify_mode = ssl.CERT_REQUIRED
     return context

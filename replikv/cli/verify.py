@@ -17,38 +17,38 @@ if TYPE_CHECKING:
 __all__ = ["add_verify"]
 
 DESCRIPTION: Final = """\
-Read and check all files in the data directory of a peer that is not running, and report damage.
+Check all files in a stopped peer's data directory and report any damage.
 
-The command changes nothing, and needs no permission to write. The exit code is 0 if the directory is sound, 1 if
-it is damaged, and 2 if it cannot be read at all. A torn write is not damage: the next start removes it.
+The command is read-only and needs no write permission. The exit code is 0 if the directory is intact, 1 if it is
+damaged, and 2 if it cannot be read at all. A torn write does not count as damage, because the next start removes it.
 """
 
 TORN: Final = (
-    "The last write was interrupted: only some of its sectors reached the disk. It was never acknowledged, since that"
-    " happens only after the sync. The next start removes it. There is nothing to do."
+    "The last write was interrupted, and only some of its sectors reached the disk. It was never acknowledged, because"
+    " writes are acknowledged only after fsync. The next start removes it. No action is needed."
 )
 
 META_LOST: Final = (
-    "The file meta is missing. No data is lost: the next start writes it again from the log. Give that start listen=,"
-    " if it differs from the address. Find out what has deleted the file, such as a cleaner of old files."
+    "The file 'meta' is missing. No data is lost, because the next start rebuilds it from the log. Pass listen= on that"
+    " start if it differs from the address. Find out what deleted the file, for example a cleanup job."
 )
 
 DAMAGED: Final = """\
-Bytes that were synced have changed since: a disk, a controller or memory has failed, or the files were edited.
-An interrupted write looks different, and is not the cause.
-The damaged entries may have been acknowledged. So nothing is removed or guessed, and the peer does not start.
+Data changed after it was synced to disk. Either a disk, controller or memory failed, or the files were edited.
+This was not caused by an interrupted write, which leaves a different pattern.
+The damaged entries may have been acknowledged, so nothing is removed or guessed, and the peer refuses to start.
 """.splitlines()
 
 OLD_SNAPSHOT_DAMAGED: Final = (
-    "Only an older snapshot is damaged, and the peer does not need it: the peer starts, and a later snapshot removes"
-    " it. But the disk has changed bytes that were synced: check the disk."
+    "Only an older snapshot is damaged, and the peer does not need it. The peer can start, and a later snapshot will"
+    " replace the damaged one. However, data changed after it was synced, so check the disk."
 )
 
 ADVICE: Final = """\
-Check the disk and the kernel's log: the damage may happen again.
-While a majority runs without this peer, remove it, move DIR away, and let it join again. Nothing is lost.
-Do not put an older copy of the directory in its place: it lacks votes and entries that the peer acknowledged since.
-When a majority is lost for good: `replikv recover` on a survivor that is sound, or `replikv restore`.
+Check the disk and the kernel log, because the damage may happen again.
+If a majority is running without this peer, remove the peer, move DIR away, and let it rejoin. Nothing is lost.
+Do not restore an older copy of the directory, because it lacks votes and entries that the peer has since acknowledged.
+If a majority is permanently lost, run `replikv recover` on an intact survivor, or use `replikv restore`.
 """.splitlines()
 
 
@@ -56,7 +56,7 @@ def add_verify(commands: Commands) -> None:
     """Register the ``verify`` subcommand."""
     parser = commands.add_parser(
         "verify",
-        help="check a data directory, and explain damage",
+        help="check a data directory and explain any damage",
         description=DESCRIPTION,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
@@ -88,7 +88,7 @@ def _format_report(result: Verification) -> str:
         sections.append("MISSING\n" + bullet_list([META_LOST]))
     if result.torn is not None:
         torn = result.torn
-        where = f"{torn.path}, from byte {torn.offset} on, at most {torn.bytes} bytes."
+        where = f"{torn.path}, starting at byte {torn.offset}, at most {torn.bytes} bytes."
         sections.append("TORN\n" + bullet_list([where, TORN]))
     if result.damage:
         sections.append("DAMAGED\n" + bullet_list(map(_damage_location, result.damage)))
@@ -101,10 +101,8 @@ def _format_report(result: Verification) -> str:
 def _summary(result: Verification) -> str:
     identity, recovered = result.identity, result.recovered
     if identity is None:
-        known = (
-            f" A peer that has begun to join drew the incarnation {result.incarnation}." if result.incarnation else ""
-        )
-        what = "has no readable meta" if result.damage else "has not been given to a peer yet"
+        known = f" A peer started to join, with incarnation {result.incarnation}." if result.incarnation else ""
+        what = "has no readable meta file" if result.damage else "does not belong to a peer yet"
         return f"{result.directory} {what}.{known}"
     lines = [
         f"{result.directory} is the directory of {identity.node_id!r}.",
@@ -150,7 +148,7 @@ def _damage_location(error: CorruptionError) -> str:
 def _verdict(result: Verification) -> str:
     if result.damage:
         return "Damaged, but the peer can start." if result.can_start else "Damaged."
-    return "Sound, except for an interrupted write." if result.torn else "Sound."
+    return "Intact, except for an interrupted write." if result.torn else "Intact."
 
 
 def _count(number: int, one: str, many: str = "") -> str:

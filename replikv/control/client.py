@@ -66,8 +66,8 @@ class ControlClient:
             raise _unreachable(path, exc) from exc
         if greeting.get("replikv-control") != VERSION:
             raise ConfigurationError(
-                f"the peer at {path} speaks version {greeting.get('replikv-control')} of the protocol, and this command"
-                f" version {VERSION}: use the replikv that runs the peer"
+                f"the peer at {path} uses protocol version {greeting.get('replikv-control')}, but this command uses"
+                f" version {VERSION}; use the same replikv release as the peer"
             )
 
     def __enter__(self) -> Self:
@@ -145,13 +145,13 @@ class ControlClient:
             line = self._file.readline()
         except TimeoutError as exc:
             raise NoPeerError(
-                f"the peer has not answered for {self._socket.gettimeout():g} s: its process is paused, or its event"
+                f"the peer has not responded for {self._socket.gettimeout():g} s: its process is paused, or its event"
                 " loop is blocked"
             ) from exc
         except ConnectionError:
             line = b""
         if not line:
-            raise NoPeerError("the peer has ended the connection: it has stopped, or is about to")
+            raise NoPeerError("the peer closed the connection; it has stopped or is shutting down")
         answer: dict[str, Any] = json.loads(line)
         return answer
 
@@ -175,6 +175,6 @@ def socket_of(data_dir: Path) -> Path:
 
 def _unreachable(path: Path, reason: Exception) -> ReplikvError:
     if isinstance(reason, PermissionError):
-        return ConfigurationError(f"cannot use {path}: only the user who runs the peer can connect to it, and root")
+        return ConfigurationError(f"cannot use {path}: only root and the user who runs the peer can connect to it")
     detail = getattr(reason, "strerror", None) or reason
-    return NoPeerError(f"no peer listens at {path} ({detail}): start it, or name the data_dir of one that runs")
+    return NoPeerError(f"no peer is listening at {path} ({detail}); start it, or specify a running peer's data_dir")

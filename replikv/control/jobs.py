@@ -63,7 +63,7 @@ async def steer_job(store: Store, name: str, action: str) -> None:
     Raise ConfigurationError for an unknown job or action. Errors from ``store.transact`` propagate.
     """
     if str(action) not in _ACTIONS:
-        raise ConfigurationError(f"a job can run, pause or resume, not {action!r:.100}")
+        raise ConfigurationError(f"the job action must be run, pause or resume, not {action!r:.100}")
     key = f"{PREFIX}{name}/state"
 
     def steer(tx: Transaction) -> bool:
@@ -75,4 +75,6 @@ async def steer_job(store: Store, name: str, action: str) -> None:
 
     if not await store.transact(steer):
         nearest = difflib.get_close_matches(str(name)[:100], _names(store), n=1, cutoff=0)
-        raise ConfigurationError(f"there is no job {name!r:.100}" + "".join(f"; the nearest is {n!r}" for n in nearest))
+        raise ConfigurationError(
+            f"there is no job {name!r:.100}" + "".join(f"; the closest match is {n!r}" for n in nearest)
+        )

@@ -87,7 +87,7 @@ class Operations:
         store = self._cluster.store
         if ttl_s is not None:
             if lease is not None:
-                raise ConfigurationError("a key has one lease: give either a lease or a time to live")
+                raise ConfigurationError("a key can only have one lease; specify either a lease or a TTL")
             lease = await store.grant_lease(ttl_s)
         plain = from_json(value)
         if if_revision is None:
@@ -103,7 +103,7 @@ class Operations:
     async def delete(self, key: str | None = None, prefix: str | None = None) -> int:
         """Delete a key, or all keys with a prefix, and return the number of keys deleted."""
         if (key is None) is (prefix is None):
-            raise ConfigurationError("name either a key or a prefix")
+            raise ConfigurationError("specify either a key or a prefix")
         store = self._cluster.store
         return int(await store.delete(key)) if key is not None else await store.delete_prefix(prefix or "")
 
@@ -227,7 +227,7 @@ class Operations:
         acquire the lock.
         """
         if not name or "/" in name:
-            raise ConfigurationError(f"a lock has a name that is not empty and has no '/', not {name!r:.100}")
+            raise ConfigurationError(f"a lock name must be non-empty and must not contain '/', got {name!r:.100}")
         await self._hold(name, f"locks/{name}/", ttl_s, from_json(owner), wait, heartbeat_s)
 
     async def lead(self, name: str, ttl_s: float = 10.0, wait: bool = True, heartbeat_s: float | None = None) -> None:
@@ -327,7 +327,7 @@ class Operations:
         While the backup is in progress, its current size in bytes is streamed. With ``local``, no leader is required.
         """
         if not os.path.isabs(path):
-            raise ConfigurationError(f"the path of a backup must be absolute here, not {path!r:.200}")
+            raise ConfigurationError(f"the backup path must be absolute, not {path!r:.200}")
         failure: ReplikvError | None = None
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._report_size, Path(path))
@@ -364,9 +364,9 @@ _CALLS: Final = {
 async def call(operations: Operations, name: object, arguments: object) -> Any:
     """Run a call and return its result. Raise ConfigurationError for an unknown call or argument."""
     if type(name) is not str or name not in _CALLS:
-        raise ConfigurationError(f"there is no call {name!r:.100}: choose one of {', '.join(_CALLS)}")
+        raise ConfigurationError(f"unknown call {name!r:.100}; choose one of {', '.join(_CALLS)}")
     if type(arguments) is not dict:
-        raise ConfigurationError("the arguments of a call are an object")
+        raise ConfigurationError("a call's arguments must be a JSON object")
     try:
         _CALLS[name].bind(operations, **arguments)
     except TypeError as exc:

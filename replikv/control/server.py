@@ -139,7 +139,7 @@ class _LineReader:
         searched = 0
         while (end := buffer.find(b"\n", searched)) < 0:
             if len(buffer) > LINE_BYTES_MAX:
-                raise ConfigurationError(f"a request has more than {LINE_BYTES_MAX} bytes: split it")
+                raise ConfigurationError(f"the request is larger than {LINE_BYTES_MAX} bytes; split it")
             searched = len(buffer)
             received = await self._stream.receive_some(RECEIVE_BYTES)
             if not received:
@@ -169,11 +169,11 @@ class ClientConnection:
                 try:
                     await self._send({"replikv-control": VERSION, "node": self._cluster.status().node_id})
                     if refused:
-                        raise ConfigurationError(f"this peer has {CLIENTS_MAX} clients already: end one of them")
+                        raise ConfigurationError(f"this peer already has {CLIENTS_MAX} clients; disconnect one of them")
                     while (line := await self._requests.next()) is not None:
                         await self._start(line, nursery)
                 except (ValueError, RecursionError) as exc:  # a ConfigurationError, or invalid JSON
-                    reason = "the request is too deep" if isinstance(exc, RecursionError) else str(exc)
+                    reason = "the request is nested too deeply" if isinstance(exc, RecursionError) else str(exc)
                     await self._send({"id": None, "error": "ConfigurationError", "message": reason})
             nursery.cancel_scope.cancel()
 
@@ -181,13 +181,13 @@ class ClientConnection:
         request = json.loads(line) if len(line) < LARGE_LINE_BYTES else await run_in_thread(json.loads, line)
         call_id = request.get("id") if type(request) is dict else None
         if type(call_id) is not int:
-            raise ConfigurationError('a request is an object with a number as its "id"')
+            raise ConfigurationError('a request must be a JSON object with an integer "id"')
         if request.get("cancel"):
             if call_id in self._calls:
                 self._calls[call_id].cancel()
             return
         if call_id in self._calls:
-            raise ConfigurationError(f"the call {call_id} has not ended: give each call another id")
+            raise ConfigurationError(f"call {call_id} is still running; give each call a unique id")
         await self._call_limit.acquire()
         self._calls[call_id] = trio.CancelScope()
         nursery.start_soon(self._run, call_id, request, nursery.cancel_scope)

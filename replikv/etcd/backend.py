@@ -196,7 +196,7 @@ class Backend:
         self.check_writes()
         if self.hides(key):
             raise GrpcError(
-                Status.PERMISSION_DENIED, f"replikv: the keys below {RESERVED_PREFIX} belong to replikv itself"
+                Status.PERMISSION_DENIED, f"replikv: keys under {RESERVED_PREFIX} are reserved for internal use"
             )
 
     def hides(self, key: str) -> bool:

@@ -73,7 +73,7 @@ class ClusterService:
     def methods(self) -> Mapping[str, Method]:
         """Return the service's methods by name."""
         unimplemented = _unimplemented(
-            "members are processes of the application: start one with join=, and remove one with"
+            "members are managed by the application; add one by starting it with join=, and remove one with"
             " cluster.remove_member()"
         )
         return {
@@ -106,7 +106,7 @@ class AuthService:
     def methods(self) -> Mapping[str, Method]:
         """Return the service's methods by name."""
         unimplemented = _unimplemented(
-            "users are set by the application: give EtcdGateway users=, or replikv run a --config file"
+            "users are managed by the application; pass users= to EtcdGateway, or a --config file to 'replikv run'"
         )
         return {
             "Authenticate": self._backend.unary(AuthenticateRequest, AuthenticateResponse, self._authenticate),
@@ -139,9 +139,9 @@ class MaintenanceService:
             "HashKV": unary(HashKVRequest, HashKVResponse, self._hash_kv),
             "Hash": unary(HashRequest, HashResponse, self._hash),
             "Snapshot": _unimplemented(
-                "etcd cannot read this cluster's state: the application writes a backup with cluster.backup()"
+                "etcd snapshots are not supported; write a backup from the application with cluster.backup()"
             ),
-            "MoveLeader": _unimplemented("the application moves the leadership, with cluster.transfer_leadership()"),
+            "MoveLeader": _unimplemented("transfer leadership from the application with cluster.transfer_leadership()"),
         }
 
     async def _status(self, _: StatusRequest) -> StatusResponse:

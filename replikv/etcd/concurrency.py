@@ -169,7 +169,7 @@ class _WaitQueue:
             while ahead := [other for other in self._contenders.all() if other.create_revision < entry.create_revision]:
                 await self._contenders.wait_gone([ahead[-1].key, key])
                 if key not in self._store or self._store.entry(key).create_revision != entry.create_revision:
-                    raise LeaseExpiredError(f"the key {key!r} is gone, and with it the place in the line")
+                    raise LeaseExpiredError(f"the key {key!r} was deleted, so its position in the queue is lost")
         except BaseException:
             if joined:  # otherwise the key belongs to another pending call from the same client
                 await self._leave(entry)

@@ -328,7 +328,7 @@ class _GrpcRequests:
             )
         data = await self._stream.receive_exactly(size)
         if len(prefix) < PREFIX_BYTES or len(data) < size:
-            raise GrpcError(Status.INTERNAL, "the message is cut off")
+            raise GrpcError(Status.INTERNAL, "the message is truncated")
         if size <= INLINE_DECODE_BYTES:
             return self._decode(data)
         async with self._stream.limits.time_slice:

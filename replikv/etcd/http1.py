@@ -194,7 +194,7 @@ class _Http1Exchange:
 
     async def _flush(self) -> None:
         if self._is_aborted:
-            raise trio.BrokenResourceError("the response was cut off")
+            raise trio.BrokenResourceError("the response was aborted")
         data, self._outbox = memoryview(self._outbox), b""
         self._is_aborted = True
         self.limits.buffered_bytes += len(data)

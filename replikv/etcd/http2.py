@@ -391,7 +391,7 @@ class _Http2Connection:
         except h2.exceptions.ProtocolError as exc:
             self._flush()  # h2 has closed the connection
             self._is_closed = True
-            self._log_fault(f"not valid HTTP/2: {exc}")
+            self._log_fault(f"invalid HTTP/2: {exc}")
         except _PolicyError as exc:
             self._end(h2.errors.ErrorCodes.ENHANCE_YOUR_CALM)
             self._log_fault(str(exc))
@@ -447,7 +447,7 @@ class _Http2Connection:
             self._budget = min(self._budget + earned, BUDGET_FRAMES)
             self._budget_refilled_at = now
             if self._budget < 0:
-                raise _PolicyError("too many pings, resets or other frames that serve no call")
+                raise _PolicyError("too many pings, resets or other overhead frames")
 
     async def _keepalive(self, scope: trio.CancelScope) -> None:
         """Close the connection if the client has disappeared or stopped reading."""
@@ -588,7 +588,7 @@ class _FrameSplitter:
         if self._preface_bytes_left:
             preface = bytes(buffer[: self._preface_bytes_left])
             if preface.startswith(TLS_HANDSHAKE):
-                raise _PolicyError("the client uses TLS, and this server does not")
+                raise _PolicyError("the client uses TLS, but this server does not")
             del buffer[: len(preface)]
             self._preface_bytes_left -= len(preface)
             yield preface, 0
@@ -596,7 +596,7 @@ class _FrameSplitter:
         while len(buffer) - at >= FRAME_HEADER_BYTES:
             size, kind = int.from_bytes(buffer[at : at + 3]), buffer[at + 3]
             if size > FRAME_BYTES_MAX:
-                raise _PolicyError(f"a frame of {size:,} bytes")
+                raise _PolicyError(f"a frame of {size:,} bytes exceeds the size limit")
             end = at + FRAME_HEADER_BYTES + size
             if end > len(buffer):
                 break
@@ -605,7 +605,7 @@ class _FrameSplitter:
                 continue
             self._headers_bytes = size + (self._headers_bytes if kind == CONTINUATION_FRAME else 0)
             if kind == CONTINUATION_FRAME and self._headers_bytes > HEADERS_BYTES_MAX:
-                raise _PolicyError(f"headers of more than {HEADERS_BYTES_MAX:,} bytes")
+                raise _PolicyError(f"the headers are larger than {HEADERS_BYTES_MAX:,} bytes")
             at, count = end, count + 1
             if count == FRAMES_PER_SLICE:
                 yield bytes(buffer[:at]), count

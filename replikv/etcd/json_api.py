@@ -86,9 +86,9 @@ class JsonApi:
         if (reason := self._rejection_reason(headers)) is not None:
             await _respond(exchange, 403, _error(Status.PERMISSION_DENIED, reason))
         elif method is None and path not in ("/version", "/health"):
-            await _respond(exchange, 404, _error(Status.NOT_FOUND, "replikv: not found: this is etcd's API below /v3/"))
+            await _respond(exchange, 404, _error(Status.NOT_FOUND, "replikv: not found; the etcd API is under /v3/"))
         elif headers.get(":method") not in allowed:
-            text = _error(Status.UNIMPLEMENTED, f"replikv: {path} takes {allowed[0]}")
+            text = _error(Status.UNIMPLEMENTED, f"replikv: {path} requires {allowed[0]}")
             await _respond(exchange, 405, text, ("allow", ", ".join(allowed)))
         elif method is not None:
             await _JsonCall(exchange, method).run()
@@ -104,7 +104,7 @@ class JsonApi:
         host = headers.get(":authority", headers.get("host", "localhost")).lower()
         is_cross_origin = "origin" in headers and headers["origin"].lower() not in (f"http://{host}", f"https://{host}")
         if is_cross_origin or headers.get("sec-fetch-site") in ("cross-site", "same-site"):
-            return "replikv: pages in a browser cannot use this gateway"
+            return "replikv: web pages cannot use this gateway"
         name = re.sub(r":\d*$", "", host).strip("[]").removesuffix(".")
         if self._allowed_hosts is None or name in self._allowed_hosts:
             return None
@@ -112,8 +112,8 @@ class JsonApi:
             ipaddress.ip_address(name)
         except ValueError:
             return (
-                f"replikv: {name!r:.100} is not a known name of this gateway: use its IP address, or add the name to"
-                " hosts= of EtcdGateway, or to --etcd-hosts of replikv run"
+                f"replikv: {name!r:.100} is not a known name of this gateway; use its IP address, or add the name to"
+                " EtcdGateway(hosts=...) or 'replikv run --etcd-hosts'"
             )
         return None
 
@@ -190,7 +190,7 @@ class _JsonCall:
             try:
                 await self._send_line(f'{{"result":{text}}}')
             except (trio.BrokenResourceError, trio.TooSlowError) as exc:
-                raise GrpcError(Status.CANCELLED, "the client does not read") from exc
+                raise GrpcError(Status.CANCELLED, "the client is not reading responses") from exc
 
     async def _send_line(self, text: str, status: int = 200) -> None:
         if not self._has_headers:

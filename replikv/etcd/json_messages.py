@@ -107,7 +107,9 @@ class JsonRequests:
                 if depth <= 0:
                     break
                 if values > VALUES_MAX:
-                    raise GrpcError(Status.RESOURCE_EXHAUSTED, f"replikv: a request has at most {VALUES_MAX} values")
+                    raise GrpcError(
+                        Status.RESOURCE_EXHAUSTED, f"replikv: a request may contain at most {VALUES_MAX} values"
+                    )
         found = bytes(text[:at])
         del text[:at]
         return found
@@ -127,7 +129,7 @@ class JsonRequests:
                     return bool(data)
         finally:
             limits.buffered_bytes -= size
-        raise GrpcError(Status.DEADLINE_EXCEEDED, "replikv: the rest of the request has not arrived")
+        raise GrpcError(Status.DEADLINE_EXCEEDED, "replikv: timed out waiting for the rest of the request")
 
 
 def _parse(kind: type[Message], text: bytes) -> Message:

@@ -132,7 +132,10 @@ class KVService:
     async def _compact(self, request: CompactionRequest) -> CompactionResponse:
         self._backend.check_writes()
         if self._backend.prefix:
-            raise GrpcError(Status.PERMISSION_DENIED, "replikv: the history is that of the whole map: compact it there")
+            raise GrpcError(
+                Status.PERMISSION_DENIED,
+                "replikv: compaction affects the whole map, so it is not allowed on a gateway with a prefix",
+            )
         await self._store.barrier()
         if request.revision > self._store.revision:
             raise GrpcError(Status.OUT_OF_RANGE, FUTURE_REVISION)

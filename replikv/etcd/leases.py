@@ -77,13 +77,13 @@ class LeaseService:
         if not peer.announcements.supported_by_all():
             raise GrpcError(
                 Status.FAILED_PRECONDITION,
-                "replikv: a member's version has no negative ids of leases: upgrade all members",
+                "replikv: a member runs a release that does not support negative lease IDs; upgrade all members",
             )
         with peer.announcements.announcing(NEEDS_COMMANDS):
             await peer.wait_commands(NEGATIVE_IDS_VERSION)
         result = await self._store._run(commands.encode_grant_chosen(decode_lease(lease), ttl_s * 1000))
         if not commands.decode_grant_chosen_result(result):
-            raise LeaseExistsError(f"there is a lease {lease} already")
+            raise LeaseExistsError(f"lease {lease} already exists")
         return lease
 
     async def _revoke(self, request: LeaseRevokeRequest) -> LeaseRevokeResponse:
@@ -94,7 +94,7 @@ class LeaseService:
         prefix = self._backend.prefix
         if not all(key.startswith(prefix) and not self._backend.hides(key.removeprefix(prefix)) for key in lease.keys):
             raise GrpcError(
-                Status.PERMISSION_DENIED, "replikv: the lease holds keys that clients of this gateway do not see"
+                Status.PERMISSION_DENIED, "replikv: the lease holds keys that are hidden from this gateway's clients"
             )
         if not await self._store.revoke_lease(decode_lease(request.id)):
             raise GrpcError(Status.NOT_FOUND, NO_LEASE)

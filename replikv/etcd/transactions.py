@@ -135,7 +135,7 @@ class _Lowering:
             operator = _OPERATORS[compare.result]
             target = rpc.CompareTarget(compare.target)
         except (KeyError, ValueError):
-            raise GrpcError(Status.INVALID_ARGUMENT, "replikv: a comparison that no version of etcd has") from None
+            raise GrpcError(Status.INVALID_ARGUMENT, "replikv: unknown comparison operator or target") from None
         holds = _HOLDS[operator]
         if target == rpc.CompareTarget.VALUE:
             operand = compare.value
@@ -198,7 +198,7 @@ class _Lowering:
         entries = list(itertools.islice(read_entries(self._backend, keys, request), LOCAL_KEYS_MAX + 1))
         if len(entries) > LOCAL_KEYS_MAX:
             raise GrpcError(
-                Status.INVALID_ARGUMENT, f"replikv: a transaction reads at most {LOCAL_KEYS_MAX} keys of a range"
+                Status.INVALID_ARGUMENT, f"replikv: a transaction can read at most {LOCAL_KEYS_MAX} keys from a range"
             )
         return entries
 

@@ -81,19 +81,21 @@ def parse_users(users: Any) -> dict[str, User]:
     """Parse a gateway's ``users`` argument. Raise ConfigurationError if it is invalid, without revealing passwords."""
     form = '{"password": "...", "read": ["prefix/"], "write": ["prefix/"]}'
     if not isinstance(users, Mapping) or not users:
-        raise ConfigurationError(f"users must map at least one name to {form}; leave it out to check no passwords")
+        raise ConfigurationError(f"users must map at least one name to {form}; omit it to disable authentication")
     parsed = {}
     for name, fields in users.items():
         if not isinstance(name, str) or not name:
-            raise ConfigurationError(f"the name of a user must be a str that is not empty, not {name!r}")
+            raise ConfigurationError(f"a user name must be a non-empty str, not {name!r}")
         if not isinstance(fields, Mapping) or fields.keys() - {"password", "read", "write"}:
             raise ConfigurationError(f"the user {name!r} must have the form {form}")
         password, read, write = fields.get("password"), fields.get("read", ()), fields.get("write", ())
         if not isinstance(password, str) or not password:
-            raise ConfigurationError(f"the user {name!r} needs a password: a str that is not empty")
+            raise ConfigurationError(f"the user {name!r} needs a password, which must be a non-empty str")
         for given in read, write:
             if isinstance(given, str) or not isinstance(given, Sequence) or not all(isinstance(p, str) for p in given):
-                raise ConfigurationError(f'read and write of the user {name!r} are lists of prefixes; [""] is all keys')
+                raise ConfigurationError(
+                    f'"read" and "write" for the user {name!r} must be lists of prefixes; use [""] for all keys'
+                )
         parsed[name] = User(password.encode(), Prefixes([*read, *write]), Prefixes(write))
     return parsed
 

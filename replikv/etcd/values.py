@@ -153,9 +153,9 @@ def _parse(key: str, data: bytes) -> tuple[Any, str | None]:
         shown = data[:PREVIEW_BYTES].decode(errors="replace")
         raise GrpcError(
             Status.INVALID_ARGUMENT,
-            f"replikv: the values of {key[:PREVIEW_BYTES]!r} are JSON for clients, and {shown!r} is not JSON",
+            f"replikv: the value of {key[:PREVIEW_BYTES]!r} must be JSON, but {shown!r} is not valid JSON",
         ) from None
 
 
 def _reject_constant(name: str) -> NoReturn:
-    raise ValueError(f"{name} is not JSON")
+    raise ValueError(f"{name} is not valid JSON")

@@ -203,7 +203,7 @@ class _WatchStream:
         if request.watch_id and request.watch_id in self._watches:
             return "mvcc: duplicate watch ID provided on the WatchStream"
         if self.feeds.ref_count >= self.backend.peer.settings.watches_max:
-            return f"replikv: this gateway has {self.feeds.ref_count} watches (watches_max): cancel some, or raise it"
+            return f"replikv: this gateway has {self.feeds.ref_count} watches; cancel some, or raise watches_max"
         return None
 
     def end(self, watch: _Watch, reason: str = "", compact_revision: int = 0) -> None:

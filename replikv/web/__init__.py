@@ -18,7 +18,7 @@ except ModuleNotFoundError as exc:
     if exc.name != "starlette":
         raise
     raise ModuleNotFoundError(
-        "the status page needs the package starlette: pip install 'replikv[web]'", name="starlette"
+        "the dashboard needs the package starlette: pip install 'replikv[web]'", name="starlette"
     ) from exc
 
 __all__ = ["status_page"]

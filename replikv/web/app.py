@@ -75,15 +75,19 @@ def status_page(
     Raises ConfigurationError if the token is too short, or if ``private`` is set without a token.
     """
     if token is not None and len(token) < TOKEN_CHARACTERS_MIN:
-        raise ConfigurationError(f"a token has at least {TOKEN_CHARACTERS_MIN} characters: secrets.token_urlsafe()")
+        raise ConfigurationError(
+            f"the token must have at least {TOKEN_CHARACTERS_MIN} characters; use secrets.token_urlsafe()"
+        )
     if private and token is None:
-        raise ConfigurationError("a private page needs a token: token=secrets.token_urlsafe()")
+        raise ConfigurationError("a private dashboard needs a token; pass token=secrets.token_urlsafe()")
     endpoints = Endpoints(Path(data_dir), None if read_only else token)
 
     def read_endpoint(read: Callable[[Request], Response]) -> Callable[[Request], Response]:
         def checked(request: Request) -> Response:
             if private and not (token and has_token(request.headers, token)):
-                return JSONResponse({"message": "This page is private: open it by the link with its token"}, 401)
+                return JSONResponse(
+                    {"message": "This dashboard is private. Open it using the link that contains the token"}, 401
+                )
             return read(request)
 
         return checked
@@ -200,15 +204,15 @@ class Endpoints:
 
     async def _change(self, request: Request, change: Callable[..., bool], **expected: type) -> Response:
         if self._token is None or not has_token(request.headers, self._token):
-            return JSONResponse({"message": "Changes need the token with which the page was started."}, 401)
+            return JSONResponse({"message": "Changes require the token that the dashboard was started with."}, 401)
         body = b""
         async for part in request.stream():
             body += part
             if len(body) > LINE_BYTES_MAX:
-                raise ValueTooLargeError(f"the request has more than {LINE_BYTES_MAX} bytes")
+                raise ValueTooLargeError(f"the request is larger than {LINE_BYTES_MAX} bytes")
         arguments = _parsed(body)
         if type(arguments) is not dict or {name: type(value) for name, value in arguments.items()} != expected:
-            raise ConfigurationError(f"this request has an object with {', '.join(expected)}")
+            raise ConfigurationError(f"the request body must be a JSON object with {', '.join(expected)}")
 
         def run() -> bool:
             with self._connect() as peer:
@@ -216,7 +220,7 @@ class Endpoints:
 
         if await run_in_threadpool(run):
             return JSONResponse({})
-        return JSONResponse({"message": "The key was changed meanwhile: nothing was done."}, 409)
+        return JSONResponse({"message": "The key has changed since you loaded it, so nothing was done."}, 409)
 
 
 def _error_response(_: Request, error: Exception) -> Response:
@@ -235,9 +239,9 @@ def _with_preview(found: dict[str, Any], name: str = "value") -> dict[str, Any]:
 
 def _parsed(text: str | bytes) -> Any:
     def refuse(word: str) -> NoReturn:
-        raise ValueError(f'{word} is written as {{"$float": "{word.lower()}"}}')
+        raise ValueError(f'{word} must be written as {{"$float": "{word.lower()}"}}')
 
     try:
         return json.loads(text, parse_constant=refuse)
     except (ValueError, RecursionError) as exc:
-        raise ConfigurationError(f'this is no JSON: {exc}. A text has quotes, as in "on"') from exc
+        raise ConfigurationError(f'invalid JSON: {exc}. Strings need quotes, as in "on"') from exc

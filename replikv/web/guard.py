@@ -55,13 +55,15 @@ class OriginGuard:
         host = headers.get("host", "")
         if host_name(host) not in self._hosts:
             return PlainTextResponse(
-                f"This page answers at {', '.join(sorted(self._hosts))} only. status_page(hosts=...) adds names.\n", 421
+                f"This dashboard is only served at {', '.join(sorted(self._hosts))}."
+                " Add other names with status_page(hosts=...).\n",
+                421,
             )
         origin = headers.get("origin")
         cross_origin = origin is not None and origin.partition("://")[2].lower() != host.lower()
         if headers.get("sec-fetch-site") in {"cross-site", "same-site"}:
             cross_origin |= method != "GET" or headers.get("sec-fetch-mode") != "navigate"
-        return PlainTextResponse("This request comes from another site.\n", 403) if cross_origin else None
+        return PlainTextResponse("Requests from another site are not allowed.\n", 403) if cross_origin else None
 
 
 def host_name(host: str) -> str:

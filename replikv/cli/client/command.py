@@ -52,7 +52,7 @@ def seconds(text: str) -> float:
     """Convert a duration option such as 10, 10s, 5m, 2h or 7d to seconds."""
     match = re.fullmatch(r"(\d+(?:\.\d+)?)([smhd]?)", text)
     if not match:
-        raise click.BadParameter(f"{text!r} is no time: write it as in 10s, 5m, 2h or 7d")
+        raise click.BadParameter(f"{text!r} is not a valid duration; use a value like 10s, 5m, 2h or 7d")
     return float(match[1]) * {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400}[match[2]]
 
 
@@ -71,14 +71,14 @@ def command(name: str, *examples: str, json: bool = True) -> Callable[[Handler],
         epilog = "\b\nExamples:\n" + "\n".join(f"  replikv {example}" for example in examples)
         cmd = click.command(name, epilog=epilog)(connected)
         if json:
-            cmd.params.append(click.Option(["--json", "as_json"], is_flag=True, help="Write JSON, for programs."))
+            cmd.params.append(click.Option(["--json", "as_json"], is_flag=True, help="Print machine-readable JSON."))
         cmd.params.append(
             click.Option(
                 ["--data-dir"],
                 type=click.Path(path_type=Path, readable=False),
                 callback=_or_default,
                 metavar="DIR",
-                help="The data_dir of the running peer, or its socket. Default: REPLIKV_DATA_DIR, or in .replikv.",
+                help="The running peer's data_dir or socket. Defaults to REPLIKV_DATA_DIR, then a peer in .replikv.",
             )
         )
         return cmd
@@ -89,7 +89,11 @@ def command(name: str, *examples: str, json: bool = True) -> Callable[[Handler],
 def _or_default(context: click.Context, option: click.Parameter, given: Path | None) -> Path | None:
     data_dir = given or default_data_dir()
     if data_dir is None and not context.resilient_parsing:
-        raise click.MissingParameter("Or set REPLIKV_DATA_DIR, or run this where your program runs.", context, option)
+        raise click.MissingParameter(
+            "You can also set REPLIKV_DATA_DIR, or run this command from your program's working directory.",
+            context,
+            option,
+        )
     return data_dir
 
 
@@ -102,7 +106,7 @@ def connect(data_dir: Path) -> ControlClient:
 
         if isinstance(exc.__cause__, TimeoutError) or not (data_dir / META_NAME).exists():
             raise
-        raise NoPeerError(f"{exc}. If it does not start, 'replikv verify {data_dir}' checks its files") from exc
+        raise NoPeerError(f"{exc}. If it fails to start, check its files with 'replikv verify {data_dir}'") from exc
 
 
 def run(commands: dict[str, click.Command], args: Sequence[str]) -> int:
@@ -123,7 +127,7 @@ def run(commands: dict[str, click.Command], args: Sequence[str]) -> int:
         if isinstance(exc, click.NoSuchOption) and (meant := option_suggestion(exc.option_name)):
             reason += f": did you mean '{meant}'?"
         elif isinstance(exc, click.NoSuchOption) and not exc.possibilities:
-            reason += ": write -- before arguments that begin with a dash"
+            reason += ": put -- before arguments that start with a dash"
         print(f"{where}: {reason}\nTry '{where} --help'.", file=sys.stderr)
         return Exit.USAGE
     except KeyboardInterrupt:
@@ -137,7 +141,7 @@ def run(commands: dict[str, click.Command], args: Sequence[str]) -> int:
     except ReplikvError as exc:
         code = exit_code(exc)
         reads_locally = any(each.name == "local" for each in commands[name].params)
-        hint = "; --local reads what this peer has" if code is Exit.UNAVAILABLE and reads_locally else ""
+        hint = "; use --local to read this peer's replica" if code is Exit.UNAVAILABLE and reads_locally else ""
         reason = printable(cli_message(exc))
         print(f"replikv {name}: {reason}{hint}", file=sys.stderr)
         return code

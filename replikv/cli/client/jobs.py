@@ -14,7 +14,7 @@ from replikv.control.client import ControlClient
 
 __all__ = ["jobs"]
 
-_CONFIRMATIONS: Final = {"run": "was asked to run", "pause": "is paused", "resume": "goes on"}
+_CONFIRMATIONS: Final = {"run": "was triggered", "pause": "is paused", "resume": "was resumed"}
 
 _STYLES: Final = {"done": "green", "failed": "red"}
 
@@ -29,7 +29,7 @@ def jobs(peer: ControlClient, action: str | None, name: str | None, as_json: boo
     """
     if action is not None:
         if name is None:
-            raise click.UsageError(f"name the job: replikv jobs {action} NAME")
+            raise click.UsageError(f"missing job name: use replikv jobs {action} NAME")
         peer.call("steer_job", name=name, action=action)
     found = [job for job in peer.call("jobs") if name in (None, job["name"])]
     if as_json:

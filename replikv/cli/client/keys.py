@@ -20,9 +20,9 @@ from replikv.errors import SchemaError
 
 __all__ = ["delete", "get", "ls", "put", "watch"]
 
-_prefix = click.option("--prefix", is_flag=True, help="Take all keys that begin with KEY.")
+_prefix = click.option("--prefix", is_flag=True, help="Select all keys that start with KEY.")
 _revision = click.option("--revision", type=int, metavar="N", help="Read the map as it was at this revision.")
-_local = click.option("--local", is_flag=True, help="Read what this peer has, also if there is no leader.")
+_local = click.option("--local", is_flag=True, help="Read this peer's replica, even if there is no leader.")
 
 
 @command(
@@ -47,7 +47,7 @@ def get(peer: ControlClient, key: str, prefix: bool, revision: int | None, local
             found = found or bool(page)
             for entry in page:
                 _write_entry(entry, as_json)
-        return Exit.DONE if found else _not_found(f"no key begins with {key}")
+        return Exit.DONE if found else _not_found(f"no key starts with {key}")
     entry = peer.call("get", key=key, revision=revision, local=local)
     if entry is None:
         return _not_found(f"there is no key {key}")
@@ -94,12 +94,15 @@ def _not_found(reason: str) -> Exit:
 )
 @click.argument("key")
 @click.argument("value")
-@click.option("--text", is_flag=True, help="Store VALUE as text, also if it is JSON.")
+@click.option("--text", is_flag=True, help="Store VALUE as text, even if it is valid JSON.")
 @click.option("--bytes", "binary", is_flag=True, help="Store VALUE as bytes.")
-@click.option("--ttl", type=seconds, metavar="TIME", help="Delete the key after this time, as in 30s, 5m, 2h or 7d.")
-@click.option("--lease", type=int, metavar="ID", help="Delete the key when this lease ends.")
+@click.option("--ttl", type=seconds, metavar="TIME", help="Delete the key after this long, e.g. 30s, 5m, 2h or 7d.")
+@click.option("--lease", type=int, metavar="ID", help="Delete the key when this lease expires or is revoked.")
 @click.option(
-    "--if-revision", type=int, metavar="N", help="Put only if the key was last changed at this revision; 0: is absent."
+    "--if-revision",
+    type=int,
+    metavar="N",
+    help="Store only if the key was last modified at this revision. Use 0 to require that the key does not exist.",
 )
 def put(
     peer: ControlClient,
@@ -131,23 +134,23 @@ def put(
     if as_json:
         write_json({"revision": revision})
     if revision is None:
-        print_if_tty(f"{key} was not put: it has another revision than {if_revision}", sys.stderr)
+        print_if_tty(f"{key} was not stored: its revision is not {if_revision}", sys.stderr)
         return Exit.COMPARE_FAILED
     if not as_json:
-        print_if_tty(f"{key} was put at revision {revision}")
+        print_if_tty(f"{key} was stored at revision {revision}")
     return Exit.DONE
 
 
 @command("del", "del flags/dark-mode", "del sessions/ --prefix")
 @click.argument("keys", nargs=-1, metavar="KEY...")
-@click.option("--prefix", is_flag=True, help="Delete all keys that begin with KEY.")
+@click.option("--prefix", is_flag=True, help="Delete all keys that start with KEY.")
 @click.option("--all", "everything", is_flag=True, help="Delete all keys.")
 def delete(peer: ControlClient, keys: tuple[str, ...], prefix: bool, everything: bool, as_json: bool) -> Exit:
     """Delete keys. The exit code is 3 if none of them existed."""
     if everything is bool(keys):
-        raise click.UsageError("name the keys, or write --all")
+        raise click.UsageError("specify either keys or --all")
     if prefix and "" in keys:
-        raise click.UsageError("every key begins with an empty prefix: to delete them all, write --all")
+        raise click.UsageError("an empty prefix matches every key; to delete all keys, use --all")
     count = sum(peer.call("delete", **{"prefix" if prefix else "key": key}) for key in keys)
     if everything:
         count = peer.call("delete", prefix="")
@@ -160,8 +163,8 @@ def delete(peer: ControlClient, keys: tuple[str, ...], prefix: bool, everything:
 
 @command("ls", "ls", "ls flags/", "ls jobs/ --reverse --limit 10")
 @click.argument("prefix", default="")
-@click.option("--limit", type=int, metavar="N", help="List only the first N.")
-@click.option("--reverse", is_flag=True, help="Begin with the last key.")
+@click.option("--limit", type=int, metavar="N", help="List only the first N keys.")
+@click.option("--reverse", is_flag=True, help="List the keys in reverse order.")
 @_revision
 @_local
 def ls(
@@ -186,14 +189,14 @@ def ls(
             else:
                 print(printable(entry["key"]))
     if not found:
-        print_if_tty(f"no key begins with {prefix}" if prefix else "there are no keys", sys.stderr)
+        print_if_tty(f"no key starts with {prefix}" if prefix else "there are no keys", sys.stderr)
 
 
 @command("watch", "watch", "watch flags/ --prefix", "watch config/app --snapshot --json | while read -r change; do ...")
 @click.argument("key", default="")
 @_prefix
-@click.option("--since", type=int, metavar="N", help="Begin with the changes after this revision.")
-@click.option("--snapshot", is_flag=True, help="Begin with the keys that are there.")
+@click.option("--since", type=int, metavar="N", help="Start with the changes after this revision.")
+@click.option("--snapshot", is_flag=True, help="Print the existing keys first.")
 def watch(peer: ControlClient, key: str, prefix: bool, since: int | None, snapshot: bool, as_json: bool) -> None:
     """Print each change to a key, or to all keys, until Ctrl-C. Each line shows the revision, kind, key and value."""
     if threading.current_thread() is threading.main_thread():

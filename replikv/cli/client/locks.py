@@ -56,9 +56,9 @@ _ttl = click.option(
     metavar="TIME",
     default="10s",
     show_default=True,
-    help="When others may follow if this machine has died.",
+    help="How long until another process can take over if this host dies.",
 )
-_no_wait = click.option("--no-wait", is_flag=True, help="Exit with 5 if it is held elsewhere, instead of waiting.")
+_no_wait = click.option("--no-wait", is_flag=True, help="Exit with code 5 instead of waiting if it is already held.")
 _words = click.argument("words", nargs=-1, metavar="[-- COMMAND...]")
 
 
@@ -168,7 +168,7 @@ class _HeldLock:
             try:
                 update = self._updates.get(timeout=self._remaining_s)
             except queue.Empty:
-                update = "the peer does not answer, or cannot reach the cluster"
+                update = "the peer is not responding or cannot reach the cluster"
             if not isinstance(update, float):
                 self.loss_reason = update
                 return

@@ -57,7 +57,7 @@ def member_table(info: dict[str, Any]) -> Any:
         if not each["reachable"]:
             note = Text("unreachable", "red")
         elif progress and progress["state"] == "snapshot":
-            note = Text("receives a snapshot", "yellow")
+            note = Text("receiving a snapshot", "yellow")
         role = Text("leader", "green") if name == info["leader"] else Text(each["role"])
         members.add_row(Text(printable(name)), role, Text(printable(each["address"])), Text(lag), note)
     return members
@@ -80,7 +80,7 @@ def doctor(peer: ControlClient, as_json: bool) -> Exit:
     if as_json:
         write_json(reasons)
     elif not reasons:
-        print_if_tty("This peer knows of no problem.")
+        print_if_tty("This peer has found no problems.")
     else:
         for reason in reasons:
             print(printable(reason))
@@ -92,19 +92,19 @@ def member() -> None:
     """Add, remove or promote a member. Each command returns when the change is committed."""
 
 
-_force = click.option("--force", is_flag=True, help="Also if the cluster could lose its majority by it.")
+_force = click.option("--force", is_flag=True, help="Make the change even if the cluster could lose its quorum.")
 
 
 @command("add", "member add d 10.0.0.4:7001", json=False)
 @click.argument("node_id", metavar="ID")
 @click.argument("address")
-@click.option("--learner", is_flag=True, help="It receives everything, and never votes.")
+@click.option("--learner", is_flag=True, help="Add a learner, which replicates all data but does not vote.")
 @_force
 def _add(peer: ControlClient, node_id: str, address: str, learner: bool, force: bool) -> None:
     """Add a member that will be started at ADDRESS. A peer started with join= adds itself automatically."""
     checked = str(parse_address(address))
     peer.call("add_member", node_id=node_id, address=checked, learner=learner, force=force)
-    print_if_tty(f"{node_id} is a member")
+    print_if_tty(f"{node_id} is now a member")
 
 
 @command("remove", "member remove c", json=False)
@@ -113,7 +113,7 @@ def _add(peer: ControlClient, node_id: str, address: str, learner: bool, force: 
 def _remove(peer: ControlClient, node_id: str, force: bool) -> None:
     """Remove a member permanently."""
     peer.call("remove_member", node_id=node_id, force=force)
-    print_if_tty(f"{node_id} is no member any more")
+    print_if_tty(f"{node_id} is no longer a member")
 
 
 @command("promote", "member promote d", json=False)
@@ -122,7 +122,7 @@ def _remove(peer: ControlClient, node_id: str, force: bool) -> None:
 def _promote(peer: ControlClient, node_id: str, force: bool) -> None:
     """Promote a learner to voter."""
     peer.call("promote", node_id=node_id, force=force)
-    print_if_tty(f"{node_id} is a voter")
+    print_if_tty(f"{node_id} is now a voter")
 
 
 for _each in (_add, _remove, _promote):
@@ -134,7 +134,7 @@ for _each in (_add, _remove, _promote):
 def transfer_leader(peer: ControlClient, node_id: str | None) -> None:
     """Transfer leadership to the voter ID, or by default to the voter with the longest log."""
     peer.call("transfer_leadership", to=node_id)
-    print_if_tty(f"{peer.call('status')['leader']} leads")
+    print_if_tty(f"{peer.call('status')['leader']} is the leader")
 
 
 @command("snapshot", "snapshot", json=False)
@@ -146,7 +146,7 @@ def snapshot(peer: ControlClient) -> None:
 
 @command("backup", "backup /backups/monday.backup", "backup monday.backup --json | jq .keys")
 @click.argument("file", type=click.Path(path_type=Path))
-@click.option("--local", is_flag=True, help="Save what this peer has, even without a leader.")
+@click.option("--local", is_flag=True, help="Back up this peer's replica, even without a leader.")
 def backup(peer: ControlClient, file: Path, local: bool, as_json: bool) -> None:
     """Write a backup of the cluster's state from this peer to a file.
 

@@ -24,9 +24,7 @@ __all__ = ["top"]
 
 
 @command("top", "top", "top --every 5s", json=False)
-@click.option(
-    "--every", type=seconds, metavar="TIME", default="1s", show_default=True, help="The time between two looks."
-)
+@click.option("--every", type=seconds, metavar="TIME", default="1s", show_default=True, help="The refresh interval.")
 def top(peer: ControlClient, every: float) -> None:
     """Show the members, their lag, the write rate and any problems found by 'doctor'. Press q or Ctrl-C to quit.
 
@@ -34,7 +32,7 @@ def top(peer: ControlClient, every: float) -> None:
     """
     screen = console()
     if not screen.is_terminal:
-        raise click.UsageError("this needs a terminal: programs use 'replikv status --json'")
+        raise click.UsageError("this command needs a terminal; in scripts, use 'replikv status --json'")
     before, then = peer.call("metrics"), time.monotonic()
     with _cbreak_mode(), Live(console=screen, screen=True, auto_refresh=False) as live:
         rates = "measuring"
@@ -50,7 +48,7 @@ def top(peer: ControlClient, every: float) -> None:
 def _rates(before: dict[str, Any], current: dict[str, Any], elapsed_s: float) -> str:
     """Format the cluster's command rate and this peer's mean latencies since the previous poll."""
     texts = [f"{(current['applied_commands'] - before['applied_commands']) / elapsed_s:,.0f} changes/s"]
-    for what, name in (("a put takes", "commit_latency_s"), ("a sync", "sync_s")):
+    for what, name in (("put latency", "commit_latency_s"), ("fsync latency", "sync_s")):
         count = sum(current[name]["counts"]) - sum(before[name]["counts"])
         if count:
             texts.append(f"{what} {(current[name]['sum'] - before[name]['sum']) / count * 1000:,.1f} ms")
@@ -58,13 +56,13 @@ def _rates(before: dict[str, Any], current: dict[str, Any], elapsed_s: float) ->
 
 
 def _view(current: dict[str, Any], rates: str, reasons: list[str]) -> RenderableType:
-    leader = f"{current['leader']} leads" if current["leader"] else "nobody leads"
+    leader = f"{current['leader']} is the leader" if current["leader"] else "no leader"
     header = Text.assemble(
         (printable(f"{leader}, term {current['term']}"), "bold green" if current["leader"] else "bold red"),
         f"   {current['keys']:,} keys, revision {current['revision']:,}\n{rates}\n",
     )
-    texts = [Text(f"\n{printable(reason)}", "red") for reason in reasons] or [Text("\nno problem", "green")]
-    footer = Text(f"\n{time.strftime('%H:%M:%S')}, seen by {printable(current['node_id'])}. q ends this.", "dim")
+    texts = [Text(f"\n{printable(reason)}", "red") for reason in reasons] or [Text("\nno problems", "green")]
+    footer = Text(f"\n{time.strftime('%H:%M:%S')}, seen by {printable(current['node_id'])}. Press q to quit.", "dim")
     return Group(header, member_table(current), *texts, footer)
 
 

@@ -27,11 +27,11 @@ STDIN: Final = "-"
 def read_value(raw: str, *, text: bool, binary: bool) -> tuple[Any, str]:
     """Return the value in the control socket's format, and the original text. Raise click.UsageError if invalid."""
     if text and binary:
-        raise click.UsageError("a value is either --text or --bytes")
+        raise click.UsageError("--text and --bytes cannot be used together")
     if raw == STDIN:
         data = sys.stdin.buffer.read(LINE_BYTES_MAX + 1)
         if len(data) > LINE_BYTES_MAX:
-            raise click.UsageError(f"standard input has more than {LINE_BYTES_MAX} bytes")
+            raise click.UsageError(f"standard input is larger than {LINE_BYTES_MAX} bytes")
     elif binary:
         data = os.fsencode(raw)
     else:
@@ -41,7 +41,7 @@ def read_value(raw: str, *, text: bool, binary: bool) -> tuple[Any, str]:
     try:
         raw = data.decode()
     except UnicodeDecodeError as exc:
-        raise click.UsageError(f"byte {exc.start + 1} of standard input is not UTF-8: add --bytes") from exc
+        raise click.UsageError(f"byte {exc.start + 1} of standard input is not valid UTF-8; add --bytes") from exc
     return (raw if text else _parse(raw)), raw
 
 
@@ -55,4 +55,4 @@ def _parse(raw: str) -> Any:
 
 
 def _refuse(constant: str) -> NoReturn:
-    raise ValueError(f"{constant} is no JSON")
+    raise ValueError(f"{constant} is not valid JSON")

@@ -31,15 +31,15 @@ if TYPE_CHECKING:
 __all__ = ["add_import"]
 
 DESCRIPTION: Final = """\
-Put the keys of a file into a cluster. With --node-id, make a new cluster of one voter, which other peers can join.
-Without it, write into the cluster of the peer that runs in --data-dir.
+Import keys from a file into a cluster. With --node-id, create a new single-voter cluster that other peers can join.
+Otherwise, write to the cluster of the peer running in --data-dir.
 
-The file is an export of replikv, JSON, YAML, TOML, a .env file, or what these commands write:
+The file can be a replikv export, JSON, YAML, TOML, a .env file, or the output of one of these commands:
 
     etcdctl get --prefix "" -w json
     consul kv export
 
-If a part of the file is wrong, nothing is imported.
+If any part of the file is invalid, nothing is imported.
 """
 
 PREVIEW_CHARACTERS: Final = 100
@@ -53,37 +53,39 @@ def add_import(commands: Commands) -> None:
     """Register the ``import`` subcommand."""
     parser = commands.add_parser(
         "import",
-        help="put the keys of a file into a new or running cluster",
+        help="import keys from a file into a new or running cluster",
         description=DESCRIPTION,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("file", metavar="FILE", help="the file; - for standard input")
+    parser.add_argument("file", metavar="FILE", help="the file to import, or - for standard input")
     parser.add_argument(
         "--data-dir",
         type=Path,
         metavar="DIR",
-        help="the data directory of a running peer, by default REPLIKV_DATA_DIR; with --node-id, a new one: missing or"
-        " empty",
+        help="a running peer's data directory (default: REPLIKV_DATA_DIR); with --node-id, a new directory, which must"
+        " be missing or empty",
     )
-    parser.add_argument("--dry-run", action="store_true", help="check the file, and only tell what would change")
-    parser.add_argument("--prefix", default="", metavar="TEXT", help="begin each key with this, as in app/")
+    parser.add_argument("--dry-run", action="store_true", help="validate the file and show what would change")
+    parser.add_argument("--prefix", default="", metavar="TEXT", help="prepend this to each key, e.g. app/")
     parser.add_argument(
         "--no-flatten",
         dest="flatten",
         action="store_false",
-        help='store a nested object as one value; by default, {"a": {"b": 1}} is the key a/b',
+        help='store a nested object as one value; by default, {"a": {"b": 1}} becomes the key a/b',
     )
-    parser.add_argument("--format", choices=FORMATS, help="by default, the name and the content of the file show it")
-    parser.add_argument("--encoding", metavar="NAME", help="such as cp1252; by default, UTF-8 or UTF-16")
+    parser.add_argument(
+        "--format", choices=FORMATS, help="the file format (default: detected from the name and contents)"
+    )
+    parser.add_argument("--encoding", metavar="NAME", help="the text encoding, e.g. cp1252 (default: UTF-8 or UTF-16)")
     new = parser.add_argument_group("for a new cluster")
-    new.add_argument("--node-id", metavar="ID", help="the node id of its first peer")
+    new.add_argument("--node-id", metavar="ID", help="the node id of the cluster's first peer")
     new.add_argument("--address", metavar="HOST:PORT", help="the address that other members dial")
-    new.add_argument("--listen", metavar="HOST:PORT", help="the address to bind, if it is another one")
+    new.add_argument("--listen", metavar="HOST:PORT", help="the address to bind, if different from --address")
     new.add_argument(
         "--value-bytes-max",
         type=int,
         metavar="N",
-        help="the value_bytes_max in the Settings of the cluster, if it is not the default",
+        help="the cluster's Settings.value_bytes_max, if it differs from the default",
     )
     parser.set_defaults(run=functools.partial(run_import, parser))
 
@@ -126,11 +128,13 @@ def _import_new(options: argparse.Namespace) -> None:
 def _import_running(options: argparse.Namespace) -> None:
     for name in ("address", "listen", "value_bytes_max"):
         if getattr(options, name) is not None:
-            raise ConfigurationError(f"--{name.replace('_', '-')} is for a new cluster: add --node-id to make one")
+            raise ConfigurationError(
+                f"--{name.replace('_', '-')} only applies to a new cluster; add --node-id to create one"
+            )
     try:
         peer = ControlClient(socket_of(options.data_dir))
     except UnavailableError as exc:
-        raise UnavailableError(f"{exc}. To make a new cluster there, add --node-id") from exc
+        raise UnavailableError(f"{exc}. To create a new cluster there, add --node-id") from exc
     with peer:
         limits = peer.call("limits")
         with _items(options, limits["key_bytes_max"], limits["value_bytes_max"]) as items:
@@ -212,5 +216,5 @@ def _preview(value: Any) -> str:
 
 
 def _format_counts(difference: Difference, leased: int) -> str:
-    counts = f"{len(difference.new)} new, {len(difference.changed)} changed, {len(difference.same)} the same"
+    counts = f"{len(difference.new)} new, {len(difference.changed)} changed, {len(difference.same)} unchanged"
     return f"{counts}; {leased_keys_note(leased)}" if leased else counts

@@ -76,8 +76,8 @@ def at_line(line: int | None, what: str) -> str:
 
 _HINTS: Final = (
     (re.compile(r"\s*```"), "delete the lines with ```"),
-    (re.compile(r".*[\u00a0\u2007\u202f]"), "there is a no-break space: write a normal one"),
-    (re.compile(r".*[\u201c-\u201f]"), 'there are typographic quotes: write " instead'),
+    (re.compile(r".*[\u00a0\u2007\u202f]"), "replace the no-break space with a regular space"),
+    (re.compile(r".*[\u201c-\u201f]"), 'replace the typographic quotes with "'),
 )
 """Hints for mistakes that are hard to spot in a line and that parser errors do not explain."""
 
@@ -87,7 +87,7 @@ def unparsable(language: str, text: str, line: int | None, reason: object) -> En
     # The YAML parser often reports an error at the start of the line after the mistake.
     near = text.split("\n", line)[max(line - 2, 0) : line] if line else []
     hint = next((f"; {hint}" for pattern, hint in _HINTS if any(map(pattern.match, near))), "")
-    return EncodingError(at_line(line, f"no {language}: {reason}{hint}"))
+    return EncodingError(at_line(line, f"invalid {language}: {reason}{hint}"))
 
 
 def flattened(tree: dict[str, Any], *, flatten: bool) -> Iterator[DocumentEntry]:
@@ -104,7 +104,7 @@ def flattened(tree: dict[str, Any], *, flatten: bool) -> Iterator[DocumentEntry]
             here = (*path, name)
             if flatten and type(value) is dict and value:
                 if len(here) > DEPTH_MAX:
-                    raise EncodingError("the data is too deep")
+                    raise EncodingError("the data is nested too deeply")
                 pending.append((here, iter(value.items())))
                 break
             yield DocumentEntry(SEPARATOR.join(here), value, here)

@@ -24,11 +24,11 @@ def _entries(text: str) -> Iterator[DocumentEntry]:
         blank = written[: len(written) - len(written.lstrip())]
         line = found.original.line + blank.count("\n")
         if found.error:
-            raise EncodingError(f"line {line}: this is not NAME=value, or a quote is missing")
+            raise EncodingError(f"line {line}: expected NAME=value; check for a missing quote")
         if found.key is None:
             continue
         if found.value is None:
             raise EncodingError(
-                f"line {line}: {found.key!r:.100} has no value: write {found.key:.100}= for an empty one"
+                f"line {line}: {found.key!r:.100} has no value; write {found.key:.100}= for an empty value"
             )
         yield DocumentEntry(found.key, found.value, line)

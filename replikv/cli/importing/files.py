@@ -82,7 +82,7 @@ def read_file(file: BinaryIO, name: str, options: ReadOptions) -> tuple[MapItems
     bytes_max = _BYTES_MAX.get(kind, _JSON_BYTES_MAX)
     data = head + file.read(bytes_max + 1 - len(head))
     if len(data) > bytes_max:
-        raise EncodingError(f"this is larger than {bytes_max // MIB} MiB, the limit for this format: split it")
+        raise EncodingError(f"the file is larger than {bytes_max // MIB} MiB, the limit for this format; split it")
     document = _read(kind, decode(data, options.encoding), options)
     items = DocumentItems(document, key_bytes_max=options.key_bytes_max, value_bytes_max=options.value_bytes_max)
     return items, document.notes
@@ -146,7 +146,9 @@ def _detect_format(head: bytes, name: str, encoding: str | None) -> str:
         return "json"
     if text.startswith(("---", "%YAML")):
         return "yaml"
-    raise ConfigurationError(f"neither its name nor its beginning shows the format: add --format {'|'.join(FORMATS)}")
+    raise ConfigurationError(
+        f"cannot detect the format from the file's name or contents; add --format {'|'.join(FORMATS)}"
+    )
 
 
 def _is_export_line(line: str) -> bool:

@@ -36,7 +36,7 @@ def read_json(text: str, *, flatten: bool, kind: str | None = None) -> Document:
     if type(data) is dict:
         return Document(flattened(data, flatten=flatten), lambda path: _line_of(text, path))
     if type(data) is not list:
-        raise EncodingError("line 1: an object belongs there, as in {" + '"name": "value"}')
+        raise EncodingError("line 1: expected an object, such as {" + '"name": "value"}')
     return Document(list(_pairs(text, data)), lambda path: _line_of(text, path))
 
 
@@ -64,14 +64,15 @@ def read_etcd(text: str, data: Any, *, explicit: bool) -> Document:
     A file in which all values are empty is accepted only if ``explicit`` is true.
     """
     if not _is_etcd(data):
-        raise EncodingError('this is not from "etcdctl get -w json": it has no header with a cluster_id')
+        raise EncodingError('this is not the output of "etcdctl get -w json": it has no header with a cluster_id')
     found, revision = data.get("kvs", []), data["header"].get("revision")  # "kvs" is omitted if there are no keys
     if type(found) is not list or not _objects(found) or type(revision) is not int:
-        raise EncodingError('line 1: another program has changed this: its "kvs" or its "revision" are of a wrong type')
+        raise EncodingError(
+            'line 1: "kvs" or "revision" has the wrong type; the file was modified after etcdctl wrote it'
+        )
     if found and not explicit and not any("value" in each for each in found):
         raise EncodingError(
-            "no key has a value, as after --keys-only: write the file without it, or add --format etcd if all values"
-            " are empty"
+            "no key has a value; export again without --keys-only, or add --format etcd if all values really are empty"
         )
     kept = [(index, each) for index, each in enumerate(found) if not each.get("lease")]
     entries = [
@@ -84,14 +85,18 @@ def read_etcd(text: str, data: Any, *, explicit: bool) -> Document:
     document.revision = revision
     document.leased = len(found) - len(kept)
     if data.get("more"):
-        document.notes.append(f"the file has {len(found)} of {data.get('count')} keys: it was written with --limit")
+        document.notes.append(
+            f"the file has only {len(found)} of {data.get('count')} keys because it was written with --limit"
+        )
     return document
 
 
 def read_consul(text: str, data: Any) -> Document:
     """Read the output of ``consul kv export``, or Consul's response to ``GET /v1/kv/?recurse``."""
     if not _is_consul(data):
-        raise EncodingError('this is not from "consul kv export": each element has a "key", "flags" and a "value"')
+        raise EncodingError(
+            'this is not the output of "consul kv export": each element must have "key", "flags" and "value"'
+        )
     found = [{name.lower(): value for name, value in each.items()} for each in data]
     entries = [
         DocumentEntry(_text(text, each["key"], (index,)), _value(text, each["value"], (index,)), index)
@@ -107,20 +112,22 @@ def _pairs(text: str, data: list[Any]) -> Iterator[DocumentEntry]:
     for index, each in enumerate(data):
         if type(each) is not dict or each.keys() != {"key", "value"}:
             line = _line_of(text, (index,))
-            raise EncodingError(at_line(line, 'each element of the array must be as in {"key": "a", "value": 1}'))
+            raise EncodingError(at_line(line, 'each array element must have the form {"key": "a", "value": 1}'))
         yield DocumentEntry(_text(text, each["key"], (index,)), each["value"], (index,))
 
 
 def _text(text: str, key: Any, path: Path) -> str:
     if type(key) is not str:
-        raise EncodingError(at_line(_line_of(text, path), f"a key is text, not {json.dumps(key):.100}"))
+        raise EncodingError(at_line(_line_of(text, path), f"a key must be a string, not {json.dumps(key):.100}"))
     return key
 
 
 def _key(text: str, encoded: Any, path: Path) -> str:
     key = _value(text, encoded, path)
     if type(key) is not str:
-        raise EncodingError(at_line(_line_of(text, path), f"the key {key!r:.100} is not UTF-8: keys are text"))
+        raise EncodingError(
+            at_line(_line_of(text, path), f"the key {key!r:.100} is not valid UTF-8; keys must be text")
+        )
     return key
 
 
@@ -132,7 +139,7 @@ def _value(text: str, encoded: Any, path: Path) -> str | bytes:
     try:
         data = base64.b64decode(encoded or "", validate=True)
     except (TypeError, ValueError) as exc:
-        raise EncodingError(at_line(_line_of(text, path), f"this is not base64: {json.dumps(encoded):.100}")) from exc
+        raise EncodingError(at_line(_line_of(text, path), f"invalid base64: {json.dumps(encoded):.100}")) from exc
     try:
         return data.decode()
     except UnicodeDecodeError:
@@ -173,33 +180,33 @@ def _parse(text: str) -> Any:
             seen.add(path)
         raise
     except RecursionError as exc:
-        raise EncodingError("the data is too deep") from exc
+        raise EncodingError("the data is nested too deeply") from exc
 
 
 def _reason(text: str, exc: json.JSONDecodeError) -> str:
     """Explain why the text is not valid JSON, with specific messages for the most common mistakes."""
     if re.compile(r"#|//|/\*").match(text, exc.pos):
-        return "it has no comments"
+        return "comments are not allowed"
     comma = text[: exc.pos].rstrip().endswith(",")  # Python 3.13 and later report the comma's position instead
     if re.compile(r"\s*[]}]" if comma else r",\s*[]}]").match(text, exc.pos):
-        return "a comma before the closing bracket"
+        return "trailing comma before the closing bracket"
     return f"{exc.msg}, at character {exc.colno}"
 
 
 def _refuse(constant: str) -> NoReturn:
-    raise _LiteralError(constant, f"JSON has no {constant}: write null or a text")
+    raise _LiteralError(constant, f"JSON does not support {constant}; use null or a string")
 
 
 def _finite(literal: str) -> float:
     number = float(literal)
     if math.isinf(number):
-        raise _LiteralError(literal, f"{literal:.40} is larger than any float: write it as text")
+        raise _LiteralError(literal, f"{literal:.40} is too large for a float; write it as a string")
     return number
 
 
 def _readable(literal: str) -> int:
     if len(literal) > _INT_DIGITS_MAX:
-        raise _LiteralError(literal, f"a number of more than {_INT_DIGITS_MAX} digits: write it as text")
+        raise _LiteralError(literal, f"a number has more than {_INT_DIGITS_MAX} digits; write it as a string")
     return int(literal)
 
 

@@ -46,7 +46,7 @@ def fit_to_settings(peer: ControlClient, items: dict[str, bytes]) -> tuple[dict[
     for name, value in items.items():
         key = spellings.get(name.lower(), name) if name.startswith(prefixes) and name not in fields else name
         if key in fitted:
-            raise EncodingError(f"{key} is there twice, in different spellings")
+            raise EncodingError(f"{key} occurs twice, with different spellings")
         fitted[key] = value
     if bound := {key: to_json(decode_value(value)) for key, value in fitted.items() if key.startswith(prefixes)}:
         peer.call("check", values=bound)
@@ -108,8 +108,8 @@ def _batches(items: dict[str, bytes], limits: dict[str, int]) -> Iterator[list[s
         in_request = len(json.dumps({key: to_json(decode_value(value))}, ensure_ascii=False).encode())
         if in_request + _REQUEST_BYTES > LINE_BYTES_MAX:
             raise ValueTooLargeError(
-                f"the key {key!r:.100}: its value takes {in_request} bytes of JSON, and a request at most"
-                f" {LINE_BYTES_MAX}: put it from a program"
+                f"the key {key!r:.100}: its value is {in_request} bytes as JSON, but a request is limited to"
+                f" {LINE_BYTES_MAX} bytes; store it through the Python API instead"
             )
         if batch and (
             len(batch) == limits["operations_per_command_max"]

@@ -24,9 +24,7 @@ def decode(data: bytes, encoding: str | None = None) -> str:
     try:
         text = data.decode(name)
     except LookupError as exc:
-        raise ConfigurationError(
-            f"there is no text encoding {name!r:.100}: try cp1252, cp1250, cp850 or utf-8"
-        ) from exc
+        raise ConfigurationError(f"unknown text encoding {name!r:.100}; try cp1252, cp1250, cp850 or utf-8") from exc
     except UnicodeDecodeError as exc:
         raise EncodingError(_undecodable(data, exc, given=encoding is not None)) from exc
     return text.removeprefix("\ufeff").replace("\r\n", "\n").replace("\r", "\n")
@@ -34,12 +32,12 @@ def decode(data: bytes, encoding: str | None = None) -> str:
 
 def _undecodable(data: bytes, exc: UnicodeDecodeError, *, given: bool) -> str:
     if given or not exc.encoding.startswith("utf-8"):
-        return f"byte {exc.start + 1} of the file is not {exc.encoding.upper()}: name its encoding with --encoding"
+        return f"byte {exc.start + 1} of the file is not valid {exc.encoding.upper()}; set the encoding with --encoding"
     line = data.count(b"\n", 0, exc.start) + 1
     begin = _WORD.search(data, 0, exc.start)
     word = data[begin.start() if begin else exc.start : exc.start + 1] + data[exc.start + 1 :].split(maxsplit=1)[0]
     seen = word[:40].decode("cp1252", "replace")
     return (
-        f"line {line}: this is not UTF-8. In the code page of Western Windows it would be {seen!r}: if that is right,"
-        " add --encoding cp1252, or else name the encoding of the file"
+        f"line {line}: invalid UTF-8. In the Western European Windows code page, the text reads {seen!r}. If that is"
+        " correct, add --encoding cp1252; otherwise specify the file's encoding"
     )

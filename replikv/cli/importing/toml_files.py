@@ -25,7 +25,7 @@ def read_toml(text: str, *, flatten: bool) -> Document:
     except ValueError as exc:  # an integer with thousands of digits
         raise unparsable("TOML", text, None, exc) from exc
     except RecursionError as exc:
-        raise EncodingError("the data is too deep") from exc
+        raise EncodingError("the data is nested too deeply") from exc
     return Document(flattened(data, flatten=flatten), lambda path: _line_of(text, path[-1]))
 
 

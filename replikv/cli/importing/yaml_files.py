@@ -38,7 +38,7 @@ def _entries(text: str, flatten: bool) -> Iterator[DocumentEntry]:
         if root is None:
             return
         if not isinstance(root, MappingNode):
-            raise EncodingError(f"line {_line(root)}: names with values belong there, as in 'name: value'")
+            raise EncodingError(f"line {_line(root)}: expected a mapping, such as 'name: value'")
         _check_names(root)
         count = 0
         # A stack that holds each mapping's path and its remaining pairs.
@@ -50,12 +50,12 @@ def _entries(text: str, flatten: bool) -> Iterator[DocumentEntry]:
                 here = (*path, name.value)
                 if flatten and value.tag == _MAP and value.value:
                     if len(here) > DEPTH_MAX:
-                        raise EncodingError(f"line {line}: the data is too deep")
+                        raise EncodingError(f"line {line}: the data is nested too deeply")
                     pending.append((here, _pairs(loader, value)))
                     break
                 count += 1
                 if count > _KEYS_MAX + len(text):
-                    raise EncodingError(f"line {line}: the aliases lead to more than {count - 1} keys")
+                    raise EncodingError(f"line {line}: the aliases expand to more than {count - 1} keys")
                 yield DocumentEntry(SEPARATOR.join(here), loader.construct_object(value, deep=True), line)
             else:
                 pending.pop()
@@ -63,13 +63,13 @@ def _entries(text: str, flatten: bool) -> Iterator[DocumentEntry]:
         mark = exc.problem_mark or exc.context_mark
         reason = ", ".join(part for part in (exc.context, exc.problem) if part)
         if mark and text.split("\n", mark.line + 1)[mark.line][mark.column : mark.column + 1] == "\t":
-            reason = "a tab cannot indent a line: use spaces"
+            reason = "tabs are not allowed for indentation; use spaces"
         raise unparsable("YAML", text, mark.line + 1 if mark else None, reason) from exc
     except ReaderError as exc:
         line = text.count("\n", 0, text.find(chr(exc.character))) + 1
         raise unparsable("YAML", text, line, f"the character {chr(exc.character)!r} is not allowed") from exc
     except RecursionError as exc:
-        raise EncodingError("the data is too deep") from exc
+        raise EncodingError("the data is nested too deeply") from exc
     except ValueError as exc:
         if isinstance(exc, EncodingError):
             raise
@@ -97,7 +97,7 @@ def _check_names(root: Node) -> None:
             names = set()
             for name, value in node.value:
                 if not isinstance(name, ScalarNode):
-                    raise EncodingError(f"line {_line(name)}: a name is text, not a list or a mapping")
+                    raise EncodingError(f"line {_line(name)}: a key must be text, not a list or a mapping")
                 if (name.tag, name.value) in names:
                     raise EncodingError(f"line {_line(name)}: the name {name.value!r:.100} occurs twice")
                 if name.tag != _MERGE:

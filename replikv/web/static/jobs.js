@@ -21,15 +21,15 @@ export function show({ jobs, now, writable }) {
 }
 
 function next(job, now) {
-  if (!job.processes) return "no process has this job";
+  if (!job.processes) return "no process runs this job";
   if (job.paused && !job.asked) return "paused";
   return job.asked || (job.next ?? now) <= now ? "next run now" : `next run in ${duration(job.next - now)}`;
 }
 
 function last(run, now) {
-  if (!run) return "no run yet";
+  if (!run) return "no runs yet";
   const took = run.duration_s < 2 ? `${Math.round(run.duration_s * 1000)} ms` : duration(run.duration_s);
-  return `began ${duration(now - run.started)} ago on ${visible(run.node)}${run.duration_s === null ? "" : `, took ${took}`}`;
+  return `started${duration(now - run.started)} ago on ${visible(run.node)}${run.duration_s === null ? "" : `, took ${took}`}`;
 }
 
 const moment = (seconds) => (seconds ? new Date(seconds * 1000).toLocaleString() : null);

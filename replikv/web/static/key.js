@@ -69,7 +69,7 @@ function view(key, { entry, history: versions }) {
     element("h3", {}, "History"),
     versions.length
       ? element("div", { class: "rows history" }, versions.map((version) => versionRow(key, version)))
-      : element("p", { class: "note" }, "There is none."),
+      : element("p", { class: "note" }, "No history."),
     versions.length > 0 && element("p", { class: "note" }, "Older changes are dropped after a while."),
   ].flat();
 }
@@ -81,7 +81,7 @@ function valueBox(text) {
 
 function described({ create_revision: created, mod_revision: changed, version, lease }) {
   const words = [`revision ${count(changed)}`, `created at revision ${count(created)}`, `version ${count(version)}`];
-  if (lease !== null) words.push(`deleted when lease ${count(lease)} ends`);
+  if (lease !== null) words.push(`deleted when lease ${count(lease)} expires`);
   return words.join(", ");
 }
 
@@ -115,7 +115,7 @@ function buttons(key, entry) {
     if (remove.className) send("delete", { key }, key, remove.parentElement);
     editing = true; // keep a refresh from replacing the button before the user confirms
     remove.className = "danger";
-    remove.textContent = "Delete for good";
+    remove.textContent = "Delete permanently";
   };
   return element(
     "p",
@@ -129,7 +129,7 @@ function buttons(key, entry) {
 function edit(key, value, revision) {
   editing = true;
   const name = element("input", { "aria-label": "Key", placeholder: "Key", autocapitalize: "none", spellcheck: "false" });
-  const text = element("textarea", { "aria-label": "Value, as JSON", placeholder: 'JSON, as in "on", 12 or {"a": [1]}', rows: 12, spellcheck: "false" });
+  const text = element("textarea", { "aria-label": "Value, as JSON", placeholder: 'JSON, e.g. "on", 12 or {"a": [1]}', rows: 12, spellcheck: "false" });
   text.value = value;
   const save = (event) => {
     event.preventDefault();

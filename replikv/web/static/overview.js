@@ -23,7 +23,7 @@ export function show(found) {
 }
 
 function health(reasons) {
-  if (!reasons.length) return element("p", { class: "good" }, "All is well, as far as this peer knows.");
+  if (!reasons.length) return element("p", { class: "good" }, "This peer has found no problems.");
   return reasons.map((reason) => element("p", { class: "bad" }, visible(reason)));
 }
 
@@ -50,7 +50,7 @@ function figures({ at, status, latency }) {
     ),
     figure("Keys", count(status.keys), `revision ${count(status.revision)}`),
     figure("Changes/s", rate === null ? "…" : decimal(rate), "in the cluster", chart(rates, "Changes per second")),
-    figure("A put takes", time === null ? "–" : `${decimal(time)} ms`, "on this peer", chart(times, "The time of a put")),
+    figure("Put latency", time === null ? "–" : `${decimal(time)} ms`, "on this peer", chart(times, "Put latency over time")),
   );
 }
 
@@ -99,7 +99,7 @@ function members({ rows, leader, leads }) {
         element("th", { scope: "col" }, "Member"),
         element("th", { scope: "col" }, "Role"),
         zones && element("th", { scope: "col", class: "wide" }, "Zone"),
-        element("th", { scope: "col", title: "Entries of the log that it lacks" }, "Behind"),
+        element("th", { scope: "col", title: "Number of log entries the member is behind" }, "Behind"),
         element("th", { scope: "col" }, "Health"),
       ),
     ),
@@ -118,7 +118,7 @@ function memberRow(row, zones) {
     : !row.reachable
       ? ["bad", "unreachable"]
       : row.snapshot
-        ? ["busy", "gets a snapshot"]
+        ? ["busy", "receiving a snapshot"]
         : ["good", "connected"];
   return element(
     "tr",
@@ -140,7 +140,7 @@ function memberRow(row, zones) {
 // -- holders and changes ----------------------------------------------------------------------------------------------
 
 function holders(found) {
-  if (!found.length) return element("p", { class: "note" }, "Nobody holds any now.");
+  if (!found.length) return element("p", { class: "note" }, "None are currently held.");
   const more = found.length - HOLDERS;
   return [holderList(found.slice(0, HOLDERS)), more > 0 && element("p", { class: "note" }, `and ${count(more)} more`)];
 }
@@ -157,7 +157,7 @@ function holderList(found) {
         element(
           "span",
           {},
-          held.map(({ owner }) => (owner && owner !== "null" ? visible(unquoted(owner)) : "without a name")).join(", "),
+          held.map(({ owner }) => (owner && owner !== "null" ? visible(unquoted(owner)) : "unnamed")).join(", "),
           waiting > 0 && element("small", {}, `${count(waiting)} waiting`),
         ),
       ),

@@ -45,11 +45,11 @@ function present(found) {
 }
 
 function missing(error) {
-  const reason = error instanceof Refused ? error.message : "The server of this page does not answer. Start it again: replikv page";
-  const since = seen === null ? "" : ` What is below is ${duration((Date.now() - seen) / 1000)} old.`;
+  const reason = error instanceof Refused ? error.message : "The dashboard server is not responding. Restart it with: replikv page";
+  const since = seen === null ? "" : ` The data below is ${duration((Date.now() - seen) / 1000)} old.`;
   document.body.classList.add("away");
   document.title = "(!) replikv";
-  byId("live").textContent = "trying again";
+  byId("live").textContent = "reconnecting";
   update(byId("health"), `${reason}.${since}`, (words) => element("p", { class: "bad" }, visible(words)));
 }
 
