@@ -1,4 +1,4 @@
-"""Back up a running cluster, check and export the backup, and make a new cluster from it, for example for tests."""
+"""Back up a running cluster, verify and export the backup, and restore it as a new cluster, for example for staging."""
 
 import json
 import subprocess
@@ -20,7 +20,7 @@ async def take_backup(directory: Path) -> None:
 
 
 def replikv(*arguments: str | Path) -> str:
-    """Run the command ``replikv``, and return its output."""
+    """Run the ``replikv`` CLI and return its output."""
     return subprocess.run(
         [sys.executable, "-m", "replikv", *arguments], stdout=subprocess.PIPE, text=True, check=True
     ).stdout

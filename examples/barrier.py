@@ -1,4 +1,4 @@
-"""Three workers do each phase together: none begins the next phase before all have finished the last one."""
+"""Three workers move through phases in lockstep: none starts a phase until all have finished the previous one."""
 
 import trio
 
@@ -12,7 +12,7 @@ async def work(store: Store, name: str, seconds: float) -> None:
         await trio.sleep(seconds)
         print(f"{name} has finished {phase}")
         passage = await barrier.wait()
-        if passage.index == 0:  # one worker of the three
+        if passage.index == 0:  # true for exactly one of the three workers
             print(f"all have finished {phase}")
 
     async with Barrier(store, "shutdown", parties=3):
@@ -22,7 +22,7 @@ async def work(store: Store, name: str, seconds: float) -> None:
 
 
 async def main() -> None:
-    # One peer in memory. With several peers in several processes, the workers wait for each other in the same way.
+    # A single in-memory peer. The barrier works the same way with several peers in separate processes.
     async with Cluster("a") as cluster, trio.open_nursery() as nursery:
         for name, seconds in (("ann", 0.05), ("bob", 0.1), ("cleo", 0.15)):
             nursery.start_soon(work, cluster.store, name, seconds)

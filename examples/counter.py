@@ -1,4 +1,4 @@
-"""Three peers number their orders: no number is used twice, and none is left out."""
+"""Three peers assign order numbers from a shared counter, with no duplicates and no gaps."""
 
 import tempfile
 

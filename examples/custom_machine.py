@@ -1,7 +1,7 @@
-"""A replicated state machine of your own, and a rolling upgrade to its next version.
+"""A custom replicated state machine, and a rolling upgrade to its next version.
 
-A machine is a pure function of its commands. Commands of a new version take effect once every member runs it, on all
-replicas at the same position of the log. Here all peers run in one process.
+A state machine's state is a pure function of its commands. A new version's commands take effect once every member runs
+that version, at the same log position on all replicas. In this example, all peers run in one process.
 """
 
 import logging
@@ -14,12 +14,12 @@ import trio
 from replikv import Cluster, EncodingError, MemoryNetwork, MemoryTransport, Settings, StateMachine
 from replikv.testing.machine_suite import MachineSuite
 
-MEMBERS = {"a": "a", "b": "b", "c": "c"}  # in memory, any string is an address
-SETTINGS = Settings(heartbeat_interval_s=0.02, election_timeout_s=0.2)  # short, so that the example ends soon
+MEMBERS = {"a": "a", "b": "b", "c": "c"}  # on a MemoryNetwork, any string is a valid address
+SETTINGS = Settings(heartbeat_interval_s=0.02, election_timeout_s=0.2)  # short timeouts keep the example quick
 
 
 class Bank(StateMachine):
-    """Accounts with a balance of at least zero. ``b"ann +5"`` adds 5 to the balance of ann."""
+    """Accounts whose balances cannot go negative. The command ``b"ann +5"`` adds 5 to ann's balance."""
 
     version = 1
 
@@ -28,11 +28,14 @@ class Bank(StateMachine):
 
     def apply(self, position: int, command: bytes) -> bytes:
         name, amount = command.decode().split()
-        self.accounts[name] = self.new_balance(name, int(amount))  # the first change: nothing raises after it
+        self.accounts[name] = self.new_balance(name, int(amount))  # the only mutation; nothing can raise after it
         return b"%d" % self.accounts[name]
 
     def new_balance(self, name: str, amount: int) -> int:
-        """Raises ValueError below zero. All replicas raise it, and the caller gets it as an EncodingError."""
+        """Return the new balance, or raise ValueError if it would be negative.
+
+        Every replica raises the same error, and the caller receives it as an EncodingError.
+        """
         balance = self.accounts.get(name, 0) + amount
         if balance < 0:
             raise ValueError(f"{name} has too little money")
@@ -40,10 +43,10 @@ class Bank(StateMachine):
 
     def snapshot(self) -> Iterator[bytes]:
         lines = [f"{name} {balance}\n".encode() for name, balance in sorted(self.accounts.items())]
-        return iter(lines)  # a copy: commands are applied while it is written
+        return iter(lines)  # a copy, because commands are still applied while the snapshot is written
 
     def restore(self, chunks: Iterable[bytes]) -> None:
-        lines = b"".join(chunks).decode().splitlines()  # chunks may be cut at other places than in snapshot()
+        lines = b"".join(chunks).decode().splitlines()  # chunk boundaries may differ from those in snapshot()
         self.accounts = {name: int(balance) for name, balance in (line.split() for line in lines)}
 
 
@@ -57,7 +60,7 @@ class NewBank(Bank):
         self.active = 1
 
     def activate(self, version: int) -> None:
-        """Called on all replicas at the same position of the log, when every member has this version."""
+        """Switch to a version once every member supports it. All replicas do so at the same log position."""
         self.active = version
 
     def apply(self, position: int, command: bytes) -> bytes:
@@ -70,7 +73,7 @@ class NewBank(Bank):
 
 
 class TestNewBank(MachineSuite):
-    """In a test module, this lets pytest find errors that would make replicas differ."""
+    """Put this class in a test module to have pytest find bugs that would make replicas diverge."""
 
     def make_machine(self) -> StateMachine:
         return NewBank()
@@ -107,14 +110,14 @@ async def main(directory: Path) -> None:
         except EncodingError as error:
             print("refused by every replica:", error)
 
-        for name in MEMBERS:  # one peer after the other, while the others work
+        for name in MEMBERS:  # upgrade one peer at a time while the others keep running
             await clusters[name].shutdown()
             await start(name, NewBank())
             await clusters[name].wait_ready()
             print(f"{name} runs version 2.", *clusters[name].doctor()[-1:])
 
         a = clusters["a"]
-        while a.machine_version < 2:  # noqa: ASYNC110  # until the leader has seen that every member has it
+        while a.machine_version < 2:  # noqa: ASYNC110  # until the leader sees that every member is upgraded
             await trio.sleep(SETTINGS.heartbeat_interval_s)
         await a.propose(b"ann > bob 2")
         print("version 2 is in use: ann has", (await a.propose(b"ann +0")).decode())
@@ -122,7 +125,7 @@ async def main(directory: Path) -> None:
 
 
 if __name__ == "__main__":
-    # replikv logs through the standard library. Here, errors only.
+    # replikv logs through the standard library. Show only errors.
     logging.getLogger("replikv").setLevel(logging.ERROR)
     with tempfile.TemporaryDirectory() as temporary:
         trio.run(main, Path(temporary))

@@ -1,4 +1,4 @@
-"""A disk has changed one bit: the peer does not start, the others continue, and it joins again without data."""
+"""Recover from a flipped bit on disk: the peer refuses to start, the others continue, and it rejoins with no data."""
 
 import logging
 import sys
@@ -13,7 +13,7 @@ MEMBERS = {"a": "memory-a", "b": "memory-b", "c": "memory-c"}
 
 
 def damage(directory: Path) -> None:
-    """Change one bit of the log, as a failing disk does."""
+    """Flip one bit in the log, as a failing disk might."""
     segment = min((directory / "wal").iterdir())
     data = bytearray(segment.read_bytes())
     data[1030] ^= 0x04
@@ -54,7 +54,7 @@ async def main(directory: Path) -> None:
 
 
 if __name__ == "__main__":
-    # replikv logs through the standard library. Here, errors only.
+    # replikv logs through the standard library. Show only errors.
     logging.getLogger("replikv").setLevel(logging.ERROR)
     with tempfile.TemporaryDirectory() as temporary:
         trio.run(main, Path(temporary))

@@ -1,6 +1,6 @@
-"""Two servers elect the one that serves, and clients find its address. When it resigns, the other one serves.
+"""Two servers elect a leader, and clients look up its address. When the leader resigns, the other server takes over.
 
-All peers run in one process here. In your application, each runs in its own process.
+In this example, all peers run in one process. In a real application, each runs in its own process.
 """
 
 import tempfile
@@ -22,7 +22,7 @@ async def serve(store: Store, name: str, elected: dict[str, Elected]) -> None:
 
 
 async def use(store: Store, elected: dict[str, Elected]) -> None:
-    """A client: it sends its requests to the leader. Here it also makes each leader resign."""
+    """Act as a client that sends its requests to the leader. For this example, also make each leader resign."""
     async for leader in Election(store, "server").observe():
         if leader is None:
             print("there is no server")

@@ -1,4 +1,4 @@
-"""Read old values, continue a watch after a break, and handle a revision that is compacted."""
+"""Read past values, resume a watch after an interruption, and handle a compacted revision."""
 
 import trio
 
@@ -6,7 +6,7 @@ from replikv import Cluster, CompactedError, Settings
 
 
 async def main() -> None:
-    # The defaults keep 10,000 revisions, for a day at most.
+    # By default, the history keeps 10,000 revisions for up to a day.
     settings = Settings(history_revisions=1000, history_age_s=3600.0)
     async with Cluster("a", settings=settings) as cluster:
         prices = cluster.store.scoped("prices/")
@@ -15,7 +15,7 @@ async def main() -> None:
         friday = await prices.put("coffee", 6)
         print(f"tea was {await prices.get('tea', revision=monday)}, and is {prices['tea']}")
 
-        seen = monday  # a watcher stores the last revision that it has seen completely
+        seen = monday  # a watcher saves the last revision that it has fully processed
         async with prices.watch(since=seen) as changes:
             while seen < friday:
                 change = await anext(changes)

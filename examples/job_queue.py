@@ -1,9 +1,9 @@
-"""Three processes share a queue of jobs. One is killed during a job, and one job always fails.
+"""Three processes share a job queue. One process is killed in the middle of a job, and one job always fails.
 
-python examples/job_queue.py      starts three such processes, and restarts those that are killed
-python examples/job_queue.py a    is one of them: start a, b and c in three terminals; SIGTERM or Ctrl-C ends it
+python examples/job_queue.py      starts three processes, and restarts any that are killed
+python examples/job_queue.py a    runs one process: start a, b and c in three terminals; stop with SIGTERM or Ctrl-C
 
-Jobs are delivered at least once: if a process dies, its job is delivered again. The result is written together with the
+Jobs are delivered at least once: if a process dies, its job is redelivered. The result is written atomically with the
 acknowledgement, so it is written exactly once.
 """
 
@@ -29,7 +29,7 @@ PICTURES = ["ant.png", "bear.png", "broken.png", "cat.png", "dog.png", "eel.png"
 async def run_process(name: str, directory: str) -> None:
     with stop_on_signal():
         async with Cluster(name, members=MEMBERS, data_dir=directory) as cluster:
-            # The job of a dead process is delivered again after 3 s. The default is 30 s.
+            # A dead process's job is redelivered after 3 s. The default is 30 s.
             queue = Queue(cluster.store, "thumbnails", visibility_s=3, max_deliveries=3)
             if name == "a" and await cluster.store.setdefault("enqueued-by", os.getpid()) == os.getpid():
                 await queue.put_many(PICTURES)
@@ -39,19 +39,19 @@ async def run_process(name: str, directory: str) -> None:
                         size = await shrink(delivery.item, delivery.count)
                         await delivery.acknowledge(Put(f"thumbnails/{delivery.item}", size))
                         print(f"{name}: done {delivery.item}, delivery {delivery.count}", flush=True)
-                except ValueError as exc:  # delivered again after a pause; meanwhile, the next job
+                except ValueError as exc:  # the job is redelivered after a delay; move on to the next one
                     print(f"{name}: {exc}", flush=True)
                 for dead in queue.dead_items():
                     print(f"{name}: set aside {dead.item} after {dead.deliveries} deliveries", flush=True)
 
 
 async def shrink(picture: str, count: int) -> int:
-    """The work. One picture always fails, and one kills its first process."""
+    """Process one job. One picture always fails, and another kills the first process that handles it."""
     await trio.sleep(0.2)
     if picture == "broken.png":
         raise ValueError(f"{picture} is not a picture")
     if picture == "bear.png" and count == 1:
-        os.kill(os.getpid(), signal.SIGKILL)  # as the kernel does when memory runs out
+        os.kill(os.getpid(), signal.SIGKILL)  # simulate the kernel's OOM killer
     return len(picture)
 
 
@@ -71,7 +71,7 @@ async def run_three(directory: str) -> None:
                     print(output, end="")
                     finished.update(name for name in PICTURES if f"done {name}" in output or f"aside {name}" in output)
                     if len(finished) == len(PICTURES):
-                        nursery.cancel_scope.cancel()  # this also ends the processes
+                        nursery.cancel_scope.cancel()  # this also stops the child processes
             print(f"{name} was ended by {signal.Signals(-process.returncode).name}, and is started again")
 
     with trio.fail_after(50):
@@ -86,7 +86,7 @@ async def run(command: list[str], task_status: trio.TaskStatus[trio.Process]) ->
 
 
 if __name__ == "__main__":
-    # replikv logs through the standard library. Here, errors only: the failures are intended.
+    # replikv logs through the standard library. Show only errors, because the failures are intentional.
     logging.getLogger("replikv").setLevel(logging.ERROR)
     match sys.argv[1:]:
         case []:

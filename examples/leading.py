@@ -1,6 +1,6 @@
-"""One worker leads at a time. When it is cut off, the next one takes over, and late writes of the first are refused.
+"""One worker leads at a time. When it is partitioned, another takes over, and its late writes are rejected.
 
-Three peers run in this process over a MemoryNetwork, which can cut one off.
+Three peers run in this process on a MemoryNetwork, which can simulate a partition.
 """
 
 import logging
@@ -9,26 +9,26 @@ import trio
 
 from replikv import Cluster, LeaseExpiredError, MemoryNetwork, MemoryTransport, Settings
 
-MEMBERS = {"a": "a", "b": "b", "c": "c"}  # in memory, any string is an address
-SETTINGS = Settings(heartbeat_interval_s=0.05, election_timeout_s=0.3)  # short, so that the example ends soon
+MEMBERS = {"a": "a", "b": "b", "c": "c"}  # on a MemoryNetwork, any string is a valid address
+SETTINGS = Settings(heartbeat_interval_s=0.05, election_timeout_s=0.3)  # short timeouts keep the example quick
 
 
 class Ledger:
-    """A system outside of the cluster, such as a database, to which the leader writes."""
+    """An external system, such as a database, that the leader writes to."""
 
     def __init__(self) -> None:
         self.writer = ""
         self.token = 0
 
     def write(self, name: str, token: int) -> bool:
-        """Refuse a token that is smaller than the greatest one so far: another worker leads by now."""
+        """Reject a token lower than the highest one seen so far, because another worker has since become the leader."""
         if token < self.token:
             return False
         self.writer, self.token = name, token
         return True
 
     async def wait_writer(self, *names: str) -> None:
-        while self.writer not in names:  # noqa: ASYNC110  # a database has no events
+        while self.writer not in names:  # noqa: ASYNC110  # a database has to be polled
             await trio.sleep(0.05)
 
 
@@ -61,13 +61,13 @@ async def main() -> None:
         network.isolate("a")
         await ledger.wait_writer("b", "c")
 
-        # A process that was paused while it led may still write.
+        # A process that was paused while it was the leader may still try to write.
         assert not ledger.write("a", token)
         print("a late write with a's token is refused")
         nursery.cancel_scope.cancel()
 
 
 if __name__ == "__main__":
-    # replikv logs through the standard library. Here, nothing: the failure is intended.
+    # replikv logs through the standard library. Silence it, because the failure is intentional.
     logging.getLogger("replikv").setLevel(logging.CRITICAL)
     trio.run(main)

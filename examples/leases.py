@@ -1,6 +1,6 @@
-"""Which processes run: each puts a key with a lease, and the key is deleted when the process ends or is cut off.
+"""Track live processes: each puts a key with a lease, and the key is deleted when the process exits or is partitioned.
 
-Three peers run in this process over a MemoryNetwork, which can cut one off.
+Three peers run in this process on a MemoryNetwork, which can simulate a partition.
 """
 
 import logging
@@ -9,16 +9,16 @@ import trio
 
 from replikv import Cluster, LeaseExpiredError, MemoryNetwork, MemoryTransport, Settings
 
-MEMBERS = {"a": "a", "b": "b", "c": "c"}  # in memory, any string is an address
-SETTINGS = Settings(heartbeat_interval_s=0.05, election_timeout_s=0.5)  # short, so that the example ends soon
+MEMBERS = {"a": "a", "b": "b", "c": "c"}  # on a MemoryNetwork, any string is a valid address
+SETTINGS = Settings(heartbeat_interval_s=0.05, election_timeout_s=0.5)  # short timeouts keep the example quick
 
 
 async def announce_presence(cluster: Cluster, name: str, stop: trio.CancelScope) -> None:
     with stop:
         try:
-            async with cluster.store.lease(ttl_s=2) as lease:  # kept alive until the block ends
+            async with cluster.store.lease(ttl_s=2) as lease:  # kept alive until the block exits
                 await cluster.store.put(f"presence/{name}", "at work", lease=lease)
-                await trio.sleep_forever()  # your application works here
+                await trio.sleep_forever()  # your application runs here
         except LeaseExpiredError as error:
             print(f"{name} stops: {error}")
 
@@ -53,6 +53,6 @@ async def main() -> None:
 
 
 if __name__ == "__main__":
-    # replikv logs through the standard library. Here, nothing: the failure is intended.
+    # replikv logs through the standard library. Silence it, because the failure is intentional.
     logging.getLogger("replikv").setLevel(logging.CRITICAL)
     trio.run(main)

@@ -1,4 +1,4 @@
-"""All replicas enforce the same limits: a put over a limit is refused, and works again after a delete."""
+"""All replicas enforce the same limits: a put that exceeds a limit is rejected, and succeeds after a delete."""
 
 import trio
 
@@ -13,7 +13,7 @@ async def main() -> None:
             await store.put("d", 4)
         except QuotaExceededError as error:
             print("refused:", error)
-        await store.put("a", "changed")  # an existing key can be changed
+        await store.put("a", "changed")  # existing keys can still be changed
         await store.delete("b")
         await store.put("d", 4)
         print("after a delete, there is room:", dict(store.items()))

@@ -1,7 +1,7 @@
-"""Three processes use one lock. One is paused while it holds the lock, and its late write is refused.
+"""Three processes share a lock. One is paused while holding it, and its late write is rejected.
 
-Three peers run in this process over a MemoryNetwork, which can cut one off. The paused process does not know that it
-has lost the lock: the fence protects the data.
+Three peers run in this process on a MemoryNetwork, which can simulate a partition. The paused process is unaware that
+it has lost the lock, so the fencing check is what protects the data.
 """
 
 import logging
@@ -11,8 +11,8 @@ import trio
 from replikv import Cluster, LeaseExpiredError, MemoryNetwork, MemoryTransport, Put, Settings, Store
 from replikv.recipes import Lock
 
-MEMBERS = {"a": "a", "b": "b", "c": "c"}  # in memory, any string is an address
-SETTINGS = Settings(heartbeat_interval_s=0.05, election_timeout_s=0.3)  # short, so that the example ends soon
+MEMBERS = {"a": "a", "b": "b", "c": "c"}  # on a MemoryNetwork, any string is a valid address
+SETTINGS = Settings(heartbeat_interval_s=0.05, election_timeout_s=0.3)  # short timeouts keep the example quick
 
 
 async def work(name: str, store: Store) -> None:
@@ -42,7 +42,7 @@ async def main() -> None:
         return Cluster(name, members=MEMBERS, transport=MemoryTransport(network), settings=SETTINGS)
 
     async with peer("a") as a, peer("b") as b, peer("c") as c:
-        async with trio.open_nursery() as nursery:  # one after the other
+        async with trio.open_nursery() as nursery:  # a and b hold the lock one at a time
             nursery.start_soon(work, "a", a.store)
             nursery.start_soon(work, "b", b.store)
 
@@ -53,13 +53,13 @@ async def main() -> None:
             await a.store.barrier()
             print("the lock is held by", *Lock(a.store, "report").owners())
             network.isolate("c")
-            await work("b", b.store)  # waits until c's lease has expired
+            await work("b", b.store)  # waits until c's lease expires
             network.heal()
             resume.set()
         print("the report was", await a.store.get("report"))
 
 
 if __name__ == "__main__":
-    # replikv logs through the standard library. Here, errors only.
+    # replikv logs through the standard library. Show only errors.
     logging.getLogger("replikv").setLevel(logging.ERROR)
     trio.run(main)

@@ -1,4 +1,4 @@
-"""Three peers share a map. All run in one process here. In your application, each runs in its own process."""
+"""Three peers share a map. They all run in one process here; in a real application, each runs in its own process."""
 
 import logging
 import tempfile
@@ -24,7 +24,7 @@ async def main(directory: str) -> None:
         print("leader:", await c.wait_leader())
         b.store.subscribe(show, prefix="flags/")
 
-        await a.store.put("flags/dark-mode", True)  # on a majority's disks when this returns
+        await a.store.put("flags/dark-mode", True)  # on disk on a majority of peers when this returns
         print("a reads", a.store["flags/dark-mode"], "from its own replica: no I/O, no await")
         print("c reads", await c.store.get("flags/dark-mode"), "by a linearizable read: the newest value")
 
@@ -35,13 +35,13 @@ async def main(directory: str) -> None:
                 if change.key == "jobs/2":
                     break
 
-        if await a.store.compare_and_set("jobs/1", "ready", "taken by a"):  # true for one process only
-            await c.store.barrier()  # what c reads from here on is at least as fresh as this
+        if await a.store.compare_and_set("jobs/1", "ready", "taken by a"):  # succeeds for only one process
+            await c.store.barrier()  # c's local reads now include every earlier write
             print("c reads", dict(c.store.items("jobs/")))
 
 
 if __name__ == "__main__":
-    # replikv logs through structlog if your application configures it. Here, warnings only.
+    # replikv logs through structlog if your application configures it. Show only warnings and errors.
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING))
     with tempfile.TemporaryDirectory() as directory:
         trio.run(main, directory)

@@ -1,4 +1,4 @@
-"""Many readers or one writer hold a lock. A waiting writer comes before later readers."""
+"""A lock held by many readers or one writer. A waiting writer goes ahead of readers that arrive later."""
 
 import trio
 
@@ -22,11 +22,11 @@ async def write(store: Store, name: str) -> None:
 
 
 async def main() -> None:
-    # One peer in memory. With several peers in several processes, it is the same program.
+    # A single in-memory peer. The program is the same with several peers in separate processes.
     async with Cluster("a") as cluster, trio.open_nursery() as nursery:
         for task, name in ((read, "ann"), (read, "bob"), (write, "wim"), (read, "cleo"), (read, "dan")):
             nursery.start_soon(task, cluster.store, name)
-            await trio.sleep(0.02)  # so that they come in this order
+            await trio.sleep(0.02)  # make the tasks arrive in this order
 
 
 if __name__ == "__main__":

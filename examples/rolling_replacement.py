@@ -1,7 +1,7 @@
-"""Three processes are replaced by three others, one by one, while all of them work. No call fails.
+"""Replace three processes with three new ones, one at a time and under load, without any call failing.
 
-A new process joins through any member, and waits until it is ready. Then it removes the process that it replaces, which
-may still run or have ended. A removed process ends with RemovedError.
+A new process joins through any member and waits until it is ready. It then removes the process that it replaces,
+whether or not that process is still running. A removed process stops with RemovedError.
 """
 
 import functools
@@ -31,7 +31,7 @@ async def run_process(name: str, directory: str, replaces: str) -> None:
             async with cluster, trio.open_nursery() as nursery:
                 nursery.start_soon(count, cluster)
                 await cluster.wait_ready()
-                if replaces in cluster.status().members:  # false when this process is started again
+                if replaces in cluster.status().members:  # false if this process is restarted later
                     await cluster.remove_member(replaces)
                 roles = {node_id: member.role for node_id, member in cluster.status().members.items()}
                 print(f"{name} is ready: {roles}", flush=True)
@@ -42,7 +42,7 @@ async def run_process(name: str, directory: str, replaces: str) -> None:
 
 
 async def count(cluster: Cluster) -> None:
-    """The work of the application, in old and new processes. An error would end the process."""
+    """Run the application's workload, in both old and new processes. Any error would crash the process."""
     while True:
         await cluster.store.increment("work")
         await trio.sleep(0.02)
@@ -74,7 +74,7 @@ async def replace_three(directory: str) -> None:
 
 
 async def wait_for(process: trio.Process, text: str) -> None:
-    """Print the output of a process until it has this text."""
+    """Print a process's output up to the line that contains this text."""
     assert process.stdout is not None
     printed = ""
     while text not in printed or not printed.endswith("\n"):
@@ -85,7 +85,7 @@ async def wait_for(process: trio.Process, text: str) -> None:
 
 
 if __name__ == "__main__":
-    # replikv logs through the standard library. Here, errors only.
+    # replikv logs through the standard library. Show only errors.
     logging.getLogger("replikv").setLevel(logging.ERROR)
     match sys.argv[1:]:
         case []:

@@ -1,7 +1,7 @@
-"""Three peers reject all others, by a shared secret and by TLS with a certificate for each peer.
+"""Three peers keep outsiders out, using a shared secret and TLS with a certificate for each peer.
 
-All run in one process here, and the command openssl makes the certificates. Without openssl, the example uses the
-secret alone. In your application, your own authority issues the certificates.
+In this example, all peers run in one process, and the openssl command generates the certificates. If openssl is not
+installed, only the secret is used. In a real application, your own certificate authority issues the certificates.
 """
 
 import logging
@@ -24,7 +24,7 @@ def openssl(directory: Path, command: str) -> None:
 
 
 def make_certificates(directory: Path) -> None:
-    """An authority for this cluster alone, and for each peer a certificate with its node id and its host."""
+    """Create a certificate authority for this cluster, and a certificate for each peer with its node id and host."""
     new_key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
     openssl(directory, f"req -x509 {new_key} -keyout ca.key -out ca.pem -subj /CN=authority -days 30")
     for node_id, address in MEMBERS.items():
@@ -39,18 +39,18 @@ def make_certificates(directory: Path) -> None:
 
 
 def contexts(directory: Path, node_id: str) -> tuple[ssl.SSLContext, ssl.SSLContext]:
-    """A context to accept connections, and one to dial. Both trust only this cluster's authority."""
+    """Return a server context and a client context, both of which trust only this cluster's certificate authority."""
     pair = (ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
     for context in pair:
         context.minimum_version = ssl.TLSVersion.TLSv1_3
-        context.verify_mode = ssl.CERT_REQUIRED  # by default, a server does not ask clients for a certificate
+        context.verify_mode = ssl.CERT_REQUIRED  # by default, a server does not request client certificates
         context.load_verify_locations(directory / "ca.pem")
         context.load_cert_chain(directory / f"{node_id}.pem", directory / f"{node_id}.key")
     return pair
 
 
 async def main(directory: Path) -> None:
-    secret = secrets.token_urlsafe(32)  # in your application: made once, and read from a file or the environment
+    secret = secrets.token_urlsafe(32)  # in production, generate it once and read it from a file or the environment
     with_tls = shutil.which("openssl") is not None
     if with_tls:
         await trio.to_thread.run_sync(make_certificates, directory)
@@ -79,7 +79,7 @@ async def main(directory: Path) -> None:
 
 
 if __name__ == "__main__":
-    # replikv logs through the standard library. Here, errors only.
+    # replikv logs through the standard library. Show only errors.
     logging.getLogger("replikv").setLevel(logging.ERROR)
     with tempfile.TemporaryDirectory() as temporary:
         trio.run(main, Path(temporary))

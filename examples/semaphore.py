@@ -1,4 +1,4 @@
-"""Six crawlers, of which at most two use a site at a time, in the order in which they came."""
+"""Six crawlers share a site. At most two use it at a time, in the order in which they arrived."""
 
 import trio
 
@@ -14,7 +14,7 @@ async def crawl(store: Store, number: int) -> None:
 
 
 async def main() -> None:
-    # One peer in memory. With several peers in several processes, at most two crawlers work in all of them.
+    # A single in-memory peer. With several peers in separate processes, the limit of two applies across all of them.
     async with Cluster("a") as cluster:
         async with trio.open_nursery() as nursery:
             for number in range(6):

@@ -1,21 +1,21 @@
-"""One process of a service, as a container or systemd runs it. It serves until SIGTERM or Ctrl-C.
+"""One process of a service, as run by a container or systemd. It serves until SIGTERM or Ctrl-C.
 
 NODE=a MEMBERS=a=127.0.0.1:7001,b=127.0.0.1:7002,c=127.0.0.1:7003 DATA_DIR=state/a python examples/service.py
 
-Start one process for each member, with the same MEMBERS, and with its own NODE and DATA_DIR. When a process ends, its
-address, its locks and its leaderships are free at once. To restart all processes, restart one after the other, each
-when the one before it is ready.
+Start one process per member, each with the same MEMBERS and its own NODE and DATA_DIR. When a process shuts down, its
+address, locks and leaderships are released immediately. To restart all the processes, restart them one at a time,
+waiting for each to become ready.
 
-With three more variables, the same values are right at every start. The files in examples/deploy set them:
+Three more variables let you use the same configuration for every start. The files in examples/deploy set them:
 
-JOIN     addresses of members of a running cluster, separated by commas
-ADDRESS  the address that the others dial, for a process that is not in MEMBERS
-LISTEN   the address to bind, if it is another one
+JOIN     comma-separated addresses of members of a running cluster
+ADDRESS  the address that other members connect to, for a process that is not in MEMBERS
+LISTEN   the address to bind, if it is different
 
-The process reports that it is ready to systemd, and creates the file READY_FILE for a probe.
+When the process is ready, it notifies systemd and creates the file READY_FILE for a readiness probe.
 
-To have fewer processes, first remove members from the cluster, then end their processes. A removed process waits for
-its end, because it would join the cluster again if it were restarted.
+To scale down, first remove members from the cluster, then stop their processes. A removed process waits to be stopped
+instead of exiting, because it would rejoin the cluster if it were restarted.
 """
 
 import os
@@ -30,12 +30,12 @@ from replikv.recipes import ServiceRegistry
 
 
 def changed(change: Change) -> None:
-    """Called for each change of the configuration, in whichever process it was made."""
+    """Handle a configuration change made by any process."""
     print(f"{change.key} is now {change.value!r}", flush=True)
 
 
 def notify_ready() -> None:
-    """Report that this process is ready, so that the next one may be restarted."""
+    """Report that this process is ready, so that the next one can be restarted."""
     if "READY_FILE" in os.environ:
         Path(os.environ["READY_FILE"]).touch()
     if "NOTIFY_SOCKET" in os.environ:  # systemd sets it for Type=notify
@@ -45,7 +45,7 @@ def notify_ready() -> None:
 
 
 def notify_unready() -> None:
-    """Remove the file that this process, or the one before it, has made for the supervisor."""
+    """Remove the readiness file that this process or its predecessor created for the supervisor."""
     if "READY_FILE" in os.environ:
         Path(os.environ["READY_FILE"]).unlink(missing_ok=True)
 
@@ -55,14 +55,14 @@ async def serve(node: str, members: dict[str, str], directory: str) -> None:
     listen = os.environ.get("LISTEN")
     join = os.environ["JOIN"].split(",") if "JOIN" in os.environ else ()
     async with Cluster(node, members=members, join=join, address=address, listen=listen, data_dir=directory) as cluster:
-        await cluster.wait_leader()  # the first start waits for the other members, without a time limit
+        await cluster.wait_leader()  # on the first start, this waits indefinitely for the other members
         cluster.store.subscribe(changed, prefix="config/")
         greeting = await cluster.store.get("config/greeting", "hello")
         register = ServiceRegistry(cluster.store).register("greeter", address)
         async with register, trio.open_nursery() as nursery:
             nursery.start_soon(trio.sleep_forever)  # your server runs here
             print(f"{node} serves, and says {greeting}", flush=True)
-            await cluster.wait_ready()  # while the server runs: this waits as long as another member is down
+            await cluster.wait_ready()  # the server is already running; this blocks while another member is down
             notify_ready()
             print(f"{node} is ready: the next one may be restarted", flush=True)
 

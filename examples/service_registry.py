@@ -1,6 +1,6 @@
-"""Servers register their addresses, and clients find them. A server that fails is avoided, and later removed.
+"""Servers register their addresses, and clients discover them. A failed server is avoided and later removed.
 
-All peers run in one process here. In your application, each runs in its own process.
+In this example, all peers run in one process. In a real application, each runs in its own process.
 """
 
 import trio
@@ -13,7 +13,7 @@ SERVERS = {"b": "127.0.0.1:8002", "c": "127.0.0.1:8003"}
 
 
 async def serve(cluster: Cluster, name: str, listening: trio.CancelScope, registered: trio.CancelScope) -> None:
-    """A server that sends its name, and is registered while it runs."""
+    """Run a server that replies with its name, and keep it registered while it runs."""
 
     async def greet(stream: trio.SocketStream) -> None:
         async with stream:
@@ -25,7 +25,7 @@ async def serve(cluster: Cluster, name: str, listening: trio.CancelScope, regist
             await trio.serve_tcp(greet, int(port), host=host, task_status=task_status)
 
     async with trio.open_nursery() as nursery:
-        await nursery.start(listen)  # before the registration: clients connect at once
+        await nursery.start(listen)  # listen before registering, because clients connect immediately
         with registered:
             async with ServiceRegistry(cluster.store).register("greetings", SERVERS[name], metadata={"by": name}):
                 await trio.sleep_forever()
@@ -68,7 +68,7 @@ async def main() -> None:
         await wait_servers("b", "c")
         await greet(4)
 
-        listening.cancel()  # b fails, and is still registered
+        listening.cancel()  # b fails but is still registered
         await greet(5)
 
         registered.cancel()

@@ -1,9 +1,9 @@
-"""The processes of an application share their configuration: a change in one of them takes effect in all, at once.
+"""An application's processes share their configuration: a change in one takes effect in all of them immediately.
 
-python examples/shared_config.py      runs three peers in one process, and changes the configuration
-python examples/shared_config.py a    is one process: start a, b and c in three terminals, and type into any of them
-                                      "set workers 8", "set log-level DEBUG" or "unset workers"; SIGTERM or Ctrl-C ends
-                                      it
+python examples/shared_config.py      runs three peers in one process and changes the configuration
+python examples/shared_config.py a    runs one process: start a, b and c in three terminals, and type "set workers 8",
+                                      "set log-level DEBUG" or "unset workers" into any of them; stop with SIGTERM or
+                                      Ctrl-C
 """
 
 import json
@@ -20,17 +20,17 @@ DEFAULTS: dict[str, Any] = {"log-level": "INFO", "workers": 4, "dark-mode": Fals
 
 
 def effective(config: Store) -> dict[str, Any]:
-    """The defaults, replaced by the values in the map. Reads this process's replica: no I/O."""
+    """Return the defaults, overridden by the values in the map. This reads the local replica, with no I/O."""
     return DEFAULTS | dict(config.items())
 
 
 async def run_application(name: str, directory: str, task_status: trio.TaskStatus[Store]) -> None:
-    """One process of the application."""
+    """Run one process of the application."""
     async with Cluster(name, members=MEMBERS, data_dir=directory) as cluster:
         config = cluster.store.scoped("config/")
 
         def changed(change: Change) -> None:
-            """Called for each change, in whichever process it was made. Apply the configuration here."""
+            """Handle a change made by any process. Apply the new configuration here."""
             print(f"{name}: {change.key} is now {effective(config)[change.key]!r}", flush=True)
 
         await config.barrier()  # wait for changes that were made while this process was down
@@ -41,7 +41,7 @@ async def run_application(name: str, directory: str, task_status: trio.TaskStatu
 
 
 async def execute(config: Store, line: str) -> None:
-    """Change the configuration. An invalid value is refused here, before any process gets it."""
+    """Change the configuration. An invalid value is rejected here, before it reaches any process."""
     try:
         match line.split():
             case ["set", key, text] if key in DEFAULTS:
@@ -87,7 +87,7 @@ async def run_three(directory: str) -> None:
         for name, line in (("b", "set workers 8"), ("c", "set workers many"), ("a", "unset workers")):
             print(f"typed into {name}: {line}")
             await execute(configs[name], line)
-            await trio.sleep(0.2)  # the time to read the output
+            await trio.sleep(0.2)  # give the user time to read the output
         nursery.cancel_scope.cancel()
 
 

@@ -1,7 +1,7 @@
-"""A network partition: five peers are split into three and two, with the leader among the two.
+"""A network partition splits five peers into groups of three and two, with the leader in the minority.
 
-All of them run in this process over a MemoryNetwork, which can drop messages: you can test your own application with
-it. Each printed line is checked.
+All peers run in this process on a MemoryNetwork, which can drop messages, and which you can use to test your own
+application. Assertions check each line that is printed.
 """
 
 import contextlib
@@ -13,7 +13,7 @@ from replikv import Cluster, MemoryNetwork, MemoryTransport, OutcomeUnknownError
 
 NAMES = ["a", "b", "c", "d", "e"]
 
-# Short, so that the errors come soon. The defaults are 0.1 s, 1 s and 10 s.
+# Short timeouts make the errors appear quickly. The defaults are 0.1 s, 1 s and 10 s.
 SETTINGS = Settings(heartbeat_interval_s=0.05, election_timeout_s=0.3, request_timeout_s=1.0)
 
 
@@ -24,7 +24,7 @@ async def main() -> None:
             name: await stack.enter_async_context(
                 Cluster(
                     name,
-                    members={name: name for name in NAMES},  # in memory, any string is an address
+                    members={name: name for name in NAMES},  # on a MemoryNetwork, any string is a valid address
                     transport=MemoryTransport(network),
                     settings=SETTINGS,
                 )
@@ -36,7 +36,7 @@ async def main() -> None:
 
 
 async def story(network: MemoryNetwork, clusters: dict[str, Cluster]) -> None:
-    acknowledged: dict[int, tuple[str, str]] = {}  # revision -> (key, value)
+    acknowledged: dict[int, tuple[str, str]] = {}  # maps each revision to (key, value)
 
     old_leader = await clusters["a"].wait_leader()
     minority = [old_leader, next(name for name in NAMES if name != old_leader)]
@@ -72,14 +72,14 @@ async def story(network: MemoryNetwork, clusters: dict[str, Cluster]) -> None:
     print(f"{old_leader} has stepped down: a follower of {status.leader}, in term {status.term}")
     print("all five have the same history, with the acknowledged puts only:", list(acknowledged.values()))
     digests = {cluster.digest() for cluster in clusters.values()}
-    while len(digests) > 1:  # until the last heartbeat has told all peers the commit index
+    while len(digests) > 1:  # wait for a heartbeat to bring every peer the latest commit index
         await trio.sleep(SETTINGS.heartbeat_interval_s)
         digests = {cluster.digest() for cluster in clusters.values()}
     print("the replicas are equal, byte for byte:", store.local)
 
 
 async def refuses(cluster: Cluster) -> None:
-    """Check that a peer of the minority refuses puts and linearizable reads."""
+    """Check that a peer in the minority rejects puts and linearizable reads."""
     name, store, led = cluster.status().node_id, cluster.store, cluster.is_leader
     try:
         await store.put("city", "Paris")
@@ -103,7 +103,7 @@ async def refuses(cluster: Cluster) -> None:
 
 
 async def history(store: Store) -> dict[int, tuple[str, str]]:
-    """All changes in this replica's history."""
+    """Return all the changes in this replica's history."""
     seen: dict[int, tuple[str, str]] = {}
     async with store.watch(since=0) as changes:
         while max(seen, default=0) < store.revision:
@@ -113,6 +113,6 @@ async def history(store: Store) -> dict[int, tuple[str, str]]:
 
 
 if __name__ == "__main__":
-    # replikv logs through the standard library. Here, nothing: the failure is intended.
+    # replikv logs through the standard library. Silence it, because the failure is intentional.
     logging.getLogger("replikv").setLevel(logging.CRITICAL)
     trio.run(main)

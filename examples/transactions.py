@@ -1,4 +1,4 @@
-"""Transactions of a shop on three peers: orders that reduce the stock, and a name that only one customer gets."""
+"""Transactions in a three-peer shop: orders that reduce the stock, and a name that only one customer can claim."""
 
 import trio
 
@@ -11,12 +11,12 @@ MEMBERS = {"a": "memory-a", "b": "memory-b", "c": "memory-c"}
 
 
 def order(tx: Transaction, customer: str, item: str, price: int) -> str:
-    """Reads one revision of the map. It may run several times, so it must have no side effects."""
+    """Place an order against one revision of the map. This may run several times, so it must have no side effects."""
     if tx.get(f"stock/{item}", 0) == 0:
         return f"{item} is sold out"
     if tx[f"balance/{customer}"] < price:
-        raise ValueError(f"{customer} has only {tx[f'balance/{customer}']}")  # nothing is written then
-    number = len(list(tx.keys("order/"))) + 1  # unique: the transaction runs again if this range has changed
+        raise ValueError(f"{customer} has only {tx[f'balance/{customer}']}")  # raising discards all writes
+    number = len(list(tx.keys("order/"))) + 1  # unique, because a change to this range causes a retry
     tx.put(f"stock/{item}", tx[f"stock/{item}"] - 1)
     tx.put(f"balance/{customer}", tx[f"balance/{customer}"] - price)
     tx.put(f"order/{number:03}", {"customer": customer, "item": item})
@@ -24,12 +24,12 @@ def order(tx: Transaction, customer: str, item: str, price: int) -> str:
 
 
 def audit(tx: Transaction) -> tuple[int, int]:
-    """Only reads, at one revision, which was the newest at some moment of the call."""
+    """Read the totals at a single revision, which was the latest at some point during the call."""
     return sum(tx.values("stock/")), len(list(tx.keys("order/")))
 
 
 async def rush(stores: list[Store]) -> None:
-    """Thirty customers on three peers try to buy one of twenty tickets at the same time."""
+    """Have thirty customers on three peers compete for twenty tickets."""
     sold: list[str] = []
 
     async def buy(number: int) -> None:
@@ -46,7 +46,7 @@ async def rush(stores: list[Store]) -> None:
 
 
 async def take_name(store: Store, name: str, owner: str) -> str:
-    """The first customer gets the name. Later ones get the name of its owner."""
+    """Give the name to the first customer who asks, and tell later customers who owns it."""
     result = await store.txn(
         [Compare.version(f"name/{name}", "==", 0)],
         then=[Put(f"name/{name}", owner)],

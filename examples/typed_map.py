@@ -1,4 +1,4 @@
-"""A map with values of one class, and a rolling upgrade to the next version of that class."""
+"""A map whose values are instances of one class, and a rolling upgrade to the next version of that class."""
 
 import dataclasses
 import enum
@@ -10,7 +10,7 @@ from replikv import Cluster, SchemaError
 
 
 class Role(enum.StrEnum):
-    """The permissions of a user."""
+    """A user's permissions."""
 
     READER = "reader"
     ADMIN = "admin"
@@ -18,7 +18,7 @@ class Role(enum.StrEnum):
 
 @dataclasses.dataclass
 class Account:
-    """The class in the last release."""
+    """The class in the previous release."""
 
     name: str
     role: Role = Role.READER
@@ -26,7 +26,7 @@ class Account:
 
 @dataclasses.dataclass
 class User:
-    """The class in this release: with two names and an address."""
+    """The class in the current release, with first and last names and an email address."""
 
     first: str
     last: str
@@ -49,7 +49,7 @@ async def main() -> None:
         print("stored:", cluster.store["users/ann"])
         print("the new release reads", users["ann"])
 
-        while True:  # try again if another process has changed the value
+        while True:  # retry if another process changed the value
             ann = users["ann"]
             if await users.compare_and_set("ann", ann, dataclasses.replace(ann, email="ann@example.org")):
                 break
@@ -61,7 +61,7 @@ async def main() -> None:
             print("the old release:", exc)
 
         try:
-            await users.put("bob", User("Bob", "Ray", role="owner"))  # type: ignore[arg-type]  # mypy finds it, too
+            await users.put("bob", User("Bob", "Ray", role="owner"))  # type: ignore[arg-type]  # mypy catches this too
         except SchemaError as exc:
             print("not put:", exc)
 

@@ -1,6 +1,6 @@
-"""The answer to a payment was lost: a token settles whether it was made, also after a restart of the process.
+"""When the response to a payment is lost, a token reveals whether it was applied, even after the process restarts.
 
-All peers run in this process over a MemoryNetwork, which can drop messages.
+All peers run in this process on a MemoryNetwork, which can drop messages.
 """
 
 import contextlib
@@ -13,7 +13,7 @@ from replikv import Cluster, MemoryNetwork, MemoryTransport, OutcomeUnknownError
 
 NAMES = ["a", "b", "c"]
 
-# Short, so that the errors come soon. The default is 10 s.
+# A short timeout makes the errors appear quickly. The default is 10 s.
 SETTINGS = Settings(request_timeout_s=3.0)
 
 
@@ -37,7 +37,7 @@ async def main() -> None:
 
 
 async def lose_request(network: MemoryNetwork, clusters: dict[str, Cluster]) -> None:
-    """The leader is cut off with the payment in its log, and the others continue without it."""
+    """Partition the leader with the payment in its log, so that the others continue without it."""
     leader = await clusters["a"].wait_leader()
     await clusters[leader].store.put("paid", 0)
     network.isolate(leader)
@@ -46,7 +46,7 @@ async def lose_request(network: MemoryNetwork, clusters: dict[str, Cluster]) -> 
     await clusters[rest[0]].store.put("shop", "open")
     network.heal()
 
-    outcome = await clusters[rest[1]].outcome(token)  # on any peer
+    outcome = await clusters[rest[1]].outcome(token)  # works on any peer
     print(f"the first payment: applied={outcome.applied}, {outcome.reason}")
     assert not outcome
     # The first payment will never be applied, so it is safe to pay again.
@@ -55,14 +55,14 @@ async def lose_request(network: MemoryNetwork, clusters: dict[str, Cluster]) -> 
 
 
 async def lose_answer(network: MemoryNetwork, clusters: dict[str, Cluster]) -> None:
-    """A follower's payment reaches the leader and is made, but the answer does not reach the follower."""
+    """Let a follower's payment reach the leader and be applied, but drop the response."""
     leader = await clusters["a"].wait_leader()
     follower = next(name for name in NAMES if name != leader)
     await clusters[follower].store.barrier()  # now the follower knows the leader
     for name in NAMES:
         if name != follower:
             network.cut(name, follower)  # in one direction only
-    stored = json.dumps(await pay(clusters[follower], 50))  # two integers: store them where they survive a crash
+    stored = json.dumps(await pay(clusters[follower], 50))  # two integers; store them durably to survive a crash
 
     network.heal()
 
@@ -83,6 +83,6 @@ async def pay(cluster: Cluster, amount: int) -> tuple[int, int]:
 
 
 if __name__ == "__main__":
-    # replikv logs through the standard library. Here, nothing: the failure is intended.
+    # replikv logs through the standard library. Silence it, because the failure is intentional.
     logging.getLogger("replikv").setLevel(logging.CRITICAL)
     trio.run(main)

@@ -1,7 +1,7 @@
-"""An index of orders by their state, which a watch keeps up to date without missing a change.
+"""An index of orders by state, which a watch keeps up to date without missing a change.
 
-The watch begins with the present values (snapshot=True), has the value before and after each change, and can continue
-after a break (progress=True, since=). For a slow reader, it can skip all but the newest change of a key
+The watch starts with the current values (snapshot=True), reports the value before and after each change, and can resume
+after an interruption (progress=True, since=). For a slow reader, it can skip all but the latest change to each key
 (coalesce=True).
 """
 
@@ -38,7 +38,7 @@ class OrdersByState:
 
 
 async def follow(store: Store, index: OrdersByState, until: int) -> None:
-    """Begin with the present values, or continue after the last change. Ends at a revision, for this example."""
+    """Start from the current values, or resume after the last change. For this example, stop at revision ``until``."""
     first = index.bookmark is None
     async with store.watch("", since=index.bookmark, snapshot=first, progress=True) as changes:
         async for change in changes:
@@ -54,14 +54,14 @@ async def main() -> None:
         index = OrdersByState()
         await follow(store, index, until=1)
 
-        # There is no watch during these changes. The next one gets them from the history.
+        # No watch is open during these changes. The next watch replays them from the history.
         await store.put("2", "paid")
         await store.delete("1")
         revision = await store.put("4", "new")
         await cluster.store.put("elsewhere", 1)
         await follow(store, index, until=revision)
 
-        # A slow display gets one change from its last value to the newest one.
+        # A slow display receives a single change, from the last value it saw to the latest.
 
         async with store.watch(key="4", coalesce=True, buffer=1) as changes:
             for percent in range(0, 101, 10):

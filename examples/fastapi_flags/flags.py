@@ -1,10 +1,10 @@
-"""Feature flags that all processes of a FastAPI service share.
+"""Feature flags shared by all processes of a FastAPI service.
 
-Install ``fastapi`` and ``uvicorn``, and run this in three terminals, as a, b and c, with the ports 8001 to 8003::
+Install ``fastapi`` and ``uvicorn``, then run this in three terminals, as nodes a, b and c on ports 8001 to 8003::
 
     REPLIKV_NODE=a uvicorn flags:app --port 8001 --timeout-graceful-shutdown 5
 
-Set a flag through one process, and read it from another one::
+Set a flag through one process and read it from another::
 
     curl -X PUT 127.0.0.1:8001/flags/dark-mode -H 'Content-Type: application/json' -d true
     curl 127.0.0.1:8003/flags
@@ -29,19 +29,19 @@ app = FastAPI(lifespan=cluster.lifespan)
 
 @app.get("/flags")
 async def read_flags() -> dict[str, Any]:
-    """All flags, from the memory of this process."""
+    """Return all flags from this process's in-memory replica."""
     return dict(cluster.store.scoped("flags/").items())
 
 
 @app.put("/flags/{name}")
 async def set_flag(name: str, value: Annotated[Any, Body()]) -> int:
-    """Returns when a majority of the processes has the flag on disk."""
+    """Set a flag, and respond once a majority of the processes has it on disk."""
     return await cluster.store.put(f"flags/{name}", value)
 
 
 @app.get("/changes")
 async def changes() -> StreamingResponse:
-    """One line for each change, until the client goes away."""
+    """Stream one line per change until the client disconnects."""
 
     async def lines() -> AsyncIterator[str]:
         async with cluster.store.scoped("flags/").watch(snapshot=True) as changes:
@@ -53,7 +53,7 @@ async def changes() -> StreamingResponse:
 
 @app.get("/ready")
 async def ready() -> JSONResponse:
-    """Status 503 while this process cannot serve, for a load balancer, with the reasons that it knows."""
+    """Report readiness to a load balancer: status 503, with any known problems, while this process cannot serve."""
     answer = {"leader": cluster.status().leader, "problems": cluster.doctor()}
     return JSONResponse(answer, 200 if cluster.ready() else 503)
 
@@ -61,5 +61,5 @@ async def ready() -> JSONResponse:
 @app.exception_handler(UnavailableError)
 @app.exception_handler(OutcomeUnknownError)
 async def unavailable(request: Request, error: Exception) -> JSONResponse:
-    """No majority has answered in time. The message says whether the change may take effect."""
+    """Respond with 503 if no quorum was reached in time. The message says whether the change may still take effect."""
     return JSONResponse({"detail": str(error)}, 503)

@@ -1,4 +1,4 @@
-# Alerts for Prometheus: name this file in rule_files. The rules suppose one cluster for each job.
+# Prometheus alerting rules: add this file to rule_files. The rules assume one cluster per job.
 groups:
   - name: replikv
     rules:

@@ -1,9 +1,9 @@
-"""gRPC servers come and go, and a client finds them in the map.
+"""gRPC servers start and stop, and a client discovers them through the map.
 
 python examples/service_discovery
 
-Each server is a process with an embedded peer. The client has one, too, so it looks up servers in its own memory. It
-calls them in turn, and prints how many calls each has answered. Needs the package grpcio.
+Each server is a process with an embedded peer. The client also embeds a peer, so it looks up servers in its own memory.
+It calls them round-robin and prints how many calls each one answered. Requires the grpcio package.
 """
 
 import sys
@@ -23,7 +23,7 @@ SERVICES = {"a": "127.0.0.1:8001", "b": "127.0.0.1:8002", "c": "127.0.0.1:8003",
 
 
 def call(address: str) -> str:
-    """Call a server, and return its name. An application would keep the channel."""
+    """Call a server and return its name. A real application would reuse the channel."""
     with grpc.insecure_channel(address) as channel:
         answer: bytes = channel.unary_unary("/Greeter/Greet")(b"Ann", timeout=5)
     return answer.decode().split()[-1]
@@ -37,7 +37,7 @@ async def main() -> None:
         async def start(name: str) -> trio.Process:
             program = str(Path(__file__).with_name("server.py"))
             command = [sys.executable, program, name, SERVICES[name], PEERS[name], CLIENT]
-            # A failure of a server ends the program, except that of c, which will be killed.
+            # If a server fails, the program exits. The exception is c, which is killed on purpose.
             return await nursery.start(partial(trio.run_process, command, check=name != "c"))
 
         async def wait_registered(*names: str) -> None:
@@ -67,7 +67,7 @@ async def main() -> None:
         await wait_registered("a", "c", "d")
         await greet("b has stopped, and is not listed")
 
-        await cluster.wait_ready()  # the cluster survives the loss of another peer
+        await cluster.wait_ready()  # now the cluster can survive the loss of another peer
         c.kill()
         await greet("c was killed, and is still listed")
         await wait_registered("a", "d")

@@ -1,8 +1,8 @@
-"""A gRPC server that registers itself, and runs until SIGTERM or Ctrl-C.
+"""A gRPC server that registers itself and runs until SIGTERM or Ctrl-C.
 
 python examples/service_discovery/server.py NAME ADDRESS PEER_ADDRESS JOIN
 
-Its service is at ADDRESS, and its embedded peer at PEER_ADDRESS. JOIN is the address of any member of the cluster.
+The service listens on ADDRESS, and its embedded peer on PEER_ADDRESS. JOIN is the address of any cluster member.
 """
 
 import contextlib
@@ -19,7 +19,7 @@ from replikv.recipes import ServiceRegistry
 
 @contextlib.contextmanager
 def serving(name: str, address: str) -> Iterator[None]:
-    """Serve the method Greeter/Greet in threads. Its messages are plain bytes, so it needs no generated code."""
+    """Serve the Greeter/Greet method from a thread pool. The messages are raw bytes, so no generated code is needed."""
 
     def greet(caller: bytes, _context: grpc.ServicerContext) -> bytes:
         return b"hello %b, this is %b" % (caller, name.encode())
@@ -30,11 +30,11 @@ def serving(name: str, address: str) -> Iterator[None]:
     server.add_insecure_port(address)
     server.start()
     yield
-    server.stop(grace=1).wait()  # calls that have begun are answered
+    server.stop(grace=1).wait()  # let calls in progress finish
 
 
 async def main(name: str, address: str, peer_address: str, join: str) -> None:
-    endpoint = {"Op": 0, "Addr": address}  # the form of etcd's resolver for gRPC, for clients in Go
+    endpoint = {"Op": 0, "Addr": address}  # the format that etcd's gRPC resolver expects, for Go clients
     with serving(name, address), stop_on_signal():
         async with (
             Cluster(name, address=peer_address, join=[join]) as cluster,

@@ -1,4 +1,4 @@
-"""A lock as it is often written: set a key if it is absent, work, delete the key."""
+"""A common but flawed lock: set a key if it is absent, do the work, then delete the key."""
 
 import trio
 
@@ -6,12 +6,12 @@ from replikv import ABSENT, Compare, Put, Store
 
 
 class SimpleLock:
-    """It works until a process loses its connection: test_lock.py finds the mistakes."""
+    """A lock that works until a process loses its connection. test_lock.py exposes the bugs."""
 
     def __init__(self, store: Store, name: str, *, ttl_s: float = 10.0) -> None:
         self.store = store
         self.key = f"simple-locks/{name}"
-        self.ttl_s = ttl_s  # after this time, the lock of a process that has died is free
+        self.ttl_s = ttl_s  # a dead process's lock is released after this long
 
     async def __aenter__(self) -> None:
         lease = await self.store.grant_lease(self.ttl_s)

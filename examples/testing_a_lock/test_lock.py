@@ -1,7 +1,7 @@
-"""The same test for two locks. Run it with ``pytest examples/testing_a_lock``: one of the locks fails.
+"""One test for two lock implementations. Run it with ``pytest examples/testing_a_lock``; one of the locks fails.
 
-Three processes write a report again and again, and only one may do so at a time. The test cuts off the process that is
-at work. The fixture replikv_cluster comes with replikv, and needs pytest-trio.
+Three processes repeatedly write a report, and only one may do so at a time. The test partitions whichever process is
+writing. The replikv_cluster fixture ships with replikv and requires pytest-trio.
 """
 
 import pytest
@@ -13,7 +13,7 @@ from replikv.recipes import Lock
 
 
 class Report:
-    """Notes which processes write it at the same time."""
+    """A report that records which processes write to it concurrently."""
 
     def __init__(self) -> None:
         self.writers: list[str] = []
@@ -32,13 +32,13 @@ class Report:
 
 
 async def write_reports(cluster: Cluster, lock_type: type[SimpleLock | Lock], report: Report) -> None:
-    """The application: what each process runs."""
+    """Write reports in a loop. This is the application code that each process runs."""
     while True:
         try:
             async with lock_type(cluster.store, "report", ttl_s=5):
                 await report.write(cluster)
         except (LeaseExpiredError, OutcomeUnknownError, UnavailableError):
-            await trio.sleep(1)  # the lock was lost, or the cluster cannot be reached: try again
+            await trio.sleep(1)  # the lock was lost or the cluster is unreachable, so retry
 
 
 @pytest.mark.trio

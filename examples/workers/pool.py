@@ -1,4 +1,4 @@
-"""A counter that all processes of a pool share: ``python pool.py``, with any start method of multiprocessing."""
+"""A counter shared by all processes of a multiprocessing pool, with any start method. Run ``python pool.py``."""
 
 from __future__ import annotations
 
@@ -23,5 +23,5 @@ if __name__ == "__main__":
     with multiprocessing.get_context(method).Pool(3, initializer=start) as pool:
         counts = pool.map(count, ["jobs"] * 100)
         pool.close()
-        pool.join()  # the workers end in good order
+        pool.join()  # lets the workers shut down gracefully
     print(f"{max(counts)} jobs were counted")

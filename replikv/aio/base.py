@@ -1,4 +1,4 @@
-"""The base classes of the generated ones: each object stands for one of trio's, which lives in the peers' loop."""
+"""Base classes for the generated asyncio wrappers, each of which wraps a trio object that lives in the peer loop."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from replikv.errors import ConfigurationError, OutcomeUnknownError, UnavailableE
 from replikv.process.loop_thread import asyncio_task
 
 if TYPE_CHECKING:
-    from replikv import etcd  # its dependency is optional
+    from replikv import etcd  # requires an optional dependency
 
 __all__ = [
     "ContextManagerRecipe",
@@ -43,7 +43,7 @@ V = TypeVar("V")
 
 
 class Wrapper(BaseWrapper[Caller, WrappedT]):
-    """An object for asyncio that stands for one of trio's."""
+    """An asyncio wrapper around a trio object."""
 
     __slots__ = ()
 
@@ -55,7 +55,7 @@ class Wrapper(BaseWrapper[Caller, WrappedT]):
         return cast("T", await self._submit(function, args, kwargs, self._caller.settings.request_timeout_s))
 
     async def _wait(self, function: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs) -> T:
-        """Like ``_call``, for a method that has no time limit: it also outwaits a stalled peer."""
+        """Like ``_call``, but for a method without a timeout: keep waiting even if the peer is stalled."""
         return cast("T", await self._submit(function, args, kwargs, math.inf))
 
     def _submit(
@@ -72,12 +72,12 @@ class Wrapper(BaseWrapper[Caller, WrappedT]):
     def _block(
         self, manager: Callable[[], AbstractAsyncContextManager[Any]], wrap: Callable[[Caller, Any], Any] | None = None
     ) -> AbstractAsyncContextManager[Any]:
-        """An ``async with`` block of the other object, whose value gets a face by ``wrap``."""
+        """Adapt one of the trio object's context managers for asyncio, passing the value it yields through ``wrap``."""
         return AsyncioBlock(self._caller, manager, wrap)
 
 
 def unwrap(obj: Any, kind: type[WrappedT]) -> WrappedT:
-    """The object of trio behind a face. Raises ConfigurationError if this is none, or one of another kind."""
+    """Return the trio object behind a wrapper. Raise ConfigurationError if ``obj`` does not wrap a ``kind``."""
     if isinstance(obj, Wrapper) and isinstance(obj._wrapped, kind):
         return obj._wrapped
     raise ConfigurationError(
@@ -87,7 +87,7 @@ def unwrap(obj: Any, kind: type[WrappedT]) -> WrappedT:
 
 
 class RecipeWrapper(Wrapper[WrappedT]):
-    """A face of a recipe. Recipes note which blocks hold them, so that a body does not wait for itself."""
+    """A wrapper around a recipe. Recipes track which blocks hold them, so that a task cannot deadlock on itself."""
 
     __slots__ = ()
 
@@ -98,7 +98,7 @@ class RecipeWrapper(Wrapper[WrappedT]):
 
 
 class ContextManagerRecipe(RecipeWrapper[WrappedT], Generic[WrappedT, T]):
-    """A recipe that is itself an ``async with`` block, for many tasks at a time."""
+    """A recipe that is itself an async context manager, and can be used by many tasks concurrently."""
 
     __slots__ = ("_blocks",)
 
@@ -126,7 +126,7 @@ class ContextManagerRecipe(RecipeWrapper[WrappedT], Generic[WrappedT, T]):
 
 
 class IteratorWrapper(Wrapper[WrappedT]):
-    """A face of an async iterator. A cancelled step loses nothing."""
+    """A wrapper around an async iterator. Cancelling ``__anext__`` never loses an item."""
 
     __slots__ = ("_inbox",)
 
@@ -142,7 +142,7 @@ class IteratorWrapper(Wrapper[WrappedT]):
 
 
 class GatewayBase(Wrapper["etcd.EtcdGateway"]):
-    """The base of ``EtcdGateway``."""
+    """The base class of ``EtcdGateway``."""
 
     __slots__ = ("_entered",)
 
@@ -161,34 +161,37 @@ class GatewayBase(Wrapper["etcd.EtcdGateway"]):
         return await self._entered.__aexit__(kind, error, traceback)
 
     async def run(self) -> None:
-        """Serve clients until this is cancelled, or the cluster closes."""
+        """Serve etcd clients until this call is cancelled or the cluster closes.
+
+        This is an alternative to ``async with gateway``, and is usually run with ``asyncio.create_task``.
+        """
         await self._wait(self._wrapped.run)
 
 
 class LeaseBase(Wrapper[replikv.Lease]):
-    """The base of ``Lease``."""
+    """The base class of ``Lease``."""
 
     __slots__ = ()
 
     @contextlib.contextmanager
     def cleanup(self) -> Iterator[None]:
-        """Limits the time of the last calls of a body, which also work when the body was cancelled.
+        """Put a time limit on cleanup calls at the end of a lease's ``async with`` block.
 
-        ::
+        The calls work even if the block was cancelled::
 
             finally:
                 with lease.cleanup():
                     await store.put("workers/a", "stopped")
 
-        It ends, without an error, after ``settings.shutdown_timeout_s``. Blocks that are left one after the other share
-        that time.
+        After ``settings.shutdown_timeout_s``, the cleanup code is cancelled and the ``with`` block exits without an
+        error. Blocks that exit one after another share that time budget.
         """
         self._caller.check()
         try:
             remaining_s = self._caller.peer_loop.call_sync(
                 lambda: self._wrapped.cleanup().deadline - trio.current_time(), 0.0
             )
-        except (UnavailableError, OutcomeUnknownError):  # the peers' loop is stalled
+        except (UnavailableError, OutcomeUnknownError):  # the peer loop is stalled
             remaining_s = self._caller.settings.shutdown_timeout_s
         cancellation = Cancellation()
         timer = asyncio.get_running_loop().call_later(remaining_s, cancellation.cancel)
@@ -200,18 +203,18 @@ class LeaseBase(Wrapper[replikv.Lease]):
 
 
 class QueueBase(RecipeWrapper[recipes.Queue]):
-    """The base of ``Queue``: iteration takes one item after the other."""
+    """The base class of ``Queue``, which adds iteration over the queue's items."""
 
     __slots__ = ()
 
     def take(self) -> AbstractAsyncContextManager[Any]:
-        """See ``Queue``."""
+        """Take the next item from the queue. Implemented by ``Queue``."""
         raise NotImplementedError
 
     def __aiter__(self) -> Self:
-        """Take one item after the other, without end.
+        """Iterate over the queue indefinitely, taking one item at a time.
 
-        ::
+        Each iteration yields a context manager, as returned by :meth:`take`::
 
             async for delivery in queue:
                 async with delivery as item:

@@ -1,4 +1,4 @@
-"""How a task of asyncio waits for its peer: calls, ``async with`` blocks, and callbacks."""
+"""Connects asyncio tasks to the peer loop: calls, ``async with`` blocks and callbacks."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ T = TypeVar("T")
 
 
 def check_asyncio() -> asyncio.AbstractEventLoop:
-    """The event loop of the caller. Raises WrongThreadError unless the caller runs in asyncio."""
+    """Return the running asyncio loop. Raise WrongThreadError if the caller is not running under asyncio."""
     loop = asyncio._get_running_loop()
     if loop is None:
         raise WrongThreadError(
@@ -46,21 +46,21 @@ def check_asyncio() -> asyncio.AbstractEventLoop:
 
 
 class Mailbox:
-    """The way from one asyncio loop to the peers' loop, and back."""
+    """A two-way channel between one asyncio loop and the peer loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, peer_loop: PeerLoop) -> None:
         self.loop = loop
         self.peer_loop = peer_loop
         self.users = 0
-        """How often the cluster is open in this loop."""
+        """The number of times the cluster is currently open in this loop."""
         self.blocks: set[AsyncioBlock[Any]] = set()
-        """Those that were entered in this loop, and are not left yet."""
-        # Calls that are not handed over yet, and calls without an answer that have a deadline.
+        """The blocks that were entered in this loop and have not exited yet."""
+        # Calls that have not been submitted yet, and outstanding calls that have a deadline.
         self._calls: list[Call] = []
         self._watched: set[_AsyncioCall] = set()
         self._watchdog: asyncio.TimerHandle | None = None
         self._deliveries: deque[Callable[[], object]] = deque()
-        # Whether the asyncio loop is about to look at the deliveries.
+        # Whether the asyncio loop is already scheduled to run the deliveries.
         self._woken = False
 
     async def call(
@@ -70,9 +70,9 @@ class Mailbox:
         kwargs: Mapping[str, Any] = NO_ARGUMENTS,
         stall_timeout_s: float = math.inf,
     ) -> Any:
-        """Call an async function in the peers' loop. A cancelled caller waits until the function has ended.
+        """Call an async function in the peer loop. If the caller is cancelled, wait for the function to finish.
 
-        After a cancellation, and after ``stall_timeout_s``, a stalled loop is not waited for.
+        After a cancellation, or once ``stall_timeout_s`` has elapsed, stop waiting if the peer loop is stalled.
         """
         loop = self.loop
         call = _AsyncioCall(function, args, kwargs, stall_timeout_s)
@@ -104,7 +104,7 @@ class Mailbox:
             self._watchdog = self.loop.call_later(POLL_INTERVAL_S, self._abandon_stalled_calls)
 
     def _abandon_stalled_calls(self) -> None:
-        """End the calls whose time is up while the peers' loop is stalled. One timer for each would cost too much."""
+        """Fail overdue calls if the peer loop is stalled. Calls share this timer because one each would be too slow."""
         self._watchdog = self.loop.call_later(POLL_INTERVAL_S, self._abandon_stalled_calls) if self._watched else None
         self.peer_loop.yield_gil()
         for call in self._watched.copy():
@@ -114,16 +114,16 @@ class Mailbox:
                     call.end(None, None if cancelled else error)
 
     def _submit(self) -> None:
-        """Hand the calls over that all tasks have made in this turn of the asyncio loop.
+        """Submit all the calls that tasks made during this iteration of the asyncio loop.
 
-        So the peers' loop takes them at once, which costs it much less than one after the other.
+        The peer loop can process a batch much more cheaply than individual calls.
         """
         calls, self._calls = self._calls, []
         if calls:
             self.peer_loop.submit(*calls)
 
     def deliver(self, function: Callable[[], object]) -> None:
-        """Call a function in the asyncio loop. From the peers' loop."""
+        """Schedule a function to run in the asyncio loop. Called from the peer loop."""
         self._deliveries.append(function)
         if not self._woken:
             self._woken = True
@@ -131,31 +131,32 @@ class Mailbox:
 
     def _wake(self) -> None:
         try:
-            with without_sigpipe():  # a loop that is being closed closes the reading end of its wake-up socket first
+            with without_sigpipe():  # a closing loop closes the read end of its wakeup socket first
                 self.loop.call_soon_threadsafe(self._run_deliveries)
-        except RuntimeError:  # the loop is closed: nothing waits in it
+        except RuntimeError:  # the loop is closed, so no task is waiting
             self._deliveries.clear()
 
     def _run_deliveries(self) -> None:
-        self._woken = False  # before the look at the deliveries: a later one wakes the loop again
+        self._woken = False  # cleared before draining the queue, so that a later delivery wakes the loop again
         deliveries = self._deliveries
         while deliveries:
             deliveries.popleft()()
 
 
 class Caller(BaseCaller):
-    """The asyncio loops in which a cluster is open."""
+    """Routes calls to the peer loop from each asyncio loop in which a cluster is open."""
 
     def __init__(self, settings: Settings | None = None) -> None:
         super().__init__(settings)
-        # Loops in which it is closed stay until the next ``open``: their calls get the errors of the peer.
+        # A loop's mailbox is kept after closing until the next ``open``, so that late calls raise the peer's errors.
         self._mailboxes: dict[asyncio.AbstractEventLoop | None, Mailbox] = {}
         self._opening = threading.Lock()
 
     def open(self) -> Mailbox:
-        """Begin, in the present asyncio loop. Raises WrongThreadError if there is none.
+        """Register the running asyncio loop as a user of the peer loop, and return its mailbox.
 
-        Raises ClusterClosedError if the parent of this process has begun.
+        Raises WrongThreadError if no asyncio loop is running, and ClusterClosedError in a child that was forked while
+        the cluster was open.
         """
         if self.forked and self.callback_mailbox().users:
             raise forked_error()
@@ -169,20 +170,21 @@ class Caller(BaseCaller):
         return mailbox
 
     def close(self, mailbox: Mailbox) -> None:
-        """The reverse of :meth:`open`."""
+        """Undo :meth:`open`."""
         if not mailbox.peer_loop.forked:
             mailbox.users -= 1
             if not mailbox.users:
                 PeerLoop.release((self, mailbox.loop))
 
     def callback_mailbox(self, loop: asyncio.AbstractEventLoop | None = None) -> Mailbox:
-        """The mailbox for callbacks: that of this loop if the cluster is open in it, else of the first such loop."""
+        """Return the mailbox for callbacks: ``loop``'s if the cluster is open there, otherwise the first open one."""
         return max(self._mailboxes.values(), key=lambda mailbox: (mailbox.users > 0, mailbox.loop is loop))
 
     def check(self) -> Mailbox:
-        """The mailbox of the caller's loop.
+        """Return the mailbox of the running asyncio loop.
 
-        Raises ClusterClosedError before :meth:`open` and in a forked child, and WrongThreadError in another loop.
+        Raises ClusterClosedError before :meth:`open` or in a forked child, and WrongThreadError if the cluster was not
+        opened in this loop.
         """
         if not self.has_opened:
             raise unstarted_error()
@@ -204,11 +206,11 @@ class Caller(BaseCaller):
         kwargs: Mapping[str, Any] = NO_ARGUMENTS,
         stall_timeout_s: float = math.inf,
     ) -> Awaitable[Any]:
-        """As :meth:`Mailbox.call`, in the caller's loop."""
+        """Call :meth:`Mailbox.call` on the mailbox of the running asyncio loop."""
         return self.check().call(function, args, kwargs, stall_timeout_s)
 
     async def next(self, inbox: Inbox, next_items: Callable[[Any], Awaitable[list[Any]]], source: Any) -> Any:
-        """The next item of an iterator of changes."""
+        """Return the next item from the inbox, refilling it from ``source`` if it is empty."""
         while not inbox.items:
             await self.call(inbox.fill, (next_items, source))
         return inbox.items.popleft()
@@ -218,7 +220,7 @@ class Caller(BaseCaller):
     @overload
     def relay(self, callback: Callable[[Any], object]) -> Callable[[Any], Awaitable[None]]: ...
     def relay(self, callback: Callable[[Any], object] | None) -> Callable[[Any], Awaitable[None]] | None:
-        """A function for the peers' loop that runs a callback in the asyncio loop, and waits for its end."""
+        """Return a function for the peer loop that runs the callback in the asyncio loop and waits for it to finish."""
         if callback is None:
             return None
         if not callable(callback):
@@ -233,7 +235,7 @@ class Caller(BaseCaller):
 
 
 class _AsyncioCall(Call):
-    """A call whose caller waits for a future."""
+    """A call whose caller awaits a future."""
 
     __slots__ = ("ended", "error", "mailbox", "value", "waiter")
 
@@ -250,9 +252,9 @@ class _AsyncioCall(Call):
         self.end(self.value, None if self.cancelled else self.error)
 
     def end(self, value: Any, error: BaseException | None) -> None:
-        """Wake the caller. In the asyncio loop."""
+        """Wake the caller with the result. Runs in the asyncio loop."""
         self.ended = True
-        if self.waiter.done():  # cancelled: the caller looks at ``ended``
+        if self.waiter.done():  # the caller was cancelled, and checks ``ended`` instead
             return
         if error is None:
             self.waiter.set_result(value)
@@ -261,7 +263,7 @@ class _AsyncioCall(Call):
 
 
 class _Callback:
-    """Some calls of a callback, which may be a plain or an async function, for a task of trio."""
+    """A batch of calls to a sync or async callback, run in the asyncio loop on behalf of a trio task."""
 
     def __init__(
         self,
@@ -280,7 +282,10 @@ class _Callback:
         self._task: asyncio.Task[None] | None = None
 
     async def run(self) -> None:
-        """Run it, and raise its exception. A cancellation ends it at its next ``await``, and waits for its end."""
+        """Run the batch, and re-raise any exception from the callback.
+
+        If this call is cancelled, cancel the callback at its next ``await`` and wait for it to finish.
+        """
         self._mailbox.deliver(self._begin)
         try:
             await self._ended.wait()
@@ -321,8 +326,8 @@ class _Callback:
                     await asyncio.sleep(0)
                     pause_at = time.monotonic() + BATCH_S
         except asyncio.CancelledError:
-            pass  # its own end, and not one of the subscription
-        except (SystemExit, KeyboardInterrupt) as exc:  # asyncio ends its loop with these two
+            pass  # this cancels only the current call, not the subscription
+        except (SystemExit, KeyboardInterrupt) as exc:  # these two exceptions stop the asyncio loop
             log_exit(exc)
             raise
         except BaseException as exc:
@@ -330,12 +335,12 @@ class _Callback:
 
     def _end(self, task: asyncio.Task[None] | None = None) -> None:
         if task is not None and not task.cancelled():
-            task.exception()  # an exit has reached the program: asyncio need not report it as lost
+            task.exception()  # the exception already reached the program, so asyncio need not log it as unretrieved
         self._mailbox.peer_loop.call_soon(self._ended.set)
 
 
 class Cancellation:
-    """A block that can be cancelled, by the rules of ``asyncio.timeout``: it then ends without an error."""
+    """A cancellable ``with`` block. It follows the rules of ``asyncio.timeout``, but exits without an error."""
 
     def __init__(self) -> None:
         check_asyncio()
@@ -343,10 +348,10 @@ class Cancellation:
         self._cancelling_before = self._task.cancelling()
         self._requested = self._ended = False
         self.cancelled_caught = False
-        """Whether the block has ended because it was cancelled by this, and by nothing else."""
+        """Whether the block exited because of :meth:`cancel`, with no other cancellation pending."""
 
     def cancel(self) -> None:
-        """Cancel the block, from outside of its task. Does nothing if it has ended."""
+        """Cancel the block from outside its task. Do nothing if the block has already exited."""
         if not self._ended and not self._requested:
             self._requested = True
             if not self._task.cancel():
@@ -366,11 +371,12 @@ class Cancellation:
 
 
 class AsyncioBlock(AbstractAsyncContextManager[T], Generic[T]):
-    """An ``async with`` block of the peers' loop whose body runs in an asyncio task.
+    """An async context manager that runs in the peer loop while its body runs in an asyncio task.
 
-    When trio would cancel the body, its task is cancelled, as ``asyncio.timeout`` does. The end of the block then
-    raises the block's error instead of CancelledError, unless the task was also cancelled by others. A timer in the
-    asyncio loop does the same when the time of a lease is up. The block may end in any task, and in any loop.
+    At the point where trio would cancel the body, the asyncio task is cancelled in the same way as by
+    ``asyncio.timeout``. On exit, the context manager's own error replaces the CancelledError, unless something else
+    also cancelled the task. A timer in the asyncio loop cancels the task in the same way when a lease expires. The
+    block may be exited from any task and any loop.
     """
 
     def __init__(
@@ -383,7 +389,7 @@ class AsyncioBlock(AbstractAsyncContextManager[T], Generic[T]):
         self._manager = manager
         self._wrap = wrap
         self._block: Block
-        # Of the body, once that has begun.
+        # Cancels the body. None until the body has started.
         self._cancellation: Cancellation | None = None
         self._lost = False
         self._timer: asyncio.TimerHandle | None = None
@@ -396,7 +402,7 @@ class AsyncioBlock(AbstractAsyncContextManager[T], Generic[T]):
         self._entry, self._cancellation, self._lost = BlockEntry("task"), None, False
         try:
             value = await mailbox.call(block.enter, (self._entry,))
-            if (expiry := block.expiry()) is not None:  # this loop got no turn in time
+            if (expiry := block.expiry()) is not None:  # this loop was blocked until after the lease expired
                 raise expiry
         except BaseException as exc:
             block.leave(BodyEnd.CANCELLED)
@@ -411,14 +417,17 @@ class AsyncioBlock(AbstractAsyncContextManager[T], Generic[T]):
         return cast("T", value) if self._wrap is None else self._wrap(self._caller, value)
 
     def drop_if_entered_by(self, task: object) -> None:
-        """The task leaves the cluster. So a block that it has entered is in a generator that it has left early."""
+        """Abandon this block if it was entered by ``task``, which is now exiting the cluster.
+
+        Such a block can only be inside a generator that the task did not run to completion.
+        """
         if self._cancellation is not None and self._cancellation._task is task:
             self._cancellation._ended = True
             self._block.leave(BodyEnd.CANCELLED)
 
     def _set_timer(self, remaining_s: float) -> None:
         if remaining_s < math.inf:
-            # Without a shorter switch interval, a busy loop gives the peers' thread its turns by these looks.
+            # Without a shorter switch interval, these polls are how a busy loop yields the GIL to the peer thread.
             must_poll = not self._caller.settings.shorten_switch_interval
             self._timer = self.mailbox.loop.call_later(
                 min(remaining_s, POLL_INTERVAL_S) if must_poll else remaining_s, self._check_leases
@@ -440,13 +449,13 @@ class AsyncioBlock(AbstractAsyncContextManager[T], Generic[T]):
     ) -> bool:
         block, loop = self._block, asyncio._get_running_loop()
         if block.peer_loop.forked:
-            return False  # the parent is in the block
+            return False  # the block belongs to the parent process
         assert self._cancellation is not None
         lost = self._cancellation.__exit__(kind, error, traceback)
         with block.leaving(error, traceback, lost=lost) as needs_result:
             self._entry.end()
             self.mailbox.blocks.discard(self)
-            if loop is None:  # the garbage collector closes a coroutine
+            if loop is None:  # the garbage collector is closing a coroutine
                 return False
             if loop is self.mailbox.loop and self._timer is not None:
                 self._timer.cancel()

@@ -1,4 +1,4 @@
-"""How a cluster begins and ends in a program on asyncio."""
+"""Starting and stopping a cluster in an asyncio program."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ T = TypeVar("T")
 
 
 class ClusterBase(Wrapper[replikv.Cluster]):
-    """The base of ``Cluster``: the peer runs in a thread of its own."""
+    """The base class of ``Cluster``. The peer runs in a background thread."""
 
     __slots__ = ("_awaited_task", "_blocks", "_peer_task", "_run")
 
@@ -37,14 +37,14 @@ class ClusterBase(Wrapper[replikv.Cluster]):
         super().__init__(caller or Caller(wrapped._settings), wrapped)
         self._run = SharedRun(wrapped, "await Cluster.shutdown_all()")
         self._blocks: OpenBlocks[AsyncioBlock[object]] = OpenBlocks()
-        # The task that runs the peer, after ``start``.
+        # The task that runs the peer after ``start``.
         self._peer_task: asyncio.Task[None] | None = None
-        # The last one whose end ``run`` has reported, or will: the next call starts anew.
+        # The last peer task that ``run`` has awaited or is awaiting. The next ``run`` calls ``start`` again.
         self._awaited_task: asyncio.Task[None] | None = None
 
     @classmethod
     def _from_trio(cls, wrapped: replikv.Cluster, caller: Caller | None = None) -> Self:
-        """The face of a cluster that exists: the constructor would make a new one."""
+        """Wrap an existing cluster, bypassing the constructor, which would create a new one."""
         wrapper = cls.__new__(cls)
         ClusterBase.__init__(wrapper, wrapped, caller)
         return wrapper
@@ -55,12 +55,26 @@ class ClusterBase(Wrapper[replikv.Cluster]):
 
     @property
     def store(self) -> Store:
-        """The replicated map. Raises ClusterClosedError before the block begins."""
+        """The replicated map. Accessing it before the cluster has started raises ClusterClosedError."""
         return Store(self._caller, self._wrapped.store)
 
     def lock(self, name: str, *, ttl_s: float = 10.0, owner: Any = None) -> Lock:
-        """The lock with this name, for ``async with``: the same as ``Lock(cluster.store, name)`` of the recipes."""
-        from replikv.aio.recipes import Lock  # noqa: PLC0415  # the recipes import this class
+        """Return the distributed lock with this name, for use with ``async with``.
+
+        This is shorthand for ``replikv.aio.recipes.Lock(cluster.store, name)``. The lock is fair and provides fencing
+        tokens. If it is lost, the task that holds it is cancelled and the ``async with`` block raises
+        LeaseExpiredError.
+
+        Args:
+            name: the name of the lock, which must be the same in every process and must not contain a slash.
+            ttl_s: how long the cluster waits before releasing the lock of a holder that has died. A shorter TTL gives
+                faster failover, but makes it more likely that a brief network failure loses the lock.
+            owner: plain data that describes the holder to other processes; see ``Lock.owners``.
+
+        Raises:
+            ClusterClosedError: the cluster has not been started.
+        """
+        from replikv.aio.recipes import Lock  # noqa: PLC0415  # avoids a circular import
 
         return Lock(self.store, name, ttl_s=ttl_s, owner=owner)
 
@@ -71,7 +85,22 @@ class ClusterBase(Wrapper[replikv.Cluster]):
         *,
         ttl_s: float = 10.0,
     ) -> T:
-        """Run a function whenever this process holds the leadership with this name, also again after each loss."""
+        """Run an async function whenever this process holds the named leadership, restarting it after each loss.
+
+        Only one process leads at a time, independently of the Raft leader. This call waits for the leadership without a
+        timeout. If the leadership is lost, the function is cancelled, as in :meth:`leading`, and is called again once
+        this process is re-elected. The call finishes only when the function returns or raises on its own: the process
+        then resigns, and the function's result or exception is passed on.
+
+        Args:
+            name: the name of the leadership, which all candidates share.
+            function: the async function to run. If it requires an argument, it receives the ``Leadership``.
+            ttl_s: how long the leadership outlasts a process that has died.
+
+        Raises:
+            ConfigurationError: an argument is invalid.
+            ClusterClosedError: the cluster is not open.
+        """
         while True:
             with LeadershipRound(name, function) as term:
                 async with cast("Cluster", self).leading(name, ttl_s=ttl_s) as leadership:
@@ -80,15 +109,19 @@ class ClusterBase(Wrapper[replikv.Cluster]):
 
     @contextlib.asynccontextmanager
     async def lifespan(self, app: object = None) -> AsyncGenerator[None]:  # noqa: ARG002
-        """Run the cluster as long as an ASGI application: ``FastAPI(lifespan=cluster.lifespan)``.
+        """Run the cluster for the lifetime of an ASGI application: ``FastAPI(lifespan=cluster.lifespan)``.
 
-        If the peer fails, the server gets SIGTERM: it would serve on without the cluster.
+        If the peer fails, the server is sent SIGTERM, because it would otherwise keep serving without the cluster.
+        Startup errors are the same as for :meth:`start`.
+
+        Args:
+            app: the application, which the framework passes in. It is ignored.
         """
         async with self:
             self._wrapped._stops_server = True
             yield
 
-    if not TYPE_CHECKING:  # type checkers report a plain ``with`` themselves
+    if not TYPE_CHECKING:  # type checkers already reject a plain ``with``
 
         def __enter__(self) -> Never:
             raise TypeError(
@@ -125,11 +158,14 @@ class ClusterBase(Wrapper[replikv.Cluster]):
             self._caller.close(block.mailbox)
 
     async def start(self) -> None:
-        """Open the cluster without a block, for frameworks that call one function at the start and another at the end.
+        """Start the cluster without ``async with``, for frameworks that have separate startup and shutdown hooks.
 
-        Returns when an ``async with`` block would begin. End the cluster by :meth:`shutdown`. If the peer fails before,
-        this is logged, every operation raises ClusterClosedError, and ``run`` and ``shutdown`` raise the peer's error.
-        A second call does nothing.
+        Returns at the point where an ``async with`` block would be entered. Calling it again while the cluster is
+        running does nothing, and cancelling it aborts the startup. Stop the cluster with :meth:`shutdown`.
+
+        If the peer cannot start, this raises one of the errors listed under :meth:`run`. If the peer fails later, the
+        failure is logged, every operation raises ClusterClosedError, and :meth:`run` and :meth:`shutdown` raise the
+        peer's error.
         """
         if self._is_started:
             return
@@ -142,19 +178,19 @@ class ClusterBase(Wrapper[replikv.Cluster]):
             await asyncio.wait([task])
             raise
         if task.done():
-            task.result()  # raises why the peer has not started
+            task.result()  # raises the error that prevented the peer from starting
         task.add_done_callback(_log_failure)
         self._peer_task = task
 
     @property
     def _is_started(self) -> bool:
-        """Whether the peer runs because of a call of :meth:`start` in this loop."""
+        """Whether the peer is running because :meth:`start` was called in this loop."""
         loop, task = check_asyncio(), self._peer_task
         running = not self._run.has_ended and not self._caller.forked
         return running and task is not None and not task.done() and task.get_loop() is loop
 
     async def _run_peer(self, started: asyncio.Event) -> None:
-        """Run the peer. The event is set when it can be used, or has ended."""
+        """Run the peer, and set ``started`` once it is usable or has stopped."""
         with contextlib.ExitStack() as stack:
             stack.callback(started.set)
             mailbox = self._caller.open()
@@ -162,14 +198,22 @@ class ClusterBase(Wrapper[replikv.Cluster]):
             await mailbox.call(self._run.run, (mailbox.peer_loop, lambda: mailbox.deliver(started.set)))
 
     async def run(self) -> None:
-        """Run the peer until :meth:`shutdown` is called or this is cancelled, and raise the error that made it fail.
+        """Run the peer until :meth:`shutdown` is called or this call is cancelled.
 
-        For a task of its own. ``await cluster.start()`` before it, to use the cluster as soon as the peer runs::
+        Run this in its own task. It starts the cluster if necessary, but call :meth:`start` first if you need to know
+        when the cluster is usable::
 
             await cluster.start()
             async with asyncio.TaskGroup() as group:
                 group.create_task(cluster.run())
                 ...
+
+        In both cases the peer shuts down gracefully, which can delay a cancellation by up to
+        ``settings.shutdown_timeout_s``.
+
+        If the peer fails, this raises its error: StorageError, CorruptionError, DataDirInUseError, WrongClusterError,
+        RemovedError, UpgradeRequiredError, or InternalError if the replica has diverged. It raises ConfigurationError
+        if the cluster's arguments contradict the data on disk.
         """
         if self._peer_task is None or self._peer_task.cancelled() or self._peer_task is self._awaited_task:
             await self.start()
@@ -178,10 +222,14 @@ class ClusterBase(Wrapper[replikv.Cluster]):
             await task
 
     async def shutdown(self) -> None:
-        """End the peer, and return when it has ended: all acknowledged writes are on disk.
+        """Shut down the peer gracefully and wait until it has stopped, with all acknowledged writes on disk.
 
-        A second call does nothing, and neither does a call before the start. Inside an ``async with`` block, the body
-        runs on without the cluster. Raises the error that has made the peer fail after :meth:`start`.
+        Calling it again, or before the cluster has started, does nothing. If this call is cancelled, the peer still
+        shuts down. The body of an enclosing ``async with cluster`` block keeps running without the cluster, unless it
+        holds a lease, so you need to exit the block yourself.
+
+        If the peer was started with :meth:`start` and has failed, this raises the peer's error. If the peer's thread is
+        stalled, it raises UnavailableError or OutcomeUnknownError after ``settings.request_timeout_s``.
         """
         if self._caller.forked or not self._caller.has_opened:
             return
@@ -197,7 +245,11 @@ class ClusterBase(Wrapper[replikv.Cluster]):
 
     @staticmethod
     async def shutdown_all() -> None:
-        """End all peers that this process runs for asyncio or threads, also those that no name refers to any more."""
+        """Shut down every peer that this process runs through ``replikv.aio`` or ``replikv.blocking``.
+
+        This includes clusters that you no longer have a reference to, for example after re-running a notebook cell. The
+        peers are stopped newest first, and the call returns when all of them have stopped.
+        """
         caller = Caller()
         mailbox = caller.open()
         try:

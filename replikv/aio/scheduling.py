@@ -1,4 +1,4 @@
-"""Where the jobs of a program on asyncio run."""
+"""Runs scheduled jobs in an asyncio program."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ __all__ = ["ScheduleBase"]
 
 
 class ScheduleBase(Wrapper[recipes.Schedule]):
-    """The base of ``Schedule``: each run of an async job is a task in the loop that has opened the cluster."""
+    """The base class of ``Schedule``. Each run of an async job is a task in the loop that opened the cluster."""
 
     __slots__ = ()
 

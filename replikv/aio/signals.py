@@ -1,4 +1,4 @@
-"""A clean stop of an asyncio program on a signal."""
+"""Graceful shutdown of an asyncio program on a signal."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ __all__ = ["stop_on_signal"]
 
 @contextlib.contextmanager
 def stop_on_signal(*signals: int) -> Iterator[Cancellation]:
-    """Run a block until a signal ends the process: from systemd, Docker, Kubernetes, or Ctrl-C.
+    """Run a ``with`` block until a termination signal arrives from systemd, Docker, Kubernetes or Ctrl-C.
 
     ::
 
@@ -25,19 +25,23 @@ def stop_on_signal(*signals: int) -> Iterator[Cancellation]:
 
         asyncio.run(main())
 
-    The signal cancels the task of the block, which then ends without an error. So a ``Cluster`` inside stops in good
-    order: its leases end at once, and leadership is handed over. Further signals have no effect. After the block,
-    signals have their former handlers again.
+    The signal cancels the task that runs the block, and the block exits without an error. A ``Cluster`` inside it
+    therefore shuts down gracefully: its leases are revoked immediately and leadership is transferred. Further signals
+    are ignored until the block exits and the previous handlers are restored. This also works in a container, where the
+    process is PID 1.
 
-    Not needed under a server that handles signals itself, such as uvicorn.
+    A forked child starts with the previous handlers, so signalling the child does not stop the parent's block.
+
+    You do not need this under a server that handles signals itself, such as uvicorn.
 
     Args:
-        signals: the signals that end the block; by default SIGTERM and SIGINT.
+        signals: the signals that stop the block. Defaults to SIGTERM and SIGINT.
 
-    Yields an object whose ``cancelled_caught`` is true afterwards if a signal has ended the block.
+    Yields an object whose ``cancelled_caught`` attribute is true afterwards if a signal stopped the block.
 
     Raises:
-        ConfigurationError: the caller is not in the main thread, which is the only one that gets signals.
+        ConfigurationError: called outside the main thread, which is the only thread that receives signals.
+        WrongThreadError: no asyncio loop is running.
     """
     cancellation = Cancellation()
     loop = asyncio.get_running_loop()

@@ -1,4 +1,4 @@
-"""Watches for asyncio."""
+"""Watches for the asyncio API."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ C_co = TypeVar("C_co", covariant=True)
 
 
 class Watch(ProcessLocal, Generic[C_co]):
-    """An async iterator of changes, made by ``store.watch(...)``.
+    """An async iterator of changes, returned by ``store.watch(...)``.
 
     ::
 
@@ -30,8 +30,13 @@ class Watch(ProcessLocal, Generic[C_co]):
             async for change in changes:
                 ...
 
-    Without ``async with``, it begins with the first step of the iteration, and ends when nothing refers to it any more.
-    A cancelled step loses no change. Several tasks may iterate over one watch: each change goes to one of them.
+    Without ``async with``, the watch opens on the first iteration and closes when it is garbage collected. Several
+    tasks may iterate over the same watch, and each change is delivered to exactly one of them. Cancelling a task that
+    is waiting for a change never loses that change.
+
+    Iteration only stops with an error: LaggedError if the watch's buffer overflowed, CompactedError if the changes it
+    needs are no longer in the history, or ClusterClosedError. On a typed map, a value that does not match the class
+    raises SchemaError unless ``on_error`` was given. Do not use the watch after its ``async with`` block has exited.
     """
 
     __slots__ = (
@@ -57,19 +62,19 @@ class Watch(ProcessLocal, Generic[C_co]):
         self._on_error = on_error
         self._changes = Inbox()
         self._block: Block | None = None
-        # Leaves the block. Not ``__del__``, which would run after each use, and swallow exceptions of signal handlers.
+        # Closes the watch. ``__del__`` would run after every use, and would swallow exceptions from signal handlers.
         self._finalize: Callable[[], object] = lambda: None
         self._watch: Changes | None = None
         self._opening = asyncio.Lock()
 
     async def __aenter__(self) -> Self:
-        self._caller.check()  # before the lock: in a forked child it may be held for ever
+        self._caller.check()  # check before locking, because in a forked child the lock may be held forever
         async with self._opening:
             if self._watch is None:
-                self._finalize()  # of an attempt that was cancelled
+                self._finalize()  # clean up after a cancelled attempt
                 self._block = Block(self._caller.peer_loop, self._manager, lambda: None)
                 self._finalize = finalizer = weakref.finalize(self, self._block.leave)
-                finalizer.atexit = False  # the loop ends it then, without an error in a daemon thread that waits
+                finalizer.atexit = False  # at exit the peer loop closes it, without raising in a waiting daemon thread
                 self._watch = await self._caller.call(self._block.enter)
         return self
 
@@ -80,7 +85,7 @@ class Watch(ProcessLocal, Generic[C_co]):
         self._finalize()
         self._changes.items.clear()
         if block is not None and not block.peer_loop.ended:
-            with contextlib.suppress(ReplikvError):  # it ends all the same
+            with contextlib.suppress(ReplikvError):  # the watch closes regardless
                 await self._caller.call(block.wait_ended, stall_timeout_s=0.0)
 
     def __aiter__(self) -> Self:
@@ -91,7 +96,7 @@ class Watch(ProcessLocal, Generic[C_co]):
             await self.__aenter__()
         while True:
             if not self._changes.items:
-                cast("Block", self._block).peer_loop.check_running()  # a later start has another loop
+                cast("Block", self._block).peer_loop.check_running()  # a restarted cluster uses a different loop
             change = await self._caller.next(self._changes, next_changes, self._watch)
             if not isinstance(change, SchemaError):
                 return cast("C_co", change)
@@ -100,9 +105,14 @@ class Watch(ProcessLocal, Generic[C_co]):
             self._on_error(change)
 
     def request_progress(self) -> None:
-        """Request a mark: a change of kind "progress" with the newest revision of this replica.
+        """Request a progress notification: a change of kind "progress" with this replica's latest revision.
 
-        See :meth:`replikv.Watch.request_progress`.
+        The iterator yields the notification after all changes up to that revision, even without ``progress=True`` and
+        even if nothing has changed since the last one. If the watch is still replaying history, the notification
+        arrives once it has caught up. Requests made before it arrives are merged into one.
+
+        The watch must be open. Any task may call this while another task is iterating. Raises ClusterClosedError if the
+        cluster is not open.
         """
         self._caller.check()
         watch = cast("Any", self._watch)

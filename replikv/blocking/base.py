@@ -1,4 +1,4 @@
-"""The base classes of the generated ones: each object stands for one of trio's, which lives in the peers' loop."""
+"""Base classes for the generated blocking wrappers, each of which wraps a trio object that lives in the peer loop."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from replikv.bridge.wrappers import BaseWrapper
 from replikv.errors import ConfigurationError, ReplikvError
 
 if TYPE_CHECKING:
-    from replikv import etcd  # its dependency is optional
+    from replikv import etcd  # requires an optional dependency
 
 __all__ = [
     "ContextManagerRecipe",
@@ -42,11 +42,11 @@ V = TypeVar("V")
 
 
 class Wrapper(BaseWrapper[Caller, WrappedT]):
-    """An object for threads that stands for one of trio's."""
+    """A blocking wrapper around a trio object."""
 
     __slots__ = ()
 
-    __copy__ = None  # type: ignore[assignment]  # a copy of a mapping that changes the original would be a trap
+    __copy__ = None  # type: ignore[assignment]  # writes to a copied mapping would change the original
 
     def __repr__(self) -> str:
         return object.__repr__(self) if type(self._wrapped).__repr__ is object.__repr__ else repr(self._wrapped)
@@ -60,7 +60,7 @@ class Wrapper(BaseWrapper[Caller, WrappedT]):
     def _wait(
         self, timeout_s: float | None, function: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs
     ) -> T:
-        """Like ``_call``, for a method that has no time limit: only ``timeout_s`` ends its wait for a stalled peer."""
+        """Like ``_call``, but for a method without a timeout: only ``timeout_s`` limits the wait for a stalled peer."""
         return cast("T", self._submit(timeout_s, function, args, kwargs, math.inf))
 
     def _submit(
@@ -90,12 +90,12 @@ class Wrapper(BaseWrapper[Caller, WrappedT]):
         manager: Callable[[], AbstractAsyncContextManager[Any]],
         wrap: Callable[[Caller, Any, threading.Event], Any] | None = None,
     ) -> ThreadBlock[Any]:
-        """A ``with`` block for an ``async with`` block of the other object, whose value gets a face by ``wrap``."""
+        """Adapt one of the trio object's context managers for threads, passing the value it yields through ``wrap``."""
         return ThreadBlock(self._caller, timeout_s, manager, wrap)
 
 
 def unwrap(obj: Any, kind: type[WrappedT]) -> WrappedT:
-    """The object of trio behind a face. Raises ConfigurationError if this is none, or one of another kind."""
+    """Return the trio object behind a wrapper. Raise ConfigurationError if ``obj`` does not wrap a ``kind``."""
     if isinstance(obj, Wrapper) and isinstance(obj._wrapped, kind):
         return obj._wrapped
     raise ConfigurationError(
@@ -105,7 +105,7 @@ def unwrap(obj: Any, kind: type[WrappedT]) -> WrappedT:
 
 
 class HeldWrapper(Wrapper[WrappedT]):
-    """A face of what a ``with`` block holds."""
+    """A wrapper around something that a ``with`` block holds, such as a lease, a lock or a leadership."""
 
     __slots__ = ("_body_thread", "lost")
 
@@ -113,10 +113,13 @@ class HeldWrapper(Wrapper[WrappedT]):
         super().__init__(caller, wrapped)
         self._body_thread = threading.current_thread()
         self.lost = lost
-        """Set when this is lost, or the cluster closes: the body should end. The block then raises an error."""
+        """An event that is set when the held resource is lost or the cluster closes.
+
+        The body of the ``with`` block should then finish, and the block raises an error on exit.
+        """
 
     def _end(self, timeout_s: float | None, function: Callable[[], Awaitable[None]]) -> None:
-        """Call a function that tells the body to end, and waits for the end of the block unless the body calls it."""
+        """Call a function that asks the body to stop. Wait for the block to exit, unless called from the body."""
         if threading.current_thread() is not self._body_thread:
             self._call(timeout_s, function)
             return
@@ -125,13 +128,13 @@ class HeldWrapper(Wrapper[WrappedT]):
 
 
 class LeaseBase(HeldWrapper[replikv.Lease]):
-    """The base of ``Lease``."""
+    """The base class of ``Lease``."""
 
     __slots__ = ()
 
 
 class RecipeWrapper(Wrapper[WrappedT]):
-    """A face of a recipe. Recipes note which blocks hold them, so that a body does not wait for itself."""
+    """A wrapper around a recipe. Recipes track which blocks hold them, so that a thread cannot deadlock on itself."""
 
     __slots__ = ()
 
@@ -149,7 +152,7 @@ class RecipeWrapper(Wrapper[WrappedT]):
 
 
 class SharedBlock(Wrapper[WrappedT], Generic[WrappedT, T]):
-    """An object that is itself a ``with`` block, for many threads at a time. A block may end in another thread."""
+    """A context manager that many threads can use concurrently. A block may be exited from a different thread."""
 
     __slots__ = ("_blocks",)
 
@@ -177,7 +180,7 @@ class SharedBlock(Wrapper[WrappedT], Generic[WrappedT, T]):
             return self._exit_unentered() if block is None else block.__exit__(kind, error, traceback)
         except (ReplikvError, RuntimeError):
             raise
-        except BaseException:  # perhaps of a signal handler, at any point above
+        except BaseException:  # a signal handler may have raised at any point above
             if block := block or self._blocks.find(threading.current_thread()):
                 block.abandon()
             raise
@@ -192,7 +195,7 @@ class SharedBlock(Wrapper[WrappedT], Generic[WrappedT, T]):
 
 
 class ContextManagerRecipe(RecipeWrapper[WrappedT], SharedBlock[WrappedT, T]):
-    """A recipe that is itself a ``with`` block."""
+    """A recipe that is itself a context manager."""
 
     __slots__ = ("_timeout_s",)
 
@@ -203,7 +206,7 @@ class ContextManagerRecipe(RecipeWrapper[WrappedT], SharedBlock[WrappedT, T]):
 
 
 class IteratorWrapper(Wrapper[WrappedT]):
-    """A face of an async iterator. A step that was interrupted loses nothing."""
+    """A blocking wrapper around an async iterator. Interrupting ``__next__`` never loses an item."""
 
     __slots__ = ("_inbox", "_timeout_s")
 
@@ -220,18 +223,18 @@ class IteratorWrapper(Wrapper[WrappedT]):
 
 
 class QueueBase(RecipeWrapper[recipes.Queue]):
-    """The base of ``Queue``: iteration takes one item after the other."""
+    """The base class of ``Queue``, which adds iteration over the queue's items."""
 
     __slots__ = ()
 
     def take(self) -> AbstractContextManager[Any]:
-        """See ``Queue``."""
+        """Take the next item from the queue. Implemented by ``Queue``."""
         raise NotImplementedError
 
     def __iter__(self) -> Self:
-        """Take one item after the other, without end.
+        """Iterate over the queue indefinitely, taking one item at a time.
 
-        ::
+        Each iteration yields a context manager, as returned by :meth:`take`::
 
             for delivery in queue:
                 with delivery as item:
@@ -244,7 +247,7 @@ class QueueBase(RecipeWrapper[recipes.Queue]):
 
 
 class GatewayBase(Wrapper["etcd.EtcdGateway"]):
-    """The base of ``EtcdGateway``."""
+    """The base class of ``EtcdGateway``."""
 
     __slots__ = ("_entered",)
 
@@ -267,5 +270,8 @@ class GatewayBase(Wrapper["etcd.EtcdGateway"]):
         return self._entered.__exit__(kind, error, traceback)
 
     def run(self) -> None:
-        """Serve clients in this thread until the cluster closes."""
+        """Serve etcd clients, blocking the calling thread until the cluster closes.
+
+        This is an alternative to ``with gateway``, which serves in the background.
+        """
         self._wait(None, self._caller.until_closed, self._wrapped.run)

@@ -1,4 +1,4 @@
-"""How a thread waits for its peer: calls, ``with`` blocks, and callbacks."""
+"""Connects application threads to the peer loop: calls, ``with`` blocks and callbacks."""
 
 from __future__ import annotations
 
@@ -40,31 +40,35 @@ T = TypeVar("T")
 
 
 class Caller(BaseCaller):
-    """The way from any thread to the peers' loop."""
+    """Routes calls from any thread to the peer loop."""
 
     def __init__(self, settings: Settings | None = None) -> None:
         super().__init__(settings)
         self._users: set[object] = set()
         self.lazy_start: Callable[..., object] | None = None
-        """Starts a cluster that starts by itself; None once it was started in this process."""
+        """The function that starts a lazily started cluster, or None once it has started in this process."""
         self.starting = threading.local()
-        """``now``: whether the calls of this thread are those of a start."""
+        """Thread-local state whose ``now`` attribute is true while this thread is starting the cluster."""
         self.is_child = False
-        """Whether such a cluster ran in the parent of this process."""
-        # Of calls that last until the cluster has ended.
+        """Whether this process is a forked child of a process that ran this lazily started cluster."""
+        # The cancel scopes of calls that run until the cluster closes.
         self._cancel_on_close: list[trio.CancelScope] = []
 
     def ensure_started(self, timeout_s: float | None = None) -> None:
-        """Start the cluster, if it starts at its first use."""
+        """Start the cluster if it starts lazily and has not started yet."""
         if (start := self.lazy_start) is not None:
             start(timeout_s=timeout_s)
 
     def forget_parent(self) -> None:
-        """This process is a forked child that will start the cluster itself."""
+        """Discard the parent's state in a forked child that will start the cluster itself."""
         self.has_opened, self.is_child, self._users, self._cancel_on_close = False, True, set(), []
 
     def open(self, user: object = None) -> None:
-        """Begin. Raises WrongThreadError in an event loop, and ClusterClosedError if the parent process has begun."""
+        """Register a user of the peer loop, starting the loop if necessary.
+
+        Raises WrongThreadError inside an event loop, and ClusterClosedError in a child that was forked while the
+        cluster was open.
+        """
         if self.forked and self._users:
             raise forked_error()
         self.check_thread()
@@ -73,7 +77,7 @@ class Caller(BaseCaller):
         self._users.add(user)
 
     def close(self, user: object = None) -> None:
-        """The reverse of :meth:`open`. May be repeated."""
+        """Undo :meth:`open`. Idempotent."""
         if self.forked:
             return
         self._users.discard(user)
@@ -84,13 +88,13 @@ class Caller(BaseCaller):
         PeerLoop.release((self, user))
 
     async def until_closed(self, function: Callable[[], Awaitable[None]]) -> None:
-        """Run a function in the peers' loop, and cancel it when the cluster has ended."""
+        """Run a function in the peer loop, and cancel it when the cluster closes."""
         with trio.CancelScope() as scope:
             self._cancel_on_close.append(scope)
             await function()
 
     def check(self, timeout_s: float | None = None) -> None:
-        """Raise ClusterClosedError before :meth:`open` and in a forked child, and WrongThreadError in an event loop."""
+        """Raise ClusterClosedError before :meth:`open` or in a forked child, and WrongThreadError in an event loop."""
         if self.lazy_start is not None and not getattr(self.starting, "now", False):
             self.ensure_started(timeout_s)
         if not self.has_opened:
@@ -101,7 +105,7 @@ class Caller(BaseCaller):
 
     @staticmethod
     def check_thread() -> None:
-        """Raise WrongThreadError in an event loop: a call would stop it."""
+        """Raise WrongThreadError if an event loop is running in this thread, because a call would block it."""
         if asyncio._get_running_loop() is not None:
             raise WrongThreadError(
                 "a call of replikv.blocking would stop the asyncio loop that runs in this thread: import Cluster from"
@@ -121,11 +125,11 @@ class Caller(BaseCaller):
         kwargs: Mapping[str, Any] = NO_ARGUMENTS,
         stall_timeout_s: float = math.inf,
     ) -> Any:
-        """Call an async function in the peers' loop, and wait until it has ended.
+        """Call an async function in the peer loop and wait for it to finish.
 
-        Raises TimeoutError if it was cancelled after ``timeout_s``. It is also cancelled if a signal handler raises an
-        exception meanwhile, such as KeyboardInterrupt. After that, and after ``stall_timeout_s``, a stalled loop is not
-        waited for.
+        After ``timeout_s``, the call is cancelled and TimeoutError is raised. The call is also cancelled if a signal
+        handler raises an exception such as KeyboardInterrupt. After a cancellation, or once ``stall_timeout_s`` has
+        elapsed, stop waiting if the peer loop is stalled.
         """
         self.check(timeout_s)
         peer_loop = self.peer_loop
@@ -136,7 +140,7 @@ class Caller(BaseCaller):
             stalled = call.wait(peer_loop, math.inf if timeout_s is None else timeout_s)
             if not call.answered and stalled is None:
                 peer_loop.cancel(call)
-                call.wait(peer_loop, self.settings.shutdown_timeout_s + 1.0)  # a disk that hangs may hold it up
+                call.wait(peer_loop, self.settings.shutdown_timeout_s + 1.0)  # a hung disk may delay the cancellation
         except BaseException:
             peer_loop.cancel(call)
             while not (peer_loop.ended or call.answered or call.abandoned):
@@ -155,9 +159,9 @@ class Caller(BaseCaller):
     def next(
         self, timeout_s: float | None, inbox: Inbox, next_items: Callable[[Any], Awaitable[list[Any]]], source: Any
     ) -> Any:
-        """The next item of an iterator of changes."""
+        """Return the next item from the inbox, refilling it from ``source`` if it is empty."""
         while True:
-            with contextlib.suppress(IndexError):  # another thread may take the last one
+            with contextlib.suppress(IndexError):  # another thread may take the last item
                 return inbox.items.popleft()
             with listening() if timeout_s is None else contextlib.nullcontext():
                 self.call(timeout_s, inbox.fill, (next_items, source))
@@ -167,9 +171,9 @@ class Caller(BaseCaller):
     @overload
     def relay(self, callback: Callable[[Any], object]) -> Callable[[Any], Awaitable[None]]: ...
     def relay(self, callback: Callable[[Any], object] | None) -> Callable[[Any], Awaitable[None]] | None:
-        """A function for the peers' loop that runs a callback in a thread for callbacks, and waits for its end.
+        """Return a function for the peer loop that runs the callback in a worker thread and waits for it to finish.
 
-        It does not wait when the cluster closes: the callback itself may be closing it.
+        The function stops waiting when the cluster closes, because the callback itself may be closing the cluster.
         """
         if callback is None:
             return None
@@ -181,7 +185,7 @@ class Caller(BaseCaller):
             try:
                 for argument in arguments:
                     callback(argument)
-            except BaseException as exc:  # returned, so that its traceback does not have the steps of the thread
+            except BaseException as exc:  # returned to keep the worker thread's frames out of the traceback
                 return as_failure(exc)
             return None
 
@@ -193,7 +197,7 @@ class Caller(BaseCaller):
 
 
 class _ThreadCall(Call):
-    """A call whose caller waits for a lock, which is released when the call has ended."""
+    """A call whose caller blocks on a lock that is released when the call finishes."""
 
     __slots__ = ("_running", "answered", "error", "value")
 
@@ -209,7 +213,7 @@ class _ThreadCall(Call):
         self._running = allocate_lock()
         self._running.acquire()
         self.answered = False
-        """Whether ``value`` and ``error`` are the answer."""
+        """Whether ``value`` and ``error`` hold the result."""
 
     def answer(self, value: Any, error: BaseException | None) -> None:
         self.value = value
@@ -218,7 +222,7 @@ class _ThreadCall(Call):
         self._running.release()
 
     def wait(self, peer_loop: PeerLoop, timeout_s: float) -> Exception | None:
-        """Wait for the answer, for this time at most. If the call is abandoned instead, return the error for that."""
+        """Wait up to ``timeout_s`` for the result. If the call is abandoned because of a stall, return that error."""
         until = time.monotonic() + timeout_s
         while not self.answered and (now := time.monotonic()) < until:
             if self._running.acquire(timeout=min(until - now, STEP_S if now < self.deadline else POLL_INTERVAL_S)):
@@ -231,10 +235,10 @@ class _ThreadCall(Call):
 
 
 class ThreadBlock(AbstractContextManager[T], Generic[T]):
-    """An ``async with`` block of the peers' loop whose body runs in a thread.
+    """A context manager that runs in the peer loop while its body runs in an application thread.
 
-    A thread cannot be cancelled: when trio would cancel the body, ``lost`` is set. The end of the block
-    raises its error. The block may end in any thread.
+    A thread cannot be cancelled, so at the point where trio would cancel the body, ``lost`` is set instead. The context
+    manager's error is then raised on exit. The block may be exited from any thread.
     """
 
     def __init__(
@@ -257,13 +261,13 @@ class ThreadBlock(AbstractContextManager[T], Generic[T]):
     def __enter__(self) -> T:
         caller = self._caller
         caller.check(self._timeout_s)
-        lost = self._lost or LostEvent(lambda: block.remaining_s())  # noqa: PLW0108  # made in the next line
+        lost = self._lost or LostEvent(lambda: block.remaining_s())  # noqa: PLW0108  # block is assigned below
         self._entry = BlockEntry("thread")
         block: Block = Block(caller.peer_loop, self._manager, lost.set)
         self._block = block
         try:
             value = caller.call(self._timeout_s, block.enter, (self._entry,))
-            if (expiry := block.expiry()) is not None:  # this thread got no turn in time
+            if (expiry := block.expiry()) is not None:  # this thread did not run until after the lease expired
                 raise expiry
             self._entry.begin()
             return cast("T", value) if self._wrap is None else self._wrap(caller, value, lost)
@@ -272,12 +276,12 @@ class ThreadBlock(AbstractContextManager[T], Generic[T]):
             raise
 
     def lose(self) -> None:
-        """Tell the body to end."""
+        """Set ``lost`` to ask the body to stop."""
         if self._block is not None:
             self._block.lose()
 
     def abandon(self) -> None:
-        """Leave the block if it was entered: an exception has interrupted its entry or its exit."""
+        """Leave the block, if it was entered, after an exception has interrupted ``__enter__`` or ``__exit__``."""
         block, self._block = self._block, None
         if block is not None:
             self._entry.end()
@@ -291,7 +295,7 @@ class ThreadBlock(AbstractContextManager[T], Generic[T]):
     ) -> bool:
         block, caller = self._block, self._caller
         if block is None or block.peer_loop.forked:
-            return False  # the parent is in the block
+            return False  # the block belongs to the parent process
         try:
             with block.leaving(error, traceback) as needs_result:
                 self._entry.end()
@@ -300,11 +304,11 @@ class ThreadBlock(AbstractContextManager[T], Generic[T]):
                 block.peer_loop.check_running()
                 stall_timeout_s = caller.settings.request_timeout_s if needs_result else 0.0
                 return bool(caller.call(None, block.wait_ended, stall_timeout_s=stall_timeout_s))
-        except WrongThreadError:  # an event loop has closed a generator, and must not wait
+        except WrongThreadError:  # an event loop is closing a generator, and must not be blocked
             pass
         except ReplikvError:
             raise
-        except BaseException:  # perhaps of a signal handler, at any point above
+        except BaseException:  # a signal handler may have raised at any point above
             ThreadBlock.abandon(self)
             raise
         return False

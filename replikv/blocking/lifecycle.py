@@ -1,4 +1,4 @@
-"""How a cluster begins and ends in a program on threads."""
+"""Starting and stopping a cluster in a threaded program."""
 
 from __future__ import annotations
 
@@ -32,17 +32,17 @@ __all__ = ["ClusterBase"]
 T = TypeVar("T")
 
 AFTER_FORK_S: Final = 0.2
-"""How long a forked child is left alone: it may be about to close all its files, or to run another program."""
+"""How long a forked child waits before starting its cluster, in case it is about to close all its files or exec."""
 
 _lazy_clusters: Final[weakref.WeakSet[ClusterBase]] = weakref.WeakSet()
-"""The clusters of ``from_env``, which start at their first use in each process."""
+"""The clusters created by ``from_env``, which start on first use in each process."""
 
 _inherited: Final[list[object]] = []
-"""In a forked child: what runs in the parent. Its finalizers must not run here."""
+"""Objects that a forked child inherited from its parent, kept alive so that their finalizers never run in the child."""
 
 
 class _ClusterBlock(ThreadBlock[object]):
-    """One block or start of a cluster. It may be left more than once: ``close`` ends all of them."""
+    """One ``with`` block or ``start()`` call of a cluster. Exiting is idempotent because ``close`` exits them all."""
 
     def __init__(self, peer: ClusterBase, timeout_s: float | None) -> None:
         caller, run = peer._caller, peer._run
@@ -79,7 +79,7 @@ class _ClusterBlock(ThreadBlock[object]):
 
 
 class ClusterBase(SharedBlock[replikv.Cluster, Any]):
-    """The base of ``Cluster``: the peer runs in a thread of its own."""
+    """The base class of ``Cluster``. The peer runs in a background thread."""
 
     __slots__ = ("_lost", "_run", "_starts")
 
@@ -91,7 +91,7 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
 
     @classmethod
     def _from_trio(cls, wrapped: replikv.Cluster, caller: Caller | None = None) -> Self:
-        """The face of a cluster that exists: the constructor would make a new one."""
+        """Wrap an existing cluster, bypassing the constructor, which would create a new one."""
         wrapper = cls.__new__(cls)
         ClusterBase.__init__(wrapper, wrapped, caller)
         return wrapper
@@ -104,7 +104,7 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         return wrapper
 
     def _continue_in_child(self) -> None:
-        """This process is a forked child, and becomes a worker of its own."""
+        """Reset the cluster in a forked child, so that the child becomes a separate worker."""
         if not self._wrapped._running and not (self._caller.is_child and self._caller.lazy_start):
             return
         _inherited.append((vars(self._wrapped).copy(), self._run, self._starts, self._blocks))
@@ -112,7 +112,7 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         self._caller.forget_parent()
         ClusterBase.__init__(self, self._wrapped, self._caller)
         self._caller.lazy_start = self.start
-        if self._wrapped._bindings:  # a read of a setting is no use that could be noticed
+        if self._wrapped._bindings:  # reading a bound setting cannot trigger a lazy start
             timer = threading.Timer(AFTER_FORK_S, self._start_in_background)
             timer.daemon = True
             timer.start()
@@ -124,36 +124,72 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
             get_logger("cluster").error("the peer has failed", reason=str(exc))
 
     def _for_read(self) -> replikv.Cluster:
-        if self._caller.is_child:  # the application has started the cluster, in the parent
+        if self._caller.is_child:  # the application already started the cluster in the parent process
             self._caller.ensure_started()
         return super()._for_read()
 
     @property
     def store(self) -> Store:
-        """The replicated map. Raises ClusterClosedError before the block begins."""
+        """The replicated map.
+
+        A cluster created by :meth:`from_env` starts on first access. For any other cluster, accessing the map before
+        the cluster has started raises ClusterClosedError.
+        """
         self._caller.ensure_started()
         return Store(self._caller, self._wrapped.store)
 
     @property
     def lost(self) -> threading.Event:
-        """Set when the peer has failed, for example by its disk.
+        """An event that is set when the peer fails, for example because of a disk error.
 
-        A program that waits for something else would run on without the cluster. The end of the block, or
-        :meth:`close`, raises the peer's error. After a clean end, ``wait()`` returns in all threads but daemons.
+        Check or wait for this event if your program could otherwise keep running without noticing the failure. Exiting
+        the ``with`` block or calling :meth:`close` raises the peer's error. After a clean shutdown, ``wait()`` without
+        a timeout returns in all threads except daemon threads.
         """
         return self._lost
 
     def lock(self, name: str, *, ttl_s: float = 10.0, owner: Any = None, timeout_s: float | None = None) -> Lock:
-        """The lock with this name, for ``with``: the same as ``Lock(cluster.store, name)`` of the recipes."""
-        from replikv.blocking.recipes import Lock  # noqa: PLC0415  # the recipes import this class
+        """Return the distributed lock with this name, for use in a ``with`` statement.
+
+        This is shorthand for ``replikv.blocking.recipes.Lock(cluster.store, name)``. The lock is fair and provides
+        fencing tokens. If it is lost, the ``lost`` event of the held lock is set, and the ``with`` block raises
+        LeaseExpiredError on exit.
+
+        Args:
+            name: the name of the lock, which must be the same in every process and must not contain a slash.
+            ttl_s: how long the cluster waits before releasing the lock of a holder that has died. A shorter TTL gives
+                faster failover, but makes it more likely that a brief network failure loses the lock.
+            owner: plain data that describes the holder to other processes; see ``Lock.owners``.
+            timeout_s: how long the ``with`` statement waits for the lock before raising TimeoutError. None means no
+                limit. It also limits the startup of a cluster that starts on first use.
+
+        Raises:
+            ClusterClosedError: the cluster has not been started.
+        """
+        from replikv.blocking.recipes import Lock  # noqa: PLC0415  # avoids a circular import
 
         self._caller.ensure_started(timeout_s)
         return Lock(self.store, name, ttl_s=ttl_s, owner=owner, timeout_s=timeout_s)
 
     def lead(self, name: str, function: Callable[[Leadership], T] | Callable[[], T], *, ttl_s: float = 10.0) -> T:
-        """Run a function whenever this process holds the leadership with this name, also again after each loss.
+        """Run a function whenever this process holds the named leadership, restarting it after each loss.
 
-        A thread cannot be cancelled: the function takes the Leadership, and returns when its ``lost`` is set.
+        Only one process leads at a time, independently of the Raft leader. This call blocks without a timeout until
+        this process is elected, and then runs the function in the calling thread. A thread cannot be interrupted, so
+        the function should accept the ``Leadership`` and return when its ``lost`` event is set. It is called again once
+        this process is re-elected.
+
+        The call finishes only when the function returns or raises for a reason other than losing the leadership: the
+        process then resigns, and the function's result or exception is passed on.
+
+        Args:
+            name: the name of the leadership, which all candidates share.
+            function: the function to run. If it requires an argument, it receives the ``Leadership``.
+            ttl_s: how long the leadership outlasts a process that has died.
+
+        Raises:
+            ConfigurationError: an argument is invalid, for example because ``function`` is a coroutine function.
+            ClusterClosedError: the cluster is not open.
         """
         if inspect.iscoroutinefunction(function):
             raise ConfigurationError(f"on threads, lead needs a plain function, not {function!r:.100}")
@@ -167,9 +203,14 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
 
     @contextlib.asynccontextmanager
     async def lifespan(self, app: object = None) -> AsyncGenerator[None]:  # noqa: ARG002
-        """Run the cluster as long as an ASGI application on asyncio: ``FastAPI(lifespan=cluster.lifespan)``.
+        """Run the cluster for the lifetime of an ASGI application: ``FastAPI(lifespan=cluster.lifespan)``.
 
-        If the peer fails, the server gets SIGTERM: it would serve on without the cluster.
+        The server must run on asyncio, as uvicorn does. The cluster is started and stopped in a worker thread, so the
+        event loop is not blocked. If the peer fails, the server is sent SIGTERM, because it would otherwise keep
+        serving without the cluster. Startup errors are the same as for :meth:`start`.
+
+        Args:
+            app: the application, which the framework passes in. It is ignored.
         """
         use = self._enter()
         try:
@@ -183,7 +224,7 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         finally:
             await asyncio.to_thread(use.__exit__, None, None, None)
 
-    if not TYPE_CHECKING:  # type checkers report an ``async with`` themselves
+    if not TYPE_CHECKING:  # type checkers already reject ``async with``
 
         async def __aenter__(self) -> Never:
             raise TypeError(
@@ -202,22 +243,31 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
         return _ClusterBlock(self, None)
 
     def _exit_unentered(self) -> bool:
-        self.close()  # ``ExitStack.push`` after ``start``
+        self.close()  # supports ``ExitStack.push`` after ``start``
         return False
 
     def start(self, *, timeout_s: float | None = None) -> None:
-        """Open the cluster without a block, for frameworks that call one function at the start and another at the end.
+        """Start the cluster without a ``with`` block, for frameworks that have separate startup and shutdown hooks.
 
-        Returns when a ``with`` block would begin, or raises TimeoutError after ``timeout_s``. A second call does
-        nothing. End the cluster by :meth:`close`. If the peer fails before, every operation raises ClusterClosedError,
-        and ``close`` raises the peer's error.
+        Returns at the point where a ``with`` block would be entered. Calling it again while the cluster is running does
+        nothing. Stop the cluster with :meth:`close`.
+
+        If the peer cannot start, this raises one of the errors listed under :meth:`run`. If the peer fails later,
+        :attr:`lost` is set, every operation raises ClusterClosedError, and :meth:`close` raises the peer's error.
+
+        Args:
+            timeout_s: how long to wait for the cluster to start. None means no limit.
+
+        Raises:
+            TimeoutError: the cluster did not start within ``timeout_s``.
+            WrongThreadError: an event loop is running in the calling thread.
         """
         if self in _lazy_clusters and asyncio._get_running_loop() is not None:
-            with ThreadPoolExecutor(1) as pool:  # an ASGI server imports the application in its loop, before it serves
+            with ThreadPoolExecutor(1) as pool:  # ASGI servers import the application inside their loop, before serving
                 pool.submit(self.start, timeout_s=timeout_s).result()
             return
         if self._run.has_ended:
-            with contextlib.suppress(ReplikvError):  # of the last run
+            with contextlib.suppress(ReplikvError):  # an error from the previous run
                 self._leave([])
         if self._starts and not self._caller.forked:
             return
@@ -232,16 +282,20 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
             raise
 
     def close(self) -> None:
-        """End the peer, and return when it has ended: all acknowledged writes are on disk.
+        """Shut down the peer gracefully and wait until it has stopped, with all acknowledged writes on disk.
 
-        A second call does nothing, and neither does a call before the start. The bodies of ``with`` blocks run on
-        without the cluster.
+        Calling it again, or before the cluster has started, does nothing. The bodies of any open ``with cluster``
+        blocks keep running without the cluster. To stop a peer that another thread is running with :meth:`run`, use
+        :meth:`shutdown`.
+
+        If the peer has failed, this raises the peer's error. It raises WrongThreadError if an event loop is running in
+        the calling thread.
         """
         self._caller.lazy_start = None
         self._leave([*self._blocks])
 
     def _leave(self, blocks: list[ThreadBlock[Any]]) -> None:
-        """End these blocks, and all starts."""
+        """Exit the given blocks, and undo every ``start()`` call."""
         if blocks or self._starts:
             self._caller.check_thread()
         starts, self._starts = self._starts, []
@@ -250,7 +304,15 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
                 stack.callback(use.__exit__, None, None, None)
 
     def shutdown(self) -> None:
-        """As :meth:`close`. Also ends :meth:`run`, or a start, which another thread has called."""
+        """Shut down the peer gracefully, whichever thread started it, and wait until it has stopped.
+
+        When this returns, all acknowledged writes are on disk. Unlike :meth:`close`, it also stops a :meth:`run` or
+        :meth:`start` call that is in progress in another thread. Calling it again, or before the cluster has started,
+        does nothing. The bodies of any open ``with cluster`` blocks keep running without the cluster.
+
+        If the peer has failed, this raises the peer's error, as :meth:`close` does. It raises WrongThreadError if an
+        event loop is running in the calling thread.
+        """
         self.close()
         if self._caller.has_opened and not self._caller.peer_loop.exiting and not self._run.has_ended:
             with contextlib.suppress(ClusterClosedError):
@@ -258,14 +320,26 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
 
     @staticmethod
     def shutdown_all() -> None:
-        """End all peers that this process runs for threads or asyncio, also those that no name refers to any more."""
+        """Shut down every peer that this process runs through ``replikv.blocking`` or ``replikv.aio``.
+
+        This includes clusters that you no longer have a reference to, for example after re-running a notebook cell. The
+        peers are stopped newest first, and the call returns when all of them have stopped.
+        """
         caller = Caller()
         caller.open()
         with contextlib.closing(caller):
             caller.call(None, shut_down_all)
 
     def run(self) -> None:
-        """Run the peer in this thread until another one calls :meth:`shutdown`. Raises the error that made it fail."""
+        """Run the peer, blocking the calling thread until another thread calls :meth:`shutdown`.
+
+        The peer shuts down gracefully before this returns, taking at most ``settings.shutdown_timeout_s``.
+
+        If the peer fails, this raises its error: StorageError, CorruptionError, DataDirInUseError, WrongClusterError,
+        RemovedError, UpgradeRequiredError, or InternalError if the replica has diverged. It raises ConfigurationError
+        if the cluster's arguments contradict the data on disk, and WrongThreadError if an event loop is running in the
+        calling thread.
+        """
         user = threading.current_thread()
         try:
             self._caller.lazy_start = None
@@ -282,5 +356,5 @@ def _after_fork_in_child() -> None:
 
 if hasattr(
     os, "register_at_fork"
-):  # after the function of process/forks.py, so that a new thread has no blocked signals
+):  # registered after the hook in process/forks.py, so that new threads do not inherit blocked signals
     os.register_at_fork(after_in_child=_after_fork_in_child)

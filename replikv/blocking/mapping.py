@@ -1,4 +1,4 @@
-"""The map as a ``MutableMapping``, and its views."""
+"""The ``MutableMapping`` interface of the replicated map, and its views."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ V = TypeVar("V")
 
 
 class Map(Wrapper[WrappedT], Hints, MutableMapping[str, V], Generic[WrappedT, V]):
-    """The base of ``Store`` and ``TypedStore``: what a dict has, and a map of trio has not.
+    """The base class of ``Store`` and ``TypedStore``, which adds the dict methods that only a blocking API can offer.
 
-    ``store[key] = value`` and ``del store[key]`` return when a majority has the change on disk.
+    ``store[key] = value`` and ``del store[key]`` return once a majority of voters has the change on disk.
     """
 
     __slots__ = ()
@@ -39,9 +39,23 @@ class Map(Wrapper[WrappedT], Hints, MutableMapping[str, V], Generic[WrappedT, V]
         timeout_s: float | None = None,
         **values: V,
     ) -> int:
-        """Set many keys at one revision, and return it: no reader ever sees a part of the update.
+        """Set several keys atomically and return the revision. Readers never see a partial update.
 
-        Takes what ``dict.update`` takes. Keys named "lease" and "timeout_s" have to be in the mapping.
+        This accepts the same arguments as ``dict.update``, except that keys named "lease" or "timeout_s" must be passed
+        in ``mapping``. An empty update changes nothing and returns this replica's latest revision.
+
+        Args:
+            mapping: a mapping, or an iterable of key-value pairs.
+            lease: the lease to attach all the keys to, as in ``put``. With ``KEEP``, the limit on the number of keys is
+                a third of the usual one.
+            timeout_s: how long to wait before raising TimeoutError, in which case the update may still take effect.
+            values: additional keys and values.
+
+        Raises:
+            ValueTooLargeError: there are more than ``settings.operations_per_command_max`` keys, or the keys and values
+                exceed ``settings.command_bytes_max`` bytes.
+            UnavailableError: the update was not applied, and is safe to retry.
+            OutcomeUnknownError: the update may or may not have been applied.
         """
         update = cast("Any", self._wrapped).update
         return cast("int", self._call(timeout_s, update, {**dict(mapping), **values}, lease=lease))
@@ -54,25 +68,39 @@ class Map(Wrapper[WrappedT], Hints, MutableMapping[str, V], Generic[WrappedT, V]
         lease: HeldLease | int | None = None,
         timeout_s: float | None = None,
     ) -> V:
-        """Set a key unless it is there, and return its value after that, as a reader gets it."""
+        """Set a key if it does not exist, and return the key's resulting value, as a read would return it.
+
+        Args:
+            key: the key to look up or create.
+            value: the value to store if the key does not exist.
+            lease: the lease to attach a newly created key to. An existing key keeps its own lease.
+            timeout_s: how long to wait before raising TimeoutError, in which case the key may still be set.
+
+        Raises:
+            UnavailableError: the write was not applied, and is safe to retry.
+            OutcomeUnknownError: the write may or may not have been applied.
+        """
         return cast("V", self._call(timeout_s, cast("Any", self._wrapped).setdefault, key, value, lease=lease))
 
     def clear(self) -> None:
-        """Delete all keys, as ``delete_prefix("")``."""
+        """Delete all keys. This is equivalent to ``delete_prefix("")``, and raises the same errors."""
         cast("Any", self).delete_prefix("")
 
     def popitem(self) -> tuple[str, V]:
-        """Delete the last key, and return it with its value. Raises KeyError if the map is empty."""
+        """Delete the last key in sort order and return it as a ``(key, value)`` pair.
+
+        If another caller deletes that key first, the key before it is tried. Raises KeyError if the map is empty.
+        """
         missing = object()
         for key in reversed(cast("Any", self)):
             value = self.pop(key, missing)
-            if value is not missing:  # else another caller was faster
+            if value is not missing:  # otherwise another caller deleted it first
                 return key, cast("V", value)
         raise KeyError("the map is empty")
 
 
 class _View(Generic[T]):
-    """Some keys, values or both of a map, in the order of the keys. Each use is of one revision."""
+    """A view of a range's keys, values or items, in key order. Each use of the view reads a single revision."""
 
     __slots__ = ()
     _scan: Callable[[], Iterator[T]]
@@ -94,7 +122,7 @@ class _View(Generic[T]):
 
 
 class Keys(_View[str], KeysView[str]):
-    """The keys of a range, in order."""
+    """A view of the keys in a range, in order."""
 
     __slots__ = ("_scan",)
 
@@ -104,7 +132,7 @@ class Keys(_View[str], KeysView[str]):
 
 
 class Items(_View[tuple[str, V]], ItemsView[str, V], Generic[V]):
-    """The keys of a range with their values, in order."""
+    """A view of the key-value pairs in a range, in key order."""
 
     __slots__ = ("_scan",)
 
@@ -114,7 +142,7 @@ class Items(_View[tuple[str, V]], ItemsView[str, V], Generic[V]):
 
 
 class Values(_View[V], ValuesView[V], Generic[V]):
-    """The values of a range, in the order of their keys."""
+    """A view of the values in a range, in key order."""
 
     __slots__ = ("_scan",)
 

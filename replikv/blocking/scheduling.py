@@ -1,4 +1,4 @@
-"""Where the jobs of a program on threads run."""
+"""Runs scheduled jobs in a threaded program."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ __all__ = ["ScheduleBase"]
 
 
 class ScheduleBase(Wrapper[recipes.Schedule]):
-    """The base of ``Schedule``: each run of an async job has an asyncio loop of its own, in its thread."""
+    """The base class of ``Schedule``. Each run of a coroutine job gets its own event loop in the job's thread."""
 
     __slots__ = ()
 

@@ -1,4 +1,4 @@
-"""A clean stop of a program on threads on a signal."""
+"""Graceful shutdown of a threaded program on a signal."""
 
 from __future__ import annotations
 
@@ -12,43 +12,46 @@ __all__ = ["stop_on_signal"]
 
 
 class _Stopped(SystemExit):
-    """Ends the main thread's block. Loops that catch everything else let a SystemExit through."""
+    """Raised in the main thread to exit the block. As a SystemExit, it passes through ``except Exception`` handlers."""
 
 
 @contextlib.contextmanager
 def stop_on_signal(*signals: int) -> Iterator[None]:
-    """Run a block until a signal ends the process: from systemd, Docker, Kubernetes, or Ctrl-C.
+    """Run a ``with`` block until a termination signal arrives from systemd, Docker, Kubernetes or Ctrl-C.
 
     ::
 
         with stop_on_signal(), Cluster("a", members=members, data_dir="state/a") as cluster:
             ...
 
-    The signal ends the block by a SystemExit in the main thread, which does not leave the block. So a ``Cluster``
-    inside stops in good order: its leases end at once, and leadership is handed over. Further signals have no effect
-    meanwhile. If the body catches the exception and goes on, the next signal raises it again. After the block, signals
-    have their former handlers again. Other threads have to end by themselves.
+    The signal raises SystemExit in the main thread, and this context manager suppresses it. A ``Cluster`` inside the
+    block therefore shuts down gracefully: its leases are revoked immediately and leadership is transferred. Further
+    signals are ignored during the shutdown, but if your code catches the exception and continues, the next signal
+    raises it again. Other threads are not interrupted, so you need to stop them yourself.
 
-    Not needed under a server that handles signals itself, such as gunicorn.
+    The previous signal handlers are restored when the block exits. A forked child starts with the previous handlers, so
+    signalling the child does not stop the parent's block. This also works in a container, where the process is PID 1.
+
+    You do not need this under a server that handles signals itself, such as gunicorn.
 
     Args:
-        signals: the signals that end the block; by default SIGTERM and SIGINT.
+        signals: the signals that stop the block. Defaults to SIGTERM and SIGINT.
 
     Raises:
-        ConfigurationError: the caller is not in the main thread, which is the only one that gets signals.
+        ConfigurationError: called outside the main thread, which is the only thread that receives signals.
     """
     raised: Callable[[], _Stopped | None] = lambda: None  # noqa: E731
 
     def stop() -> None:
         nonlocal raised
-        if raised() is not None:  # the block is being left
+        if raised() is not None:  # the block is already exiting
             return
         stopped = _Stopped()
         raised = weakref.ref(stopped)
         try:
             raise stopped
         finally:
-            del stopped  # else its traceback would keep it
+            del stopped  # otherwise its own traceback would keep the exception alive
 
     with contextlib.suppress(_Stopped), SignalHandlers(signals, stop):
         yield

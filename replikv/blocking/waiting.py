@@ -1,4 +1,4 @@
-"""Threads that wait for a loss or for changes, which may never come."""
+"""Keeps threads that wait indefinitely for changes or for a ``lost`` event from blocking program exit."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from replikv.process.logs import get_logger
 __all__ = ["ClusterLostEvent", "LostEvent", "exit_if_only_listeners_remain", "listening"]
 
 _listeners: Final[set[threading.Thread]] = set()
-"""The threads that wait for a loss or for changes, without a time limit."""
+"""The threads that are waiting for changes or for a ``lost`` event without a timeout."""
 
 _alone_since: Final[dict[threading.Thread, float]] = {}
-"""When each of them first saw that no other thread keeps the program from ending."""
+"""Maps each listening thread to the time when it first saw that only listeners keep the program alive."""
 
 
 @contextlib.contextmanager
 def listening() -> Iterator[None]:
-    """In the block, this thread only waits for news, and calls :func:`exit_if_only_listeners_remain` now and then."""
+    """Mark this thread as a listener, which only waits and periodically calls :func:`exit_if_only_listeners_remain`."""
     thread = threading.current_thread()
     _listeners.add(thread)
     try:
@@ -33,12 +33,12 @@ def listening() -> Iterator[None]:
 
 
 def exit_if_only_listeners_remain() -> None:
-    """Raise SystemExit in a listening thread if Python waits for nothing but such threads at the end of the program.
+    """Raise SystemExit in a listening thread if the program is exiting and only listeners keep it alive.
 
-    The thread gets one more step, for the last changes that the program has made.
+    The thread first gets a grace period of ``STEP_S`` to receive the program's final changes.
     """
     main, thread = threading.main_thread(), threading.current_thread()
-    # Some versions of Python wait for the threads of executors before they mark the main thread as ended.
+    # Some Python versions join executor threads before they mark the main thread as stopped.
     ending = getattr(threading, "_SHUTTING_DOWN", False) or not main.is_alive()
     if not ending or thread.daemon or thread is main or thread not in _listeners:
         return
@@ -50,10 +50,10 @@ def exit_if_only_listeners_remain() -> None:
 
 
 class LostEvent(ExpiringEvent):
-    """The event ``lost``. A wait for it without a time limit does not keep the program from ending."""
+    """The type of ``lost`` events. Waiting for one without a timeout does not prevent the program from exiting."""
 
     def wait(self, timeout: float | None = None) -> bool:
-        """Wait until it is lost, or for so many seconds, and return whether it is lost."""
+        """Block until the event is set or ``timeout`` seconds have passed, and return whether it is set."""
         if timeout is not None:
             return super().wait(timeout)
         with listening():
@@ -64,14 +64,14 @@ class LostEvent(ExpiringEvent):
         return True
 
     def _should_stop_waiting(self) -> bool:
-        """Whether a wait without a time limit should end although nothing is lost."""
+        """Return whether a wait without a timeout should return even though nothing was lost."""
         return False
 
 
 class ClusterLostEvent(LostEvent):
-    """Set when the peer has failed. After a clean end it releases the threads that would keep the program running.
+    """An event that is set when the peer fails. A clean shutdown also wakes any non-daemon threads waiting for it.
 
-    Daemon threads wait on: programs use one to end the process when the peer fails.
+    Daemon threads keep waiting, because programs use them to terminate the process when the peer fails.
     """
 
     def __init__(self, has_ended: Callable[[], bool]) -> None:
@@ -79,7 +79,7 @@ class ClusterLostEvent(LostEvent):
         self._has_ended = has_ended
 
     def is_set(self) -> bool:
-        """Whether the peer has failed; in a thread that Python waits for at its end, whether the peer has ended."""
+        """Return whether the peer has failed. In a non-daemon background thread, a clean shutdown also counts."""
         return super().is_set() or (
             self._should_stop_waiting() and threading.current_thread() is not threading.main_thread()
         )

@@ -1,4 +1,4 @@
-"""Watches for threads."""
+"""Watches for the blocking API."""
 
 from __future__ import annotations
 
@@ -22,17 +22,23 @@ C_co = TypeVar("C_co", covariant=True)
 
 
 class Watch(ProcessLocal, Generic[C_co]):
-    """An iterator of changes, made by ``store.watch(...)``.
+    """An iterator of changes, returned by ``store.watch(...)``.
 
     ::
 
         for change in store.watch("flags/"):
             ...
 
-    It begins with the first step of the iteration, and ends when nothing refers to it any more. As a ``with`` block, it
-    begins and ends with the block. Several threads may iterate over one watch: each change goes to one of them.
+    The watch opens on the first iteration and closes when it is garbage collected. When used as a context manager, it
+    opens and closes with the ``with`` block, and must not be used afterwards. Several threads may iterate over the same
+    watch, and each change is delivered to exactly one of them.
 
-    With a ``timeout_s``, a step raises TimeoutError if there is no change in that time. The iteration can continue.
+    If ``timeout_s`` was given, ``next()`` raises TimeoutError when no change arrives in that time. No change is lost,
+    and you can continue iterating.
+
+    Otherwise, iteration only stops with an error: LaggedError if the watch's buffer overflowed, CompactedError if the
+    changes it needs are no longer in the history, or ClusterClosedError. On a typed map, a value that does not match
+    the class raises SchemaError unless ``on_error`` was given.
     """
 
     __slots__ = (
@@ -56,7 +62,7 @@ class Watch(ProcessLocal, Generic[C_co]):
         on_error: Callable[[SchemaError], object] | None = None,
     ) -> None:
         self._block: Block | None = None
-        # Leaves the block. Not ``__del__``, which would run after each use, and swallow exceptions of signal handlers.
+        # Closes the watch. ``__del__`` would run after every use, and would swallow exceptions from signal handlers.
         self._finalize: Callable[[], object] = lambda: None
         self._caller = caller
         self._timeout_s = timeout_s
@@ -68,13 +74,13 @@ class Watch(ProcessLocal, Generic[C_co]):
         self._opening = threading.Lock()
 
     def __enter__(self) -> Self:
-        self._caller.check()  # before the lock: in a forked child it may be held for ever
+        self._caller.check()  # check before locking, because in a forked child the lock may be held forever
         with self._opening:
             if self._watch is None:
-                self._finalize()  # of an attempt that was interrupted
+                self._finalize()  # clean up after an interrupted attempt
                 self._block = Block(self._caller.peer_loop, self._manager, lambda: None)
                 self._finalize = finalizer = weakref.finalize(self, self._block.leave)
-                finalizer.atexit = False  # the loop ends it then, without an error in a daemon thread that waits
+                finalizer.atexit = False  # at exit the peer loop closes it, without raising in a waiting daemon thread
                 self._watch = self._caller.call(self._timeout_s, self._block.enter)
         return self
 
@@ -84,7 +90,7 @@ class Watch(ProcessLocal, Generic[C_co]):
         block = self._block
         self._finalize()
         if block is not None and not block.peer_loop.ended and not block.peer_loop.exiting:
-            with contextlib.suppress(ReplikvError):  # it ends all the same
+            with contextlib.suppress(ReplikvError):  # the watch closes regardless
                 self._caller.call(None, block.wait_ended, stall_timeout_s=0.0)
 
     def __iter__(self) -> Self:
@@ -95,7 +101,7 @@ class Watch(ProcessLocal, Generic[C_co]):
             self.__enter__()
         while True:
             if not self._changes.items:
-                cast("Block", self._block).peer_loop.check_running()  # a later start has another loop
+                cast("Block", self._block).peer_loop.check_running()  # a restarted cluster uses a different loop
             change = self._caller.next(self._timeout_s, self._changes, next_changes, self._watch)
             if not isinstance(change, SchemaError):
                 return cast("C_co", change)
@@ -104,9 +110,14 @@ class Watch(ProcessLocal, Generic[C_co]):
             self._on_error(change)
 
     def request_progress(self) -> None:
-        """Request a mark: a change of kind "progress" with the newest revision of this replica.
+        """Request a progress notification: a change of kind "progress" with this replica's latest revision.
 
-        See :meth:`replikv.Watch.request_progress`.
+        The iterator yields the notification after all changes up to that revision, even without ``progress=True`` and
+        even if nothing has changed since the last one. If the watch is still replaying history, the notification
+        arrives once it has caught up. Requests made before it arrives are merged into one.
+
+        This opens the watch if it is not open yet. Any thread may call it while another thread is iterating. Raises
+        ClusterClosedError if the cluster is not open.
         """
         self._caller.check()
         self.__enter__()

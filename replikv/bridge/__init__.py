@@ -1,5 +1,6 @@
-"""The bridge between callers on asyncio or threads and the trio loop that runs their peers.
+"""The bridge between asyncio or threaded callers and the trio loop that runs their peers.
 
-``loop.py`` hands calls over, and ``blocks.py`` runs ``async with`` blocks of trio whose bodies run elsewhere. How a
-caller waits is in ``replikv.aio`` (for a future) and ``replikv.blocking`` (for a lock).
+``loop.py`` submits calls to that loop, and ``blocks.py`` runs trio context managers whose bodies execute outside it.
+The code that waits for a result is in ``replikv.aio`` (which awaits a future) and ``replikv.blocking`` (which blocks on
+a lock).
 """

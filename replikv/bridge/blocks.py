@@ -1,4 +1,4 @@
-"""Runs an ``async with`` block of trio whose body runs elsewhere: in an asyncio task, or in a thread."""
+"""Runs a trio context manager on behalf of a ``with`` body that executes in an asyncio task or in a thread."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ T = TypeVar("T")
 
 
 def in_context(function: Callable[P, T]) -> Callable[P, T]:
-    """The function, with the present context variables, for a call in the peers' loop."""
+    """Bind the function to the current context variables, so that it still sees them when run in the peer loop."""
     context = contextvars.copy_context()
 
     @functools.wraps(function)
@@ -40,7 +40,7 @@ def in_context(function: Callable[P, T]) -> Callable[P, T]:
 async def run_as(
     user: BlockEntry, function: Callable[..., Awaitable[T]], args: tuple[Any, ...], kwargs: Mapping[str, Any]
 ) -> T:
-    """Call a function of a recipe for a task or thread."""
+    """Call a recipe's method on behalf of an application task or thread."""
     token = current_user.set(user)
     try:
         return await function(*args, **kwargs)
@@ -49,24 +49,24 @@ async def run_as(
 
 
 class BodyEnd(enum.Enum):
-    """How the body of a block has ended."""
+    """How the body of a ``with`` block exited."""
 
     DONE = enum.auto()
-    """Without an exception."""
+    """The body finished without an exception."""
     FAILED = enum.auto()
-    """With an exception of its own."""
+    """The body raised an exception."""
     CANCELLED = enum.auto()
-    """Its caller was cancelled."""
+    """The caller running the body was cancelled."""
     LOST = enum.auto()
-    """It was cancelled because the block has told it to end."""
+    """The body was cancelled at the context manager's request, for example because a lease was lost."""
 
 
 class Block:
-    """One use of an async context manager of trio.
+    """A single use of a trio context manager whose body runs outside the peer loop.
 
-    When trio would cancel the body, the block calls ``lose()`` in the peers' loop, once. Like a body in trio, the other
-    one may then clean up first: the block waits for its end. That loop may get no turn, so the body's own thread also
-    judges the leases of the block, by :meth:`remaining_s`.
+    At the point where trio would cancel the body, the block calls ``lose()`` once, in the peer loop. It then waits for
+    the body to exit, so the body can clean up first, as it could under trio. Because the peer loop may be stalled, the
+    thread that runs the body also checks the block's leases, using :meth:`remaining_s`.
     """
 
     def __init__(
@@ -80,7 +80,7 @@ class Block:
         self.lose = lose
         self._scope = trio.CancelScope()
         self._running = False
-        # Set when the block is entered or has failed, when its body has ended, and when the block has.
+        # Set, respectively, when entering succeeds or fails, when the body exits, and when the context manager exits.
         self._started = trio.Event()
         self._left = trio.Event()
         self._ended = trio.Event()
@@ -91,9 +91,9 @@ class Block:
         self._body_error: BaseException | None = None
 
     async def enter(self, user: BlockEntry | None = None) -> Any:
-        """Enter the block for a task or thread, and return the block's value.
+        """Enter the context manager on behalf of a task or thread, and return the value that it yields.
 
-        If this raises or is cancelled, there is nothing to leave.
+        If this call raises or is cancelled, the caller does not need to call :meth:`leave`.
         """
         self._running = True
         self.peer_loop.nursery.start_soon(self._run, user)
@@ -108,12 +108,12 @@ class Block:
 
     @property
     def is_entered(self) -> bool:
-        """Whether the body may run, or the block is still ending. From any thread."""
+        """Whether the context manager has been entered and has not finished exiting. Thread-safe."""
         return self._started.is_set() and not self._ended.is_set()
 
     def remaining_s(self) -> float:
-        """The time until the body has to end, unless a lease is renewed; infinite without one. From any thread."""
-        if self.peer_loop.forked or self.peer_loop.exiting:  # only the parent holds them, or they are being revoked
+        """Return the time until the block's first lease expires, or infinity if it holds no lease. Thread-safe."""
+        if self.peer_loop.forked or self.peer_loop.exiting:  # the leases are the parent's, or are being revoked
             return 0.0 if self._leases else math.inf
         self.peer_loop.yield_gil()
         remaining_s = math.inf
@@ -122,11 +122,14 @@ class Block:
         return remaining_s
 
     def expiry(self) -> ReplikvError | None:
-        """The error of a lease whose time is up. From any thread."""
+        """Return the error for an expired lease of this block, or None if no lease has expired. Thread-safe."""
         return next((lease._reason() for lease in self._leases if not lease._left_s() and lease._overdue), None)
 
     def leave(self, end: BodyEnd = BodyEnd.DONE, error: BaseException | None = None) -> None:
-        """The body has ended. From any thread. This cannot fail: the block ends even if nobody waits for that."""
+        """Report that the body has exited. Thread-safe.
+
+        This cannot fail: the context manager exits even if nobody waits for it.
+        """
         if self._end is None:
             self._end, self._body_error, self._leases = end, error, ()
         self.peer_loop.call_soon(self._left.set)
@@ -135,10 +138,13 @@ class Block:
     def leaving(
         self, error: BaseException | None, traceback: TracebackType | None, *, lost: bool = False
     ) -> Iterator[bool]:
-        """Leave the block after a body with this error. In the ``with``, the caller waits for :meth:`wait_ended`.
+        """Leave the block after its body exited with ``error``.
 
-        ``lost``: whether the error is the cancellation that this block has asked for. The value is whether the result
-        depends on the peers' loop. If not, a stalled loop is not worth waiting for, and its error is replaced.
+        The caller waits for :meth:`wait_ended` inside this context manager. ``lost`` is true if ``error`` is the
+        cancellation that this block requested.
+
+        Yields whether the outcome depends on the peer loop. If it does not, the caller should not wait for a stalled
+        loop, and the stall error is suppressed or replaced by the lease's expiry error.
         """
         expiry = self.expiry() if error is None or lost else None
         if lost or expiry is not None:
@@ -153,19 +159,20 @@ class Block:
         except (UnavailableError, OutcomeUnknownError, ClusterClosedError) as exc:
             if exc is self._error or (needs_result and not isinstance(exc, UnavailableError)):
                 raise
-            if needs_result:  # only the wait was not begun
+            if needs_result:  # the wait never started, but the block was left
                 stall = self.peer_loop.stall_detector.stall(math.inf)
                 raise OutcomeUnknownError(f"the block was left, and has not ended yet: {stall}", (0, 0)) from None
             if expiry is not None:
                 raise expiry from None
         finally:
             if error is not None:
-                error.__traceback__ = traceback  # without the frames of the peers' loop
+                error.__traceback__ = traceback  # drop the peer loop's frames
 
     async def wait_ended(self) -> bool:
-        """After :meth:`leave`: return whether the block has ended without an exception, also if the body had one.
+        """After :meth:`leave`, wait for the context manager to exit, and return whether it exited without an exception.
 
-        Raises the exception of the block, unless it is that of the body.
+        The result is also true if it suppressed an exception from the body. Any exception from the context manager is
+        re-raised, unless it is the body's own.
         """
         try:
             await self._ended.wait()
@@ -177,7 +184,7 @@ class Block:
         return self._error is None and not self._scope.cancelled_caught
 
     async def abandon(self) -> None:
-        """Cancel the block if it was entered, and return when it has ended."""
+        """Cancel the block if it was entered, and wait for it to exit."""
         if not self._running:
             return
         self._end = self._end or BodyEnd.CANCELLED
@@ -194,7 +201,7 @@ class Block:
                     self._leases = tuple(held_leases().get(trio.lowlevel.current_task(), ()))
                     self._started.set()
                     await self._run_body()
-        except trio.Cancelled:  # the process ends
+        except trio.Cancelled:  # the process is exiting
             raise
         except BaseException as exc:
             self._error = exc
@@ -203,7 +210,7 @@ class Block:
             self._started.set()
 
     async def _run_body(self) -> None:
-        """Do in the peers' loop what the body does: last as long, and end in the same way."""
+        """Stand in for the body in the peer loop: run until the real body exits, then exit the same way."""
         try:
             await self._left.wait()
         except trio.Cancelled:
@@ -216,7 +223,7 @@ class Block:
             if self._end is BodyEnd.LOST or self.peer_loop.exiting:
                 raise
         if self._end is BodyEnd.LOST:
-            await trio.sleep_forever()  # the body has seen the end of a lease first: its cancellation is on the way
+            await trio.sleep_forever()  # the body noticed the lease expiry first; the cancellation will follow
         if self._end is BodyEnd.CANCELLED:
             self._scope.cancel()
             await trio.lowlevel.checkpoint()

@@ -1,4 +1,4 @@
-"""Hands the changes of a watch over in batches."""
+"""Passes a watch's changes from the peer loop to the application in batches."""
 
 from __future__ import annotations
 
@@ -14,32 +14,32 @@ from replikv.errors import SchemaError
 __all__ = ["BATCH_S", "Changes", "Inbox", "next_changes", "next_item"]
 
 BATCH_S: Final = 0.001
-"""How long the peers' loop converts changes without a pause."""
+"""The maximum time that the peer loop spends converting changes without yielding."""
 
 
 class Changes(Protocol):
-    """A watch of trio."""
+    """The interface of a trio watch."""
 
     async def __anext__(self) -> Any:
-        """The next change."""
+        """Wait for the next change and return it."""
         ...
 
     def take_nowait(self) -> Any:
-        """A waiting change, or trio.WouldBlock."""
+        """Return the next buffered change, or raise trio.WouldBlock if there is none."""
         ...
 
 
 class Inbox:
-    """What an iterator of trio has yielded, until a caller takes it. So a caller that stops waiting loses nothing."""
+    """A buffer for the items that a trio iterator yields, so that none is lost when a caller stops waiting."""
 
     def __init__(self) -> None:
         self.items: deque[Any] = deque()
         self._filling = trio.Lock()
 
     async def fill(self, next_items: Callable[[Any], Awaitable[list[Any]]], source: Any) -> None:
-        """Return when there are items. In the peers' loop."""
+        """Wait until the inbox contains at least one item. Runs in the peer loop."""
         try:
-            self._filling.acquire_nowait()  # saves a turn of the loop
+            self._filling.acquire_nowait()  # avoids a checkpoint
         except trio.WouldBlock:
             await self._filling.acquire()
         try:
@@ -50,14 +50,14 @@ class Inbox:
 
 
 async def next_item(step: Callable[[], Awaitable[Any]]) -> list[Any]:
-    """One step of an iterator."""
+    """Advance an iterator by one step, and return the item as a batch of one."""
     return [await step()]
 
 
 async def next_changes(watch: Changes) -> list[Any]:
-    """Wait for the next change, and return it with those that wait behind it.
+    """Wait for the next change, and return it along with the changes buffered behind it.
 
-    A change whose value does not fit its class is represented by the SchemaError.
+    A change whose value does not match the typed map's class is represented by its SchemaError.
     """
     batch: list[Any] = []
     try:

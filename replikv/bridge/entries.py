@@ -1,8 +1,9 @@
-"""Tells apart the ``with`` statements that use one object at the same time.
+"""Distinguishes between ``with`` statements that use the same object concurrently.
 
-``__exit__`` is not told which ``__enter__`` it belongs to. The thread or task does not show that: a pool enters a
-generator's block in one thread, leaves it in another, and uses the first thread for another block meanwhile. But a
-``with`` statement calls both methods from the same frame, and an ``ExitStack`` from methods of the same object.
+Python does not tell ``__exit__`` which ``__enter__`` it belongs to. The current thread or task is not a reliable clue:
+a thread pool can enter a generator's ``with`` block in one thread, exit it in another, and reuse the first thread for a
+different block in between. However, a ``with`` statement calls both methods from the same frame, and an ``ExitStack``
+calls both from methods of the same object.
 """
 
 from __future__ import annotations
@@ -28,21 +29,24 @@ _entries: Final[ContextVar[tuple[BlockEntry, ...]]] = ContextVar("entries", defa
 
 
 class BlockEntry:
-    """One entry into a block or a call of a recipe. Recipes refuse an entry that would wait for one around it."""
+    """A record of entering a ``with`` block or calling a recipe's method.
+
+    Recipes use it to detect self-deadlock: they reject an entry that would wait for an enclosing entry.
+    """
 
     __slots__ = ("_frame", "_runner", "enclosing", "kind")
 
     def __init__(self, kind: str) -> None:
         self.kind = kind
-        """What the application runs in: "thread" or "task"."""
+        """The application's unit of concurrency: "thread" or "task"."""
         stack = list(_stack(sys._getframe(1)))
-        # The frame that has the body; None after its end.
+        # The frame that contains the body, or None once the body has exited.
         self._frame = next((frame for frame in stack if not _enters_for_caller(frame)), None)
-        # The task, or the job of an executor, or the thread. Other pools give each job a context of its own.
+        # The current task, executor job or thread. Other kinds of pool give each job its own context.
         jobs = (frame for frame in stack if frame.f_globals.get("__name__") == "concurrent.futures.thread")
         self._runner: object = asyncio_task() or next(jobs, threading.current_thread())
         self.enclosing = tuple(entry for entry in _entries.get() if entry._encloses(self, stack))
-        """The entries that cannot end before this one."""
+        """The enclosing entries, which cannot exit before this entry does."""
 
     def _encloses(self, other: BlockEntry, stack: list[FrameType]) -> bool:
         frame = self._frame
@@ -50,42 +54,46 @@ class BlockEntry:
             return False
         if frame in stack or not _is_generator(frame):
             return True
-        # A suspended generator. Asyncio may be about to close it, and several generators may be resumed elsewhere.
+        # The frame is a suspended generator. asyncio may be about to close it, and if the other frame is a generator
+        # too, the two may be resumed in different threads.
         return self.kind == "thread" and other._frame is not None and not _is_generator(other._frame)
 
     def begin(self) -> None:
-        """The body begins."""
+        """Record that the body has started."""
         _entries.set((*self.enclosing, self))
 
     def end(self) -> None:
-        """The body has ended. From any thread."""
+        """Record that the body has exited. Thread-safe."""
         self._frame = self._runner = None
 
 
 class OpenBlocks(Generic[T]):
-    """The blocks that were entered through one object, and are not left yet. For any thread.
+    """The ``with`` blocks that were entered through one object and have not exited yet. Thread-safe.
 
-    ``guessed`` is called with a block that was chosen among several without a clue: its own body may still run.
+    ``guessed`` is called with a block that had to be picked arbitrarily from several candidates, which means that its
+    body may still be running.
     """
 
     def __init__(self, guessed: Callable[[T], None] = lambda _: None) -> None:
         self._guessed = guessed
-        # Block -> the statement and the thread or task that have entered it; the oldest first.
+        # Maps each block to the statement and the thread or task that entered it, oldest first.
         self._blocks: dict[T, tuple[object, object]] = {}
-        # Block -> the call of ``__exit__`` that ends it.
+        # Maps each exiting block to the frame of the ``__exit__`` call that claimed it.
         self._leaving: dict[T, FrameType] = {}
 
     def __iter__(self) -> Iterator[T]:
         return iter(self._blocks.copy())
 
     def add(self, block: T, runner: object) -> None:
-        """Call this in ``__enter__``, with the present thread or task."""
+        """Register a block. Call this from ``__enter__``, passing the current thread or task."""
         self._blocks[block] = _statement(sys._getframe(1)), runner
 
     def find(self, runner: object) -> T | None:
-        """Call this in ``__exit__``: the newest block of this statement, else of this runner, else the oldest one.
+        """Claim and return the block that the calling ``__exit__`` belongs to.
 
-        No other exit gets it. This one may ask again, after an exception of a signal handler.
+        Prefer the newest block entered by the same statement, then the newest entered by ``runner``, and fall back to
+        the oldest block. No other ``__exit__`` call can claim the same block, but the same call may repeat the lookup
+        after a signal handler has raised an exception.
         """
         method = sys._getframe(1)
         statement = _statement(method)
@@ -97,11 +105,11 @@ class OpenBlocks(Generic[T]):
                     if len(matches) > 1 and block not in likely:
                         self._guessed(block)
                     return block
-                del self._leaving[block]  # it has ended meanwhile
+                del self._leaving[block]  # the block exited in the meantime
         return None
 
     def remove(self, block: T | None) -> None:
-        """The block has ended."""
+        """Unregister a block that has exited."""
         if block is not None:
             self._blocks.pop(block, None)
             self._leaving.pop(block, None)
@@ -114,12 +122,12 @@ def _stack(frame: FrameType | None) -> Iterator[FrameType]:
 
 
 def _is_manager(frame: FrameType) -> bool:
-    """Whether this is a method of another context manager."""
+    """Return whether the frame belongs to a method of another context manager."""
     return frame.f_code.co_name in PROTOCOL or frame.f_globals is vars(contextlib)
 
 
 def _enters_for_caller(frame: FrameType) -> bool:
-    """Whether the body of the block is in a caller of this frame."""
+    """Return whether the frame enters the block on behalf of a caller that contains the body."""
     return _is_manager(frame) or (_is_generator(frame) and frame.f_back is not None and _is_manager(frame.f_back))
 
 
@@ -128,6 +136,6 @@ def _is_generator(frame: FrameType) -> bool:
 
 
 def _statement(method: FrameType) -> object:
-    """What has called ``__enter__`` or ``__exit__``: a frame, or another context manager."""
+    """Return the frame or the wrapping context manager that called ``__enter__`` or ``__exit__``."""
     caller = method.f_back
     return caller.f_locals.get("self", caller) if caller is not None and _is_manager(caller) else caller

@@ -1,12 +1,13 @@
-"""The thread whose trio loop runs the peers of applications on asyncio and on threads.
+"""The peer loop: a background thread whose trio loop runs the peers of asyncio and threaded applications.
 
-All clusters of a process that are opened through ``replikv.aio`` or ``replikv.blocking`` share this thread. It begins
-with the first of them and ends with the last. So an application that blocks its own loop does not stop its peers.
+All clusters that a process opens through ``replikv.aio`` or ``replikv.blocking`` share this thread. It starts with the
+first cluster and exits with the last. An application that blocks its own event loop therefore does not stall its peers.
 
-Calls and answers are handed over in bulk. To wake a loop costs more than a call does, so only the first of several
-waiting calls wakes it. A call runs in a task that has ended an earlier call, if there is one.
+Calls and results cross between threads in batches. Waking a loop costs more than a call does, so only the first of
+several pending calls wakes it. Each call reuses an idle task left over from an earlier call, if there is one.
 
-No caller relies on this loop for a time limit. A caller whose time is up while the loop is stalled abandons its call.
+Callers never rely on this loop to enforce a timeout. If a caller's timeout expires while the loop is stalled, the
+caller abandons its call.
 """
 
 from __future__ import annotations
@@ -41,34 +42,34 @@ __all__ = ["NO_ARGUMENTS", "POLL_INTERVAL_S", "Call", "CallCancelledError", "Pee
 T = TypeVar("T")
 
 NO_ARGUMENTS: Final[Mapping[str, Any]] = {}
-"""The keyword arguments of most calls."""
+"""The shared empty mapping for calls without keyword arguments, which most calls are."""
 
 IDLE_TASKS_MAX: Final = 1024
-"""Tasks that are kept for later calls."""
+"""The maximum number of idle tasks kept for reuse by later calls."""
 
 EXIT_TIMEOUT_S: Final = 30.0
-"""How long the end of the process waits for clusters that were not closed."""
+"""How long process exit waits for clusters that were not closed."""
 
 POLL_INTERVAL_S: Final = 0.1
-"""How often a caller whose time is up looks whether the loop is stalled."""
+"""How often a caller whose deadline has passed checks whether the loop is stalled."""
 
 GIL_YIELD_S: Final = 0.002
-"""How long a thread of the application pauses for a loop that is late: once in each ``LATE_S`` at most."""
+"""How long an application thread sleeps to let a late peer loop run. This happens at most once per ``LATE_S``."""
 
 
 class CallCancelledError(Exception):
-    """The answer of a call that was cancelled."""
+    """The result of a call that was cancelled."""
 
 
 class Cancellable(Protocol):
-    """A call that is under way."""
+    """A call in progress that can be cancelled."""
 
     def cancel(self) -> None:
-        """End it early."""
+        """Cancel the call."""
 
 
 class Call:
-    """A call of an async function in the peers' loop. Subclasses hand the answer over to the caller."""
+    """A call to an async function in the peer loop. Subclasses deliver the result to the caller."""
 
     __slots__ = ("_stalls", "abandoned", "args", "cancelled", "deadline", "function", "kwargs", "scope", "taken")
 
@@ -80,21 +81,21 @@ class Call:
         self.kwargs = kwargs
         self.cancelled = False
         self.deadline = time.monotonic() + stall_timeout_s
-        """From this time on, the caller does not wait for a stalled loop."""
+        """The time after which the caller stops waiting for a stalled loop."""
         self.abandoned = False
         self._stalls = 0
-        # Whether the loop has it.
+        # Whether the peer loop has dequeued the call.
         self.taken = False
-        # Of the task that runs the call, while it does.
+        # The cancel scope of the task that runs the call, while the call is running.
         self.scope: Cancellable | None = None
 
     def answer(self, value: Any, error: BaseException | None) -> None:
-        """The call has ended: hand over its value or its error. Must not raise."""
+        """Deliver the finished call's value or error to the caller. Must not raise."""
         raise NotImplementedError
 
 
 class _SyncCall(Call):
-    """A call of a plain function. ``ended`` is locked until it has its result."""
+    """A call to a synchronous function. The ``ended`` lock is held until the result is available."""
 
     def __init__(self, function: Callable[[], Any], stall_timeout_s: float) -> None:
         super().__init__(function, (), NO_ARGUMENTS, stall_timeout_s)
@@ -110,7 +111,7 @@ class _SyncCall(Call):
 
 
 class PeerLoop:
-    """A trio loop in a thread of its own. It ends when its last user has released it."""
+    """A trio loop in a dedicated thread. It exits when its last user releases it."""
 
     _shared: PeerLoop | None = None
     _shared_lock = threading.Lock()
@@ -119,26 +120,26 @@ class PeerLoop:
         self._users: set[object] = set()
         self._calls: deque[Call] = deque()
         self._idle: list[trio.lowlevel.Task] = []
-        # The callers' loops to wake, and the task that does so while it sleeps.
+        # The callbacks that wake the callers' loops, and the task that runs them (set only while it is asleep).
         self._pending_wakeups: list[Callable[[], object]] = []
         self._sleeper: trio.lowlevel.Task | None = None
-        # Whether the loop is about to look at the calls.
+        # Whether the loop is already scheduled to process the pending calls.
         self._woken = False
         self._ended = False
         self.forked = False
-        """Whether this is a copy in a forked child: the loop runs in the parent."""
-        # Forgets the call at the end of the process.
+        """Whether this object is a forked child's copy of a loop that runs in the parent process."""
+        # Unregisters the exit handler.
         self._unregister_at_exit: Callable[[], object] = lambda: None
         self.exiting = False
-        """Whether the process ends: blocks no longer wait for the end of their bodies."""
+        """Whether the process is exiting, in which case blocks no longer wait for their bodies to finish."""
         self.awaited_bodies: set[trio.Event] = set()
-        """For each block that is cancelled and waits for the end of its body, the event that ends this."""
+        """The events on which cancelled blocks are waiting for their bodies to exit."""
         self._started = threading.Event()
-        # Why the loop could not begin.
+        # The exception that prevented the loop from starting.
         self._failure: Exception | None = None
         self._token: trio.lowlevel.TrioToken
         self.nursery: trio.Nursery
-        """For tasks that last longer than one call."""
+        """The nursery for tasks that outlive a single call."""
         self.stall_detector: StallDetector
         self.switch_tuner: SwitchIntervalTuner
         self._next_yield_at = 0.0
@@ -155,7 +156,7 @@ class PeerLoop:
 
     @classmethod
     def acquire(cls, user: object) -> PeerLoop:
-        """The loop of this process. It is started if there is none, which takes a millisecond."""
+        """Register a user of the process's shared loop and return the loop, starting it if necessary (about 1 ms)."""
         with cls._shared_lock:
             loop = cls._shared
             if loop is None:
@@ -165,13 +166,13 @@ class PeerLoop:
             return loop
 
     def retain(self, user: object) -> None:
-        """As :meth:`acquire`, for this loop."""
+        """Register another user of this loop. See :meth:`acquire`."""
         with self._shared_lock:
             self._users.add(user)
 
     @classmethod
     def release(cls, user: object) -> None:
-        """The reverse of :meth:`acquire`. May be repeated. Does not wait for the end of the thread."""
+        """Undo :meth:`acquire`. This is idempotent, and does not wait for the thread to exit."""
         with cls._shared_lock:
             if (loop := cls._shared) is None:
                 return
@@ -181,15 +182,16 @@ class PeerLoop:
                 cls._shared = None
 
     def _exit(self) -> None:
-        """The process ends. Wait for the thread: Python would stop it anywhere, perhaps while it holds a lock.
+        """Stop the loop at process exit and join its thread.
 
-        If a cluster was not closed, its peer stops in good order all the same.
+        Otherwise Python would kill the thread at an arbitrary point, possibly while it holds a lock. Peers of clusters
+        that were never closed still shut down gracefully.
         """
         self.exiting = True
         self.call_soon(self.nursery.cancel_scope.cancel)
         self.call_soon(self._leave_bodies)
         self._thread.join(EXIT_TIMEOUT_S)
-        while ContinuousBackup.finishing and self._thread.is_alive():  # each of its steps has a timeout of its own
+        while ContinuousBackup.finishing and self._thread.is_alive():  # each backup step has its own timeout
             self._thread.join(POLL_INTERVAL_S)
 
     def _leave_bodies(self) -> None:
@@ -197,7 +199,7 @@ class PeerLoop:
             left.set()
 
     def _after_fork_in_child(self) -> None:
-        """This process is a forked child, which does not have the thread."""
+        """Mark the loop as stopped in a forked child, which does not inherit the thread."""
         self._unregister_at_exit()
         self.forked = not self._ended
         self._ended = True
@@ -208,11 +210,11 @@ class PeerLoop:
 
     @property
     def ended(self) -> bool:
-        """Whether the loop has ended: it answers no more calls."""
+        """Whether the loop has stopped and no longer runs calls."""
         return self._ended
 
     def submit(self, *calls: Call) -> None:
-        """Run calls, and answer each of them."""
+        """Queue calls to run in the loop. Every call receives a result or an error."""
         self._calls.extend(calls)
         if not self._woken:
             self._woken = True
@@ -221,10 +223,10 @@ class PeerLoop:
             self._refuse_calls()
 
     def cancel(self, call: Call) -> None:
-        """Cancel a call. It is answered all the same, when it has ended, unless the loop has ended.
+        """Cancel a call. Unless the loop has stopped, the call still receives its result once it finishes.
 
-        An exception of a signal handler may have interrupted :meth:`submit` at any point. So the loop may have to look
-        at the calls now, and does not have this one if it was not handed over.
+        An exception from a signal handler may have interrupted :meth:`submit` at any point. The loop may therefore
+        still need to start the pending calls, and this call may never have been queued.
         """
         call.cancelled = True
         call.deadline = -math.inf
@@ -240,16 +242,16 @@ class PeerLoop:
         self.call_soon(cancel)
 
     def abandon_if_stalled(self, call: Call) -> ReplikvError | None:
-        """Give up a call whose time is up while the loop is stalled, and return its error.
+        """Abandon the call and return its error if its deadline has passed and the loop is stalled.
 
-        Call this every ``POLL_INTERVAL_S``. It takes two looks in a row: after the whole process was stopped, the loop
-        gives a more exact answer itself.
+        Call this every ``POLL_INTERVAL_S``. Two consecutive checks must see the stall, because if the whole process was
+        suspended, the loop is about to resume and will report a more precise result.
         """
         stalled = time.monotonic() >= call.deadline and self.stall_detector.late_s > STALL_S
         call._stalls = call._stalls + 1 if stalled else 0
         if call._stalls < 2:
             return None
-        call.abandoned = True  # before the look at ``taken``, which the loop sets before it looks at this
+        call.abandoned = True  # set before reading ``taken``; the loop sets ``taken`` before reading this flag
         taken, stall = call.taken, self.stall_detector.stall(math.inf)
         self.cancel(call)
         if taken:
@@ -257,7 +259,7 @@ class PeerLoop:
         return UnavailableError(f"no answer: {stall}; nothing was changed, so it is safe to try again")
 
     def yield_gil(self) -> None:
-        """Pause for a moment if the loop is late: it may be waiting for the interpreter lock (``switching.py``)."""
+        """Sleep briefly if the loop is running late, because it may be waiting for the GIL (see ``switching.py``)."""
         now = time.monotonic()
         if (
             now > self.stall_detector.due + LATE_S
@@ -268,16 +270,16 @@ class PeerLoop:
             time.sleep(GIL_YIELD_S)
 
     def call_soon(self, function: Callable[[], object]) -> None:
-        """Call a function in the loop. It must not raise. Does nothing if the loop has ended."""
-        if self._ended:  # in a forked child, trio's lock may be held by a thread of the parent
+        """Schedule a function that must not raise to run in the loop. Do nothing if the loop has stopped."""
+        if self._ended:  # in a forked child, one of the parent's threads may have been holding trio's lock
             return
-        # A loop that may sleep for long is due now, since this wakes it.
+        # This call wakes the loop, so it is due to run now even if it had planned a long sleep.
         self.stall_detector.due = min(self.stall_detector.due, time.monotonic())
         with contextlib.suppress(trio.RunFinishedError):
             self._token.run_sync_soon(function)
 
     def call_sync(self, function: Callable[[], T], stall_timeout_s: float = math.inf) -> T:
-        """Call a plain function in the loop, and return what it returns. The caller's thread waits."""
+        """Run a synchronous function in the loop and return its result, blocking the calling thread."""
         self.check_running()
         if threading.get_ident() == self._thread.ident:
             return function()
@@ -290,10 +292,10 @@ class PeerLoop:
         return cast("T", call.result.unwrap())
 
     def check_running(self) -> None:
-        """Raise ClusterClosedError if the loop has ended.
+        """Raise ClusterClosedError if the loop has stopped.
 
-        If it has ended with the process, only daemon threads are left, and Python ends them without an exception. They
-        wait here for that: an error would be printed, and nobody could handle it.
+        If it stopped because the process is exiting, only daemon threads remain, and Python terminates those silently.
+        They block here until that happens, because an exception would print a traceback that nobody could handle.
         """
         if self._ended:
             if self.exiting and threading.current_thread() is not threading.main_thread():
@@ -306,15 +308,15 @@ class PeerLoop:
         return ClusterClosedError("the cluster is not open: it was closed, and its event loop has ended")
 
     def _answer(self, call: Call, value: Any, error: BaseException | None) -> None:
-        if error is None or not self.exiting:  # else as in check_running
+        if error is None or not self.exiting:  # errors are withheld at process exit; see check_running
             call.answer(value, error)
 
     def _refuse_calls(self) -> None:
-        with contextlib.suppress(IndexError):  # other threads may do the same
+        with contextlib.suppress(IndexError):  # other threads may be draining the queue too
             while True:
                 self._answer(self._calls.popleft(), None, self._closed_error())
 
-    # -- in the thread -------------------------------------------------------------------------------------------------
+    # -- called in the peer thread -------------------------------------------------------------------------------------
 
     def _run(self) -> None:
         try:
@@ -346,7 +348,7 @@ class PeerLoop:
             self.switch_tuner.restore()
 
     async def _sleep(self) -> None:
-        """Return when callers are to be woken."""
+        """Sleep until there are callers to wake."""
         self._sleeper = trio.lowlevel.current_task()
 
         def abort(_: object) -> trio.lowlevel.Abort:
@@ -356,7 +358,10 @@ class PeerLoop:
         await trio.lowlevel.wait_task_rescheduled(abort)
 
     def wake_later(self, wake: Callable[[], object]) -> None:
-        """Call a function after this turn of the loop, in which more calls may end. It must not raise."""
+        """Schedule a wakeup callback to run after this loop iteration, in which more calls may finish.
+
+        The callback must not raise.
+        """
         self._pending_wakeups.append(wake)
         if self._ended:
             self._wake_callers()
@@ -365,13 +370,13 @@ class PeerLoop:
             self._sleeper = None
 
     def _wake_callers(self) -> None:
-        with contextlib.suppress(IndexError):  # after the end of the loop, several threads may do this
+        with contextlib.suppress(IndexError):  # once the loop has stopped, several threads may run this
             while True:
                 self._pending_wakeups.pop()()
 
     def _start_calls(self) -> None:
-        """Start the waiting calls."""
-        self._woken = False  # before the look at the calls: a later one wakes the loop again
+        """Start the pending calls."""
+        self._woken = False  # cleared before draining the queue, so that a later call wakes the loop again
         calls, idle, end = self._calls, self._idle, self._end_put
         while calls:
             call = calls.popleft()
@@ -384,7 +389,7 @@ class PeerLoop:
                 continue
             try:
                 self.nursery.start_soon(self._work, call)
-            except RuntimeError:  # the nursery has closed, since the loop is ending
+            except RuntimeError:  # the nursery is closed because the loop is stopping
                 self._answer(call, None, self._closed_error())
 
     def _end_put(self, call: Call, revision: int | None, error: BaseException | None) -> None:
@@ -395,7 +400,7 @@ class PeerLoop:
             call.answer(revision, None)
 
     async def _work(self, call: Call) -> None:
-        """Run one call after the other, until one is cancelled."""
+        """Run calls one after another until one of them is cancelled."""
         with trio.CancelScope() as scope:
             while True:
                 await self._run_call(call, scope)
@@ -443,7 +448,7 @@ class PeerLoop:
 
 
 def _check_select() -> None:
-    """Raise ConfigurationError if gevent or eventlet has removed what trio's loop waits with."""
+    """Raise ConfigurationError if gevent or eventlet has patched out epoll or kqueue, which trio needs."""
     if sys.platform != "win32" and not hasattr(select, "epoll") and not hasattr(select, "kqueue"):
         raise ConfigurationError(
             "a cluster cannot run in this process: gevent or eventlet has replaced parts of Python's standard library;"
@@ -452,20 +457,20 @@ def _check_select() -> None:
 
 
 def _call_at_exit(function: Callable[[], object]) -> Callable[[], object]:
-    """Call a function when the process ends. The value is a function that forgets it.
+    """Register a function to run at process exit, and return a function that unregisters it.
 
-    Processes of ``multiprocessing`` do not run the functions of ``atexit``, but have their own list.
+    ``multiprocessing`` children do not run ``atexit`` handlers, and use their own list of finalizers instead.
     """
     if multiprocessing.parent_process() is None:
         atexit.register(function)
         return lambda: atexit.unregister(function)
-    from multiprocessing.util import Finalize  # noqa: PLC0415  # slow, and loaded in such a process
+    from multiprocessing.util import Finalize  # noqa: PLC0415  # slow to import, but already loaded in such a child
 
     return Finalize(None, function, exitpriority=0).cancel
 
 
 def _forget_shared_loop() -> None:
-    """This process is a forked child. Another thread may have started or ended the loop during the fork."""
+    """Reset the shared loop in a forked child. Another thread may have been starting or stopping it during the fork."""
     PeerLoop._shared = None
     PeerLoop._shared_lock = threading.Lock()
 
@@ -475,7 +480,7 @@ if hasattr(os, "register_at_fork"):
 
 
 def _without_cancellation(error: BaseException) -> BaseException | None:
-    """The error, without the cancellations of a group; None if it is a cancellation."""
+    """Return the error with any ``trio.Cancelled`` exceptions removed, or None if nothing else remains."""
     if isinstance(error, BaseExceptionGroup):
         return error.split(trio.Cancelled)[1]
     return None if isinstance(error, trio.Cancelled) else error

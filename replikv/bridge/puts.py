@@ -1,4 +1,4 @@
-"""A plain put of asyncio or of a thread, without a task of trio: its two steps would cost as much as the put."""
+"""A fast path for plain puts from asyncio or threads that avoids a trio task, which would cost as much as the put."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ __all__ = ["begin_put"]
 
 
 class _Put(Proposal):
-    """A proposal whose ``task`` is a call. It is also the scope of that call."""
+    """A proposal whose ``task`` attribute holds a bridge call. It also serves as that call's cancel scope."""
 
     __slots__ = ("end",)
 
     end: Callable[[Call, Any, BaseException | None], None]
-    """Answers a call with a value or an error; as cancelled if both are None."""
+    """The callback that completes a call with a value or an error, or as cancelled if both are None."""
 
     def answer(self, result: bytes) -> None:
         call: Any = self.task
@@ -45,13 +45,13 @@ class _Put(Proposal):
 
 
 def begin_put(call: Call, end: Callable[[Call, Any, BaseException | None], None]) -> bool:
-    """Propose a call of ``Store.put`` with a store, a key and a value. False if it needs a task after all."""
+    """Propose a ``Store.put(store, key, value)`` call directly. Return False if it has to run in a task instead."""
     store: Store
     store, key, value = call.args
     try:
         payload = encode_put(store._key(key), store._value(key, value), 0)
         put = cast("Peer", store._replicator).propose_as(_Put, MAP, payload, call)
-    except Exception:  # nothing was proposed, and the task raises it again
+    except Exception:  # nothing was proposed, and the fallback task will raise the same error
         return False
     if put is not None:
         put.end, call.scope = end, put

@@ -1,4 +1,4 @@
-"""One run of a cluster, shared by all blocks and starts that use it at the same time."""
+"""Shares one run of a cluster among all the ``with`` blocks and ``start()`` calls that use it concurrently."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ __all__ = ["SharedRun", "shut_down_all"]
 
 
 class _Run:
-    """The time from one start of a peer to its end. Also the ``task_status`` of that start."""
+    """A single run of a peer, from startup to shutdown. It also serves as the ``task_status`` for that startup."""
 
     def __init__(self, peer_loop: PeerLoop) -> None:
         self.peer_loop = peer_loop
@@ -26,7 +26,7 @@ class _Run:
         self.bodies: set[trio.CancelScope] = set()
         self.has_opened = False
         self.failure: BaseException | None = None
-        # Set when the cluster is open or has ended, and when it has ended.
+        # The first event is set when the cluster opens or stops, and the second only when it stops.
         self.opened_or_ended = trio.Event()
         self.ended = trio.Event()
 
@@ -39,9 +39,9 @@ _runs: Final = trio.lowlevel.RunVar[tuple[_Run, ...]]("the runs of all clusters"
 
 
 class SharedRun:
-    """Starts a cluster for its first user, and ends it after its last. The methods run in the peers' loop.
+    """Starts a cluster for its first user and stops it after its last. The methods run in the peer loop.
 
-    ``remedy`` is the statement with which the application ends all clusters of the process.
+    ``remedy`` is the statement, quoted in error messages, that shuts down every cluster in the process.
     """
 
     def __init__(self, cluster: Cluster, remedy: str) -> None:
@@ -51,16 +51,16 @@ class SharedRun:
 
     @property
     def has_ended(self) -> bool:
-        """Whether the cluster was started, and has ended since. From any thread."""
+        """Whether the cluster was started and has since stopped. Thread-safe."""
         return self._run is not None and self._run.ended.is_set()
 
     @contextlib.asynccontextmanager
     async def use(self, peer_loop: PeerLoop) -> AsyncGenerator[trio.Event]:
-        """As the block of a cluster of trio. The value is set when the peer has ended."""
+        """Keep the cluster open inside the context, and yield an event that is set when the peer stops."""
         await trio.lowlevel.checkpoint_if_cancelled()
         while (run := self._current_run(peer_loop)) is not None and run.scope.cancel_called:
             await run.ended.wait()
-        if run is None and self._run is None and self._cluster._running:  # one of replikv.testing, which runs it
+        if run is None and self._run is None and self._cluster._running:  # replikv.testing is already running it
             yield self._cluster._ended
             return
         if run is None:
@@ -75,7 +75,7 @@ class SharedRun:
                 raise ClusterClosedError("the cluster was shut down before its start had ended")
             with body:
                 yield run.ended
-        except BaseException as exc:  # raised below, unless it follows from the peer's failure
+        except BaseException as exc:  # re-raised below, unless it was caused by the peer's failure
             error = exc
         run.bodies.remove(body)
         if not run.bodies:
@@ -88,13 +88,13 @@ class SharedRun:
             raise error
 
     async def run(self, peer_loop: PeerLoop, started: Callable[[], object]) -> None:
-        """Use the cluster until it is shut down."""
+        """Keep the cluster open until it is shut down."""
         async with self.use(peer_loop) as ended:
             started()
             await ended.wait()
 
     async def shutdown(self, peer_loop: PeerLoop) -> None:
-        """End the peer although it has users, and return when it has ended."""
+        """Stop the peer even if it still has users, and wait until it has stopped."""
         if (run := self._current_run(peer_loop)) is None:
             if self._cluster._running:
                 await self._cluster.shutdown()
@@ -107,7 +107,7 @@ class SharedRun:
         return run if run is not None and run.peer_loop is peer_loop and not run.ended.is_set() else None
 
     async def _run_peer(self, run: _Run) -> None:
-        run.peer_loop.retain(run)  # a caller may stop waiting for the end of the peer
+        run.peer_loop.retain(run)  # callers may stop waiting before the peer has shut down
         _runs.set((*_runs.get(), run))
         cluster = self._cluster
         try:
@@ -116,7 +116,7 @@ class SharedRun:
                 run.peer_loop.switch_tuner.for_cluster(cluster._settings.shorten_switch_interval, cluster._bindings),
             ):
                 await cluster.run(task_status=run)
-        except trio.Cancelled:  # the process ends
+        except trio.Cancelled:  # the process is exiting
             raise
         except BaseException as exc:
             run.failure = self._with_remedy(exc)
@@ -129,7 +129,7 @@ class SharedRun:
             run.ended.set()
 
     def _with_remedy(self, error: BaseException) -> BaseException:
-        """The error. If another cluster of this process may be its cause, it says how to end that one."""
+        """Return the error, adding how to shut down another cluster in this process if that may be the cause."""
         if len(_runs.get()) > 1:
             remedy = (
                 "; another Cluster runs in this process: if no name refers to it any more, as when a notebook's cell"
@@ -143,7 +143,7 @@ class SharedRun:
 
 
 async def shut_down_all() -> None:
-    """End the peers of all clusters in this loop, the newest first."""
+    """Shut down the peers of all clusters in this loop, newest first."""
     for run in reversed(_runs.get()):
         run.scope.cancel()
         await run.ended.wait()

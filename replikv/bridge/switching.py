@@ -1,14 +1,14 @@
-"""Gets the peers' thread its turns while the application computes, by a shorter switch interval.
+"""Shortens the GIL switch interval so that the peer thread keeps running while the application is CPU-bound.
 
-A thread that waits for the interpreter lock demands it only after a switch interval (5 ms) in which it was not
-released. A job that makes a short system call every millisecond releases the lock, and has it again before the waiting
-thread has woken. So the interval begins anew, and the peers' thread may wait for many seconds.
+A thread waiting for the GIL forces a switch only after a full switch interval (5 ms) in which the GIL was not released.
+A job that makes a short system call every millisecond releases the GIL and reacquires it before the waiting thread
+wakes up. This restarts the interval each time, so the peer thread can starve for many seconds.
 
-The interval belongs to the whole process. It is shortened in two steps, each only while it is needed:
+The interval is process-wide. It is shortened in two steps, each only for as long as it is needed:
 
-1. While the process holds a lease, or has bound settings, whose reads do not pass through replikv. This must be done in
-   advance: a thread without turns cannot do it.
-2. By one more step whenever the loop is late while other threads compute. It is put back when they have stopped.
+1. While the process holds a lease or has bound settings, which are read without calling into replikv. This has to
+   happen in advance, because a starved thread cannot change the interval.
+2. By one more step whenever the loop runs late while other threads are CPU-bound. This is undone when they go idle.
 """
 
 from __future__ import annotations
@@ -28,40 +28,46 @@ from replikv.store.leases import held_leases
 __all__ = ["LATE_S", "SwitchIntervalTuner"]
 
 INTERVALS_S: Final = (math.inf, 0.0002, 0.00002)
-"""The longest switch interval at each step. docs/busy.md has what they cost."""
+"""The maximum switch interval at each step. See docs/busy.md for the overhead."""
 
 LATE_S: Final = 0.03
-"""The loop is late after this. Beside one thread that only computes, it waits for 5 ms at a time."""
+"""The delay after which the loop counts as late. Next to one purely CPU-bound thread, it waits 5 ms at a time."""
 
 CHECK_INTERVAL_S: Final = 1.0
-"""How often it is checked whether the application still computes."""
+"""How often to check whether the application is still CPU-bound."""
 
 LAST_STEP_S: Final = 5.0
-"""After this time, the step before the last is tried again: the last one is expensive for several computing threads."""
+"""How long to stay at the shortest interval before retrying the previous one.
+
+The shortest interval is expensive when several threads are CPU-bound.
+"""
 
 BUSY_SHARE: Final = 0.1
-"""Other threads compute if they use this part of a core. On a crowded machine they get little more."""
+"""The fraction of a core above which other threads count as CPU-bound. On an overloaded host they get little more."""
 
 CALL_S: Final = 0.0001
-"""The processor time of a thread for one call. Threads that only call need no shorter interval: they wait."""
+"""The CPU time that a thread spends per call into replikv.
+
+Threads that only make such calls mostly wait, so they do not require a shorter interval.
+"""
 
 PR_SET_TIMERSLACK: Final = 29
 
 
 class SwitchIntervalTuner(trio.abc.Instrument):
-    """Sets the switch interval. Used in the peers' thread only."""
+    """A trio instrument that adjusts the GIL switch interval. Used only in the peer thread."""
 
     def __init__(self) -> None:
         self._leases = held_leases()
         self._bindings: list[Sized] = []
         self._vetoes = 0
         self.calls = 0
-        """Counted by the loop."""
-        # The step that lateness has asked for, and when.
+        """The number of calls so far, incremented by the peer loop."""
+        # The step required because the loop ran late, and when it was last raised.
         self._needed = 0
         self._needed_at = 0.0
         self._step = 0
-        # The interval of the application, and the one that has replaced it; None if it is not replaced.
+        # The application's original interval and its replacement, or None if the original is in effect.
         self._replaced: tuple[float, float] | None = None
         self._due = self._checked_at = time.monotonic()
         self._others_s = _time_of_other_threads_s()
@@ -70,7 +76,7 @@ class SwitchIntervalTuner(trio.abc.Instrument):
 
     @contextlib.contextmanager
     def for_cluster(self, allowed: bool, bindings: Sized) -> Iterator[None]:
-        """A cluster runs during this block. One that does not allow a change decides for all."""
+        """Register a running cluster while the context is active. Any cluster can veto changing the interval."""
         self._vetoes += not allowed
         self._bindings.append(bindings)
         try:
@@ -81,7 +87,7 @@ class SwitchIntervalTuner(trio.abc.Instrument):
             self._needed, self._due = 0, math.inf
 
     def before_io_wait(self, timeout: float) -> None:
-        """Called by trio at the end of each turn."""
+        """Adjust the switch interval if necessary. trio calls this at the end of each loop iteration."""
         now = time.monotonic()
         late_s = now - self._due
         self._due = now + timeout
@@ -92,7 +98,7 @@ class SwitchIntervalTuner(trio.abc.Instrument):
             self._apply_step(step)
 
     def after_io_wait(self, timeout: float) -> None:  # noqa: ARG002
-        """Called by trio at the start of each turn."""
+        """Adjust the switch interval if necessary. trio calls this at the start of each loop iteration."""
         self.before_io_wait(0.0)
 
     def _update_needed_step(self, now: float, late_s: float) -> None:
@@ -108,7 +114,7 @@ class SwitchIntervalTuner(trio.abc.Instrument):
 
     def _apply_step(self, step: int) -> None:
         original = current = sys.getswitchinterval()
-        if self._replaced is not None and self._replaced[1] == current:  # else the application has set one since
+        if self._replaced is not None and self._replaced[1] == current:  # otherwise the application has changed it
             original = self._replaced[0]
         wanted = min(original, INTERVALS_S[step])
         if wanted != current:
@@ -116,7 +122,7 @@ class SwitchIntervalTuner(trio.abc.Instrument):
         self._step, self._replaced = step, (original, sys.getswitchinterval()) if step else None
 
     def restore(self) -> None:
-        """The loop ends."""
+        """Restore the application's switch interval when the loop stops."""
         self._apply_step(0)
 
     _after_fork_in_child = restore
@@ -127,7 +133,7 @@ def _time_of_other_threads_s() -> float:
 
 
 def _reduce_timer_slack() -> None:
-    """Linux lets each timed wait of a thread last 50 µs longer, more than the last step. For this thread only: 1 µs."""
+    """Reduce this thread's Linux timer slack to 1 µs. The default of 50 µs exceeds the shortest switch interval."""
     with contextlib.suppress(ImportError, AttributeError, OSError, TypeError):
         import ctypes  # noqa: PLC0415  # some builds of Python lack it
 

@@ -1,4 +1,4 @@
-"""What the objects for asyncio and for threads have in common."""
+"""Base classes shared by the asyncio and blocking wrappers."""
 
 from __future__ import annotations
 
@@ -21,44 +21,44 @@ T = TypeVar("T")
 
 
 class BaseCaller:
-    """The way from the application to the peers' loop, for one cluster."""
+    """The channel through which the application calls into the peer loop for one cluster."""
 
     def __init__(self, settings: Settings | None = None) -> None:
         self.settings = settings or Settings()
         self.peer_loop: PeerLoop
         self.stall_detector = StallDetector()
-        """That of ``peer_loop``; before that, one that is never late."""
+        """The stall detector of ``peer_loop``, or a placeholder that never reports a stall until the cluster opens."""
         self.has_opened = False
-        """Whether ``peer_loop`` is set."""
+        """Whether ``peer_loop`` has been set."""
 
     @property
     def forked(self) -> bool:
-        """Whether the cluster runs in the parent of this process."""
+        """Whether this process is a forked child and the cluster runs in its parent."""
         return self.has_opened and self.peer_loop.forked
 
     def check(self) -> object:
-        """Raise an error unless the caller may wait for the peers' loop."""
+        """Raise an error if the caller is not allowed to wait for the peer loop."""
         raise NotImplementedError
 
 
 class BaseWrapper(ProcessLocal, Generic[C, WrappedT]):
-    """An object that stands for one of trio's, which lives in the peers' loop."""
+    """A wrapper around a trio object that lives in the peer loop."""
 
     __slots__ = ("__weakref__", "_caller", "_wrapped")
 
     def __init__(self, caller: C, wrapped: WrappedT) -> None:
         self._caller = caller
         self._wrapped = wrapped
-        """The object of trio."""
+        """The wrapped trio object."""
 
     def _for_read(self) -> WrappedT:
-        """The object of trio, for a plain read. If the peers' thread waits for a turn, it gets one first."""
+        """Return the trio object for a local read, first yielding the GIL if the peer thread is being starved."""
         if monotonic() > self._caller.stall_detector.due + LATE_S:
             self._caller.peer_loop.yield_gil()
         return self._wrapped
 
     def _call_sync(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-        """Call a plain function that must run in the peers' loop, and wait for it."""
+        """Run a synchronous function in the peer loop and wait for its result."""
         caller = self._caller
         caller.check()
         return caller.peer_loop.call_sync(lambda: function(*args, **kwargs), caller.settings.request_timeout_s)

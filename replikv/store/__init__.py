@@ -1,4 +1,5 @@
-"""The dict-like face of the replicated map: reads of the local replica, operations, watches, subscriptions.
+"""The dict-like API of the replicated map: local reads, writes, watches and subscriptions.
 
-It knows the peer by a small protocol only (``replicator.py``). The public path of its names is ``replikv``.
+This package depends on the peer only through a small protocol (``replicator.py``). Import its public names from
+``replikv``.
 """

@@ -1,4 +1,4 @@
-"""Checks of arguments, and the errors for commands that all replicas rejected."""
+"""Argument validation, and the errors for commands that the state machine rejected."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from replikv.machine.ranges import KeyRange
 __all__ = ["RAISE", "check_count", "check_key", "check_text", "range_of", "refusal", "short_repr"]
 
 RAISE: Final = object()
-"""The default of ``pop`` that means: raise KeyError."""
+"""The sentinel default for ``pop``, meaning that a missing key raises KeyError."""
 
 
 def check_key(key: str) -> str:
-    """A key as it is stored: a plain str, also for a member of a str enum or another subclass of str.
+    """Return the key as a plain str, converting str enum members and other str subclasses.
 
     Raises EncodingError for any other type.
     """
@@ -33,29 +33,29 @@ def check_key(key: str) -> str:
 
 
 def check_text(name: str, text: str) -> str:
-    """A prefix or a bound of a range, as :func:`check_key`. Any str is valid, since it is not stored."""
+    """Validate a prefix or range bound like :func:`check_key`. Any str is valid, because it is not stored."""
     if not isinstance(text, str):
         raise EncodingError(f"{name} must be a str, not {type(text).__qualname__}: {short_repr(text)}")
     return str.__str__(text)
 
 
 def short_repr(value: object) -> str:
-    """A wrong argument, shortened for a message. Takes constant time, and never raises."""
+    """Return a short repr of an invalid argument for an error message. Runs in constant time and never raises."""
     try:
         return reprlib.repr(value[:40] if isinstance(value, bytes | bytearray) else value)[:100]
-    except ValueError:  # an int of thousands of digits
+    except ValueError:  # an int with thousands of digits
         return f"a huge {type(value).__qualname__}"
 
 
 def check_count(name: str, count: int, least: int) -> int:
-    """A number of things, or a revision. Raises ConfigurationError unless it is an int of at least ``least``."""
+    """Validate and return a count or revision. Raise ConfigurationError unless it is an int of at least ``least``."""
     if type(count) is not int or count < least:
         raise ConfigurationError(f"{name} must be an int of at least {least}, not {count!r}")
     return count
 
 
 def range_of(scope: str, prefix: str | None, start: str | None, stop: str | None) -> KeyRange:
-    """The range of a scope, in the keys of the whole map. Raises EncodingError."""
+    """Convert a range within a scope to a range of full keys. Raise EncodingError if a bound is not a str."""
     return KeyRange(
         "" if start is None else scope + check_text("start", start),
         None if stop is None else scope + check_text("stop", stop),
@@ -71,5 +71,5 @@ _ERRORS: dict[int, type[ReplikvError]] = {
 
 
 def refusal(result: bytes) -> ReplikvError:
-    """The error for a result that is not OK: it depends on the state, so it was not known before the command."""
+    """Return the error for a rejected command. Rejection depends on the state, so it cannot be checked in advance."""
     return _ERRORS.get(result[0], EncodingError)(result[1:].decode(errors="replace"))

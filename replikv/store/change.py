@@ -1,4 +1,4 @@
-"""The changes that a watch gives."""
+"""The changes that a watch yields."""
 
 from __future__ import annotations
 
@@ -15,34 +15,35 @@ Kind: TypeAlias = Literal["put", "delete", "expire", "progress"]
 
 @dataclasses.dataclass(frozen=True, slots=True, init=False)
 class Change:
-    """The change of one key by a committed revision; or, with ``progress=True``, a mark of the progress of the watch.
+    """A committed change to one key, or a progress notification from a watch with ``progress=True``.
 
-    The values are copies for this watch: changing them changes no replica, and nothing that other watches give.
+    The values are this watch's own copies, so modifying them affects neither the replica nor other watches.
     """
 
     key: str
     value: Any
-    """The new value; None if the key was deleted, see ``kind``."""
+    """The new value, or None if the key was deleted (check ``kind`` to tell a deletion from a stored None)."""
     previous: Any
-    """The value before; None if there was none, or with ``previous=False``."""
+    """The previous value, or None if the key did not exist or the watch has ``previous=False``."""
     revision: int
-    """The revision that made the change, shared by all changes of one ``update``. A watch with ``since=revision``
-    continues after it. In the state that ``snapshot=True`` begins with, it is the revision of that state. In a mark, it
-    says that the watch has given all changes up to this revision, inclusive."""
+    """The revision of the change, which all changes from one ``update`` share. Pass it as ``since=`` to resume after
+    it. For the initial state of a ``snapshot=True`` watch, this is the revision of that state. In a progress
+    notification, it means that the watch has delivered all changes up to and including this revision."""
     kind: Kind
-    """``"expire"``: the key was deleted because its lease has ended. ``"progress"``: a mark, with the key "" and no
-    values; nothing changed."""
+    """The kind of change. ``"expire"`` means that the key was deleted because its lease expired or was revoked.
+    ``"progress"`` is a progress notification: nothing changed, the key is "", and there are no values."""
     created: bool = False
-    """Whether this put made the key: it was absent before. (``previous`` may be None in both cases, since None is a
-    value.) False in the state that ``snapshot=True`` begins with, where the past is unknown."""
+    """Whether this put created the key. ``previous`` cannot tell you this, because None is a valid value. Always False
+    for the initial state of a ``snapshot=True`` watch, where the earlier state is unknown."""
     last: bool = dataclasses.field(default=True, compare=False)
-    """Whether this is the last change of its revision that this watch gives. Up to a last change, the changes are whole
-    revisions, and never half of an ``update``. In the state that ``snapshot=True`` begins with, it is true for the last
-    key. With ``coalesce=True`` it says that no other change waits, since changes of one revision may come in parts."""
+    """Whether this is the last change that this watch delivers for its revision. At that point you have seen only
+    complete revisions, never half of an ``update``. For the initial state of a ``snapshot=True`` watch, it is true for
+    the last key. With ``coalesce=True``, a revision's changes may be split up, so it means that no other change is
+    buffered."""
     entry: Entry | None = dataclasses.field(default=None, repr=False, compare=False)
-    """The key after a put, with its revisions, version and lease; None if the key was deleted."""
+    """The key's entry after a put, with its revisions, version and lease, or None if the key was deleted."""
     previous_entry: Entry | None = dataclasses.field(default=None, repr=False, compare=False)
-    """The same of the key before the change; None if it was absent, or with ``previous=False``."""
+    """The key's entry before the change, or None if the key did not exist or the watch has ``previous=False``."""
 
     def __init__(
         self,
@@ -55,7 +56,7 @@ class Change:
         last: bool = True,
         entry: Entry | None = None,
         previous_entry: Entry | None = None,
-    ) -> None:  # by hand: the generated one takes twice as long, half of the time for giving a change
+    ) -> None:  # hand-written: the generated __init__ is twice as slow, and would be half the cost of a delivery
         _set_key(self, key)
         _set_value(self, value)
         _set_previous(self, previous)

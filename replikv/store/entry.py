@@ -1,4 +1,4 @@
-"""The entry of a key, and ``ABSENT`` for a key without one."""
+"""The ``Entry`` of a key, and the ``ABSENT`` sentinel for a missing key."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ __all__ = ["ABSENT", "Absent", "Entry", "entry_of"]
 
 
 class _Absent(enum.Enum):
-    """An enum of one member. It stays the same object after a copy or a pickle, and type checkers narrow it."""
+    """A single-member enum, so that the sentinel survives copying and pickling and type checkers can narrow it."""
 
     ABSENT = "ABSENT"
 
@@ -24,7 +24,7 @@ class _Absent(enum.Enum):
 
 
 ABSENT: Final = _Absent.ABSENT
-"""Stands for no value, in ``compare_and_set`` and ``Compare.value``. (None is a value like any other.)"""
+"""The sentinel for a missing key in ``compare_and_set`` and ``Compare.value``. None is an ordinary value."""
 
 Absent: TypeAlias = Literal[_Absent.ABSENT]
 """The type of :data:`ABSENT`."""
@@ -32,25 +32,25 @@ Absent: TypeAlias = Literal[_Absent.ABSENT]
 
 @dataclasses.dataclass(frozen=True, slots=True, init=False)
 class Entry:
-    """A key with its value and its history in numbers, as etcd counts them.
+    """A key with its value, revisions, version and lease, which have the same meaning as in etcd.
 
-    The value is the reader's own copy: changing it changes no replica.
+    The value is the caller's own copy, so modifying it does not affect the replica.
     """
 
     key: str
     value: Any
     create_revision: int
-    """The revision that made the key, after it was last absent."""
+    """The revision at which the key was most recently created."""
     mod_revision: int
-    """The revision of the last change: what ``replace(..., revision=)`` compares."""
+    """The revision of the key's last change, which ``replace(..., revision=)`` compares against."""
     version: int
-    """How often the key was changed since it was made, inclusive: 1 for a key that was put once."""
+    """The number of writes to the key since it was created, starting at 1 for a new key."""
     lease: int | None
     """The lease that the key is attached to, or None."""
 
     def __init__(
         self, key: str, value: Any, create_revision: int, mod_revision: int, version: int, lease: int | None
-    ) -> None:  # by hand, as that of Change: the generated one takes twice as long
+    ) -> None:  # hand-written, as in Change, because the generated __init__ is twice as slow
         _set_key(self, key)
         _set_value(self, value)
         _set_create_revision(self, create_revision)
@@ -65,7 +65,7 @@ _set_key, _set_value, _set_create_revision, _set_mod_revision, _set_version, _se
 
 
 def entry_of(key: str, record: Record) -> Entry:
-    """The entry of a live record, under this key."""
+    """Build the Entry for a key from its live record."""
     value, created, modified, version, lease = unpack_record(record)
-    assert value is not None  # live
+    assert value is not None  # a live record is not a tombstone
     return Entry(key, decode_value(value), created, modified, version, lease or None)

@@ -1,7 +1,8 @@
-"""The equality of ``compare_and_set``: Python's equality, except that nan equals nan.
+"""Value equality for ``compare_and_set``: Python's equality, except that NaN equals NaN.
 
-Replicas compare by Python's equality, by which a value that contains a nan does not equal itself. All versions of
-replikv must compare alike, so that cannot change. Such values are compared here instead, before a command is proposed.
+Replicas use Python's equality, under which a value containing NaN does not equal itself. That cannot change, because
+all replikv releases must compare values identically. Such values are compared here instead, before the command is
+proposed.
 """
 
 from __future__ import annotations
@@ -18,19 +19,19 @@ _DECIMAL_NAN: Final = decimal.Decimal("NaN")
 
 
 def equals_itself(data: bytes) -> bool:
-    """Whether an encoded value equals itself for a replica: it contains no nan."""
-    if b"\xf9\x7e\x00" not in data and b"NaN" not in data:  # a nan as float and as Decimal; or other data
+    """Return whether a replica considers an encoded value equal to itself, which means that it contains no NaN."""
+    if b"\xf9\x7e\x00" not in data and b"NaN" not in data:  # float or Decimal NaN; other data can match too
         return True
     return equal_values(data, data)
 
 
 def same_values(left: Any, right: Any) -> bool:
-    """Whether two decoded values are equal if nan equals nan, at any depth."""
+    """Return whether two decoded values are equal, treating NaN as equal to NaN at any depth."""
     return [_with_one_nan(left)] == [_with_one_nan(right)]
 
 
 def _with_one_nan(value: Any) -> Any:
-    """Replace every nan by the same object: in containers, an object equals itself."""
+    """Replace every NaN with the same object, because containers compare their items by identity first."""
     kind = type(value)
     if kind is float:
         return math.nan if math.isnan(value) else value
@@ -44,4 +45,4 @@ def _with_one_nan(value: Any) -> Any:
         made = kind(map(_with_one_nan, value))
     else:
         return value
-    return made if len(made) == len(value) else value  # two keys are nan: it equals only itself
+    return made if len(made) == len(value) else value  # two keys are NaN, so the value equals only itself

@@ -1,7 +1,7 @@
-"""Errors that say what to write, for the names that people know from the clients of Redis, etcd and ZooKeeper.
+"""Helpful AttributeErrors for method names that users know from Redis, etcd and ZooKeeper clients.
 
-The names remain missing for ``hasattr``, ``dir`` and type checkers. They are descriptors, since a ``__getattr__`` slows
-down every attribute of its class in Python 3.11, and so every read of the map.
+The names still appear missing to ``hasattr``, ``dir`` and type checkers. They are implemented as descriptors because,
+in Python 3.11, defining ``__getattr__`` slows down every attribute access on the class, and therefore every map read.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ HINTS: Final = {
     }.items()
     for name in names.split()
 }
-"""A name that a map does not have -> what to write."""
+"""Maps each unsupported method name to the replikv call to use instead."""
 
 
 class _Missing:
@@ -42,7 +42,7 @@ class _Missing:
         self._name = name
 
     def __get__(self, instance: object, owner: type) -> NoReturn:
-        # With a name, Python adds no guess of its own, such as "get" for "set".
+        # Passing name= stops Python from adding its own suggestion, such as "get" for "set".
         raise AttributeError(
             f"{owner.__name__!r} object has no attribute {self._name!r}: use '{HINTS[self._name]}'", name=self._name
         )
@@ -53,14 +53,14 @@ def _present(names: Iterable[str], owner: object) -> list[str]:
 
 
 class _Unlisted(ABCMeta):
-    """Derived from ABCMeta, since the map for threads is a MutableMapping."""
+    """A metaclass that hides the hints from ``dir``. It extends ABCMeta to be compatible with MutableMapping."""
 
     def __dir__(cls) -> list[str]:
         return _present(super().__dir__(), cls)
 
 
 class Hints(metaclass=_Unlisted):
-    """A base of the maps of all faces."""
+    """A base class that adds the hints to the trio, asyncio and blocking maps."""
 
     __slots__ = ()
 

@@ -1,6 +1,6 @@
-"""Looks at records of the map without decoding their values, which may be large: for the control socket.
+"""Lets the control socket inspect the map's records without decoding their values, which may be large.
 
-All of it runs in the event loop of the cluster.
+All of these functions run in the cluster's event loop.
 """
 
 from __future__ import annotations
@@ -15,17 +15,17 @@ __all__ = ["newest_changes", "records", "versions"]
 
 
 def records(store: Store, prefix: str = "", start: str | None = None) -> Iterator[tuple[str, Record]]:
-    """The keys from ``start`` on with their records, as :meth:`Store.entries` gives them."""
+    """Iterate over the keys and their records, beginning at ``start``, in the same way as :meth:`Store.entries`."""
     return store._scan(prefix, start, None, False, None, None)
 
 
 def versions(store: Store, key: str, limit: int) -> list[Record]:
-    """The newest records of a key, tombstones included, the newest first. The oldest are dropped after a while."""
+    """Return a key's most recent records, newest first, including tombstones. Old records are eventually compacted."""
     return store._keyspace().versions(check_text("key", key), check_count("limit", limit, 1))
 
 
 def newest_changes(store: Store, limit: int) -> list[tuple[str, Record]]:
-    """The newest changes of the map, the newest first, as far as they are retained. O(limit)."""
+    """Return the map's most recent retained changes, newest first. O(limit)."""
     check_count("limit", limit, 1)
     keyspace = store._keyspace()
     found: list[tuple[str, Record]] = []

@@ -1,4 +1,4 @@
-"""Revokes the leases that blocks of the former process of this peer have held."""
+"""Revokes the leases that this peer's previous process still held when it exited."""
 
 from __future__ import annotations
 
@@ -17,21 +17,21 @@ from replikv.store.store import Store
 __all__ = ["revoke_orphaned_leases"]
 
 CONCURRENT_REVOKES_MAX: Final = 64
-"""Leases that are revoked at the same time."""
+"""The maximum number of leases that are revoked concurrently."""
 
 
 @trio.lowlevel.enable_ki_protection
 async def revoke_orphaned_leases(
     store: Store, replicator: Replicator, recorded: Callable[[], Awaitable[Sequence[int]]]
 ) -> None:
-    """Revoke them as soon as the cluster answers, so that locks that they hold are free before the leases expire."""
+    """Revoke orphaned leases as soon as the cluster responds, to free their locks before the leases expire."""
     try:
-        await _until_answered(replicator.barrier)  # after this, the table of leases is up to date
+        await _until_answered(replicator.barrier)  # brings the lease table up to date
     except ClusterClosedError:
         return
     leases = await recorded()
     granted = replicator.replica.map.leases
-    # Blocks have no chosen ids: a lease with a chosen id is another lease.
+    # Lease context managers never choose their own id, so a lease with a caller-chosen id is a different lease.
     left = [lease for lease in leases if lease in granted.table and lease not in granted.numbers]
     limiter = trio.CapacityLimiter(CONCURRENT_REVOKES_MAX)
 
@@ -51,7 +51,7 @@ async def revoke_orphaned_leases(
 
 
 async def _until_answered(call: Callable[[], Awaitable[object]]) -> None:
-    """Repeat a call until the cluster answers. Both calls are harmless when repeated."""
+    """Retry an idempotent call until the cluster responds."""
     while True:
         with contextlib.suppress(UnavailableError, OutcomeUnknownError):
             await call()

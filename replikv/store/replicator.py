@@ -1,4 +1,4 @@
-"""The interface between the store and the peer. The store knows nothing else of consensus."""
+"""The interface between the store and the peer, which is the store's only dependency on consensus."""
 
 from __future__ import annotations
 
@@ -14,99 +14,99 @@ __all__ = ["Propose", "Replicator"]
 
 
 class Propose(Protocol):
-    """:meth:`Replicator.propose`, or a function that checks a command before it calls that."""
+    """:meth:`Replicator.propose`, or a wrapper that validates the command before proposing it."""
 
     def __call__(self, kind: int, payload: bytes, deadline: float | None = None) -> Awaitable[bytes]:
-        """As :meth:`Replicator.propose`."""
+        """See :meth:`Replicator.propose`."""
         ...
 
 
 class Replicator(Protocol):
-    """The part of a peer that the store uses. Called in the thread of the event loop, with the exceptions below."""
+    """The part of a peer that the store uses. Methods must be called in the event loop's thread unless noted."""
 
     settings: Settings
     replica: Replica
-    """The replica of this process. Installing a snapshot replaces ``replica.keyspace`` by another object."""
+    """This process's replica. Installing a snapshot replaces ``replica.keyspace`` with a new object."""
     lease_holders: LeaseHolders
-    """The blocks of this process that hold leases. Each block adds itself."""
+    """The context managers in this process that hold leases. Each one registers itself."""
     shutdown_deadline: ShutdownDeadline
-    """How long a block may wait when it is left."""
+    """The deadline that limits how long a context manager may wait while exiting."""
 
     def check_open(self) -> None:
-        """Raise ClusterClosedError unless the cluster is open. From any thread.
+        """Raise ClusterClosedError unless the cluster is open. Thread-safe.
 
-        When the cluster closes, this raises first, and then ``replica.keyspace.value_cache`` is cleared.
+        When the cluster closes, this method starts raising before ``replica.keyspace.value_cache`` is cleared.
         """
         ...
 
     def check_thread(self) -> None:
-        """Raise WrongThreadError unless the caller runs in the event loop of the cluster. From any thread."""
+        """Raise WrongThreadError unless the caller is running in the cluster's event loop. Thread-safe."""
         ...
 
     def call_soon(self, function: Callable[[], object]) -> None:
-        """Call a function that does not raise in the loop's thread: at once from there, soon from any other one."""
+        """Run a function that must not raise in the loop's thread: immediately if already there, otherwise soon."""
         ...
 
     async def propose(self, kind: int, payload: bytes, deadline: float | None = None) -> bytes:
-        """Have a command applied exactly once. Returns its result when the replica of this process has applied it.
+        """Apply a command exactly once, and return its result after the local replica has applied it.
 
-        The result begins with its Status byte: OK, or the reason why all replicas rejected the command. ``deadline``,
-        in trio's time, is for several calls that share one ``request_timeout_s``.
+        The result starts with a status byte: OK, or the reason why all replicas rejected the command. ``deadline``, on
+        trio's clock, lets several calls share one ``request_timeout_s``.
 
         Raises:
-            UnavailableError: surely not applied within ``settings.request_timeout_s``.
-            OutcomeUnknownError: handed to the log, but without an answer in that time.
+            UnavailableError: ``settings.request_timeout_s`` elapsed, and the command was definitely not applied.
+            OutcomeUnknownError: the command was submitted to the log, but no result arrived in that time.
             ClusterClosedError: the cluster is not open.
 
-        If this is cancelled, the command may have been applied, or may be applied later, but never twice.
+        If this call is cancelled, the command may already have been applied or may be applied later, but never twice.
         """
         ...
 
     async def wait_commands(self, version: int) -> None:
-        """Return when map commands up to this version take effect: every member knows them.
+        """Wait until every member supports map commands up to this version, so that they can take effect.
 
-        Raises UnavailableError after ``settings.request_timeout_s``, and ClusterClosedError. Cancelling it leaves
-        nothing behind.
+        Raises UnavailableError after ``settings.request_timeout_s``, or ClusterClosedError. Cancellation has no side
+        effects.
         """
         ...
 
     async def barrier(self) -> None:
-        """Return when this replica has applied everything that was committed anywhere before the call.
+        """Wait until this replica has applied everything that was committed anywhere before the call.
 
-        Raises UnavailableError and ClusterClosedError. Cancelling it leaves nothing behind.
+        Raises UnavailableError or ClusterClosedError. Cancellation has no side effects.
         """
         ...
 
     async def query_lease(self, lease: int, *, renew: bool) -> tuple[float, int, int]:
-        """Ask the leader for the state of a lease, and with ``renew`` keep the lease alive.
+        """Query the leader for the state of a lease, and renew the lease if ``renew`` is true.
 
-        Returns the time when the request was sent (on trio's clock); the milliseconds for which the lease is granted
-        from then on, 0 if it is not there; and the milliseconds that it has left, as the leader counts.
+        Returns three values: the time when the request was sent, on trio's clock; the milliseconds for which the lease
+        is granted from that time, or 0 if it does not exist; and its remaining milliseconds on the leader's clock.
 
-        Raises UnavailableError and ClusterClosedError. If it is cancelled, the lease may have been kept alive.
+        Raises UnavailableError or ClusterClosedError. If this call is cancelled, the lease may still have been renewed.
         """
         ...
 
     async def hold_lease(self, lease: int) -> None:
-        """Record that a block of this process holds the lease, so that it is revoked after a crash, too."""
+        """Record that a context manager in this process holds the lease, so that it is revoked even after a crash."""
         ...
 
     def lease_revoked(self, lease: int) -> None:
-        """Record that the lease is gone."""
+        """Record that the lease no longer exists."""
         ...
 
     def add_listener(self, listener: Callable[[], None]) -> None:
-        """Call ``listener()`` after commands were applied or a snapshot was installed.
+        """Call ``listener()`` whenever commands have been applied or a snapshot has been installed.
 
-        It is called in a turn of the driver: it must be quick, must not raise, and must not call code of the
-        application, other than the validators of bound settings.
+        The listener runs inside a driver iteration, so it must be fast, must not raise, and must not call application
+        code other than the validators of bound settings.
         """
         ...
 
     def remove_listener(self, listener: Callable[[], None]) -> None:
-        """The reverse of :meth:`add_listener`."""
+        """Undo :meth:`add_listener`."""
         ...
 
     def start_soon(self, task: Callable[[], Awaitable[None]], name: str) -> None:
-        """Run a task for as long as the cluster is open; it is cancelled when the cluster closes."""
+        """Start a background task that is cancelled when the cluster closes."""
         ...

@@ -1,11 +1,12 @@
-"""Reads of the replica in any thread, while the thread of the event loop changes it.
+"""Seqlock reads, which let any thread read the replica while the event loop's thread modifies it.
 
-There is no lock: the event loop never waits for a reader. A reader compares ``Keyspace.sequence`` before and after, and
-reads again if there was a change. That is rare: a read takes a fraction of a millisecond, and the interpreter switches
-threads every five. This needs the interpreter's lock, without which no cluster starts.
+There is no mutex, so the event loop never waits for a reader. A reader compares ``Keyspace.sequence`` before and after
+reading, and retries if a write happened in between. Retries are rare, because a read takes a fraction of a millisecond
+and the interpreter switches threads every 5 ms. This relies on the GIL, and a cluster refuses to start without it.
 
-In the thread of the event loop, no change can interrupt a read. But a signal handler or finalizer may interrupt a
-change. It cannot wait, and an error would end the peer. So it reads the revision before the change, in a slower way.
+In the event loop's thread, a write cannot interrupt a read, but a signal handler or finalizer can interrupt a write.
+Such a reader cannot wait, and raising an error would stop the peer, so it takes a slower path that reads the revision
+before the write.
 """
 
 from __future__ import annotations
@@ -34,13 +35,13 @@ __all__ = [
 T = TypeVar("T")
 
 PAUSE_S: Final = 0.0002
-"""Between two looks at a change that is not complete. A change of a thousand keys takes some milliseconds."""
+"""The delay between polls for a write in progress. Writing a thousand keys takes a few milliseconds."""
 PAUSES_MAX: Final = 10_000
-"""After two seconds the change will not end: its thread waits for the reader."""
+"""The poll limit. After two seconds, assume that the writer is waiting for the reader and will never finish."""
 
 
 def check_interpreter_lock() -> None:
-    """Raise ConfigurationError in a free-threaded Python that runs without the lock."""
+    """Raise ConfigurationError on a free-threaded Python build that is running without the GIL."""
     if not getattr(sys, "_is_gil_enabled", lambda: True)():
         raise ConfigurationError(
             "replikv needs the global interpreter lock, and this free-threaded Python runs without it: start it with"
@@ -49,9 +50,10 @@ def check_interpreter_lock() -> None:
 
 
 def wait_for_writer(replicator: Replicator, keyspace: Keyspace) -> bool:
-    """Wait until the present change is complete. Returns False if the caller itself interrupts that change.
+    """Wait for the write in progress to finish. Return False if the caller has itself interrupted that write.
 
-    Signal handlers and finalizers may do so, in the thread of the event loop. Raises ClusterClosedError.
+    Signal handlers and finalizers can interrupt a write in the event loop's thread. Raises ClusterClosedError if the
+    cluster is closed.
     """
     try:
         replicator.check_thread()
@@ -70,10 +72,10 @@ def read_consistent(
     interrupting: Callable[[Keyspace], T],
     keyspace: Keyspace | None = None,
 ) -> T:
-    """Call ``read`` on one state of the replica, and return or raise what it does. It may be called several times.
+    """Call ``read`` on a consistent state of the replica, retrying as needed, and pass on its result or exception.
 
-    A caller that interrupts a change calls ``interrupting`` instead. The default of ``keyspace`` is the present one of
-    the replica. Raises ClusterClosedError.
+    If the caller has interrupted a write, ``interrupting`` is called instead. ``keyspace`` defaults to the replica's
+    current keyspace. Raises ClusterClosedError if the cluster is closed.
     """
     while True:
         replica = keyspace
@@ -98,7 +100,7 @@ def _is_unchanged(replicator: Replicator, read: Keyspace, sequence: int, wanted:
 
 
 def record_during_change(replicator: Replicator, key: str) -> Record | None:
-    """The record of a key, for a caller that has found a change under way."""
+    """Return a key's record, for a caller that found a write in progress."""
 
     def read(keyspace: Keyspace) -> Record | None:
         return keyspace.version_at(key, keyspace.revision)
@@ -109,7 +111,7 @@ def record_during_change(replicator: Replicator, key: str) -> Record | None:
 def scan(
     replicator: Replicator, keys: KeyRange, reverse: bool, limit: int | None, revision: int | None
 ) -> Iterator[tuple[str, Record]]:
-    """As :meth:`Keyspace.scan`. The iterator may be used in any thread, and dropped in any."""
+    """Scan a range like :meth:`Keyspace.scan`, returning an iterator that any thread may use or discard."""
 
     def begin(keyspace: Keyspace) -> tuple[Keyspace, Pin]:
         return keyspace, keyspace.pin(revision, breakable=True)
@@ -119,14 +121,14 @@ def scan(
 
 
 def count_slowly(keyspace: Keyspace, keys: KeyRange | None = None) -> int:
-    """How many keys of the range there are, or of the whole map, for a caller that interrupts a change."""
+    """Count the keys in a range, or in the whole map, for a caller that has interrupted a write."""
     return len(keyspace.search(keys or KeyRange(), keyspace.revision))
 
 
 def count_at(replicator: Replicator, keys: KeyRange, revision: int) -> int:
-    """How many keys of the range there were at a revision: the present number, corrected by the changes since.
+    """Count the keys in a range at a past revision, by adjusting the current count for the changes since then.
 
-    Raises as :meth:`Keyspace.get_at` does.
+    Raises the same errors as :meth:`Keyspace.get_at`.
     """
 
     def begin(keyspace: Keyspace) -> tuple[Keyspace, Pin, int, int, int]:
@@ -156,14 +158,14 @@ def _scan(
     block = min(limit, SCAN_KEYS_MIN)
 
     def read(keyspace: Keyspace) -> tuple[list[tuple[str, Record]], str | None]:
-        # If a change interrupts this, fewer keys are read next. A key takes the longer, the more often it has changed
-        # since the pin, so an attempt with too many keys would never end before the next change.
+        # If a write interrupts this attempt, the next one reads fewer keys. Reading a key gets slower the more often it
+        # has changed since the pin, so an attempt with too many keys might never finish between two writes.
         nonlocal block
         count, block = block, max(1, block // 2)
         return keyspace.run(pin, keys, after, reverse, count)
 
     def read_rest(keyspace: Keyspace) -> tuple[list[tuple[str, Record]], str | None]:
-        if not pin.held:  # the interrupted change may be freeing its revision
+        if not pin.held:  # the interrupted write may be freeing the pinned revision
             raise keyspace.compacted(pin.revision)
         rest = keyspace.search(keys, pin.revision)
         if after is not None:

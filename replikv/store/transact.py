@@ -1,9 +1,9 @@
-"""Transactions as a function, which runs again after a conflict with another transaction.
+"""Transactions written as a function that is retried when it conflicts with another write.
 
-The function reads one revision of this process's replica. Its reads are recorded, and its writes are kept back. Then
-one command makes the writes, if nothing that was read has changed (optimistic concurrency control, Kung & Robinson
-1981; etcd's STM at its level "serializable snapshot"). Otherwise the function runs again. This replica has applied the
-conflicting change before the answer arrives, so the next run reads it.
+The function reads a single revision of the local replica. Its reads are recorded and its writes are buffered. One
+command then applies the writes, provided that nothing the function read has changed (optimistic concurrency control,
+Kung & Robinson 1981; the "serializable snapshot" isolation level of etcd's STM). Otherwise the function runs again. The
+local replica applies the conflicting change before the result arrives, so the next attempt sees it.
 """
 
 from __future__ import annotations
@@ -42,51 +42,54 @@ _MAP: Final = int(CommandKind.MAP)
 
 
 class Transaction:
-    """The map for one run of a function: at one revision, with the writes of the run itself.
+    """The view of the map for one attempt of a transaction function: a single revision plus the attempt's own writes.
 
-    Only for use within the function that ``store.transact`` calls. After that, it raises ConfigurationError.
+    It is valid only inside the function that ``store.transact`` calls. Using it afterwards raises ConfigurationError.
     """
 
     def __init__(self, keyspace: Keyspace, scope: str, settings: Settings) -> None:
         self._keyspace = keyspace
-        """Does not change while the function runs, which has no ``await``."""
+        """The keyspace, which cannot change while the function runs because the function is synchronous."""
         self._scope = scope
         self._settings = settings
         self._lowering = Lowering(scope, settings, keyspace)
         self._ended = False
         self._revision = keyspace.revision
         self._keys_read: dict[str, int] = {}
-        """Key -> its mod_revision, 0 for a missing key."""
+        """Maps each key that was read to its mod_revision, or to 0 if the key was missing."""
         self._ranges_read: dict[KeyRange, None] = {}
         self._writes: dict[str, machine_txn.Put | machine_txn.Delete] = {}
         self._value_bytes = 0
-        """Of the values in the writes."""
+        """The total size of the values in the buffered writes."""
 
     @property
     def revision(self) -> int:
-        """The revision that this run reads."""
+        """The revision that this attempt reads."""
         return self._revision
 
     # -- reads ---------------------------------------------------------------------------------------------------------
 
     def get(self, key: str, default: Any = None) -> Any:
-        """The value under a key, or ``default``."""
+        """Return the value of a key, or ``default`` if the key does not exist."""
         value = self._value(key)
         return default if value is None else decode_value(value)
 
     def __getitem__(self, key: str) -> Any:
-        """The value under a key. Raises KeyError."""
+        """Return the value of a key. Raise KeyError if the key does not exist."""
         value = self._value(key)
         if value is None:
             raise KeyError(key)
         return decode_value(value)
 
     def __contains__(self, key: object) -> bool:
-        """Whether the key is there."""
+        """Return whether the key exists."""
         return self._value(key) is not None
 
     def entry(self, key: str) -> Entry:
-        """The value with its revisions. Raises KeyError, and ConfigurationError for a key that this run has written."""
+        """Return a key's value along with its revisions.
+
+        Raises KeyError if the key does not exist, and ConfigurationError if this attempt has written it.
+        """
         self._check_open()
         name = self._name(key)
         if name in self._writes:
@@ -105,10 +108,10 @@ class Transaction:
         reverse: bool = False,
         limit: int | None = None,
     ) -> Iterator[str]:
-        """The keys in order, as ``store.keys``. Later writes do not change the iterator.
+        """Iterate over the keys in order, like ``store.keys``. Later writes do not affect the iterator.
 
-        This call reads the whole range, or with a ``limit``, the range up to the last key that is returned. The
-        function runs again if a key of that range is put or deleted elsewhere meanwhile.
+        This counts as a read of the whole range or, with a ``limit``, of the range up to the last key returned. The
+        transaction is retried if another writer puts or deletes a key in that range before it commits.
         """
         length = len(self._scope)
         return iter([key[length:] for key, _ in self._scan(prefix, start, stop, reverse, limit)])
@@ -122,7 +125,7 @@ class Transaction:
         reverse: bool = False,
         limit: int | None = None,
     ) -> Iterator[tuple[str, Any]]:
-        """As :meth:`keys`, with the values. Each value is decoded when the iterator reaches it."""
+        """Like :meth:`keys`, but yield key-value pairs. Each value is decoded when the iterator reaches it."""
         length = len(self._scope)
         found = self._scan(prefix, start, stop, reverse, limit)
         return ((key[length:], decode_value(value)) for key, value in found)
@@ -136,19 +139,19 @@ class Transaction:
         reverse: bool = False,
         limit: int | None = None,
     ) -> Iterator[Any]:
-        """As :meth:`items`, the values only."""
+        """Like :meth:`items`, but yield only the values."""
         return (value for _, value in self.items(prefix, start=start, stop=stop, reverse=reverse, limit=limit))
 
     def __iter__(self) -> Iterator[str]:
-        """All keys, in order. Reads the whole map, or the whole scope."""
+        """Iterate over all keys in order. This counts as a read of the whole map or scope."""
         return self.keys()
 
     # -- writes --------------------------------------------------------------------------------------------------------
 
     def put(self, key: str, value: Any, *, lease: HeldLease | int | Keep | None = None) -> None:
-        """Set a key when the transaction is committed. ``lease`` is as in ``store.put``; ``KEEP`` counts as a read.
+        """Set a key when the transaction commits. ``lease`` works as in ``store.put``, and ``KEEP`` counts as a read.
 
-        Raises EncodingError and ValueTooLargeError.
+        Raises EncodingError or ValueTooLargeError if the key or value cannot be stored.
         """
         self._check_open()
         if lease is KEEP:
@@ -164,7 +167,7 @@ class Transaction:
         self._writes[put.key] = put
 
     def delete(self, key: str) -> bool:
-        """Delete a key when the transaction is committed, and return whether it is there. This counts as a read."""
+        """Delete a key when the transaction commits, and return whether it exists. This counts as a read."""
         found = self._value(key) is not None
         name = self._lowering.key(key)
         self._make_room(self._writes, name)
@@ -180,7 +183,7 @@ class Transaction:
             raise ConfigurationError("this transaction has ended: use it inside of the function that got it, only")
 
     def _make_room(self, parts: Container[Any], part: object) -> None:
-        """Raise ValueTooLargeError if there is no room for another key that is read or written."""
+        """Raise ValueTooLargeError if reading or writing one more key would exceed the operation limit."""
         count = len(self._keys_read) + len(self._ranges_read) + len(self._writes)
         limit = self._settings.operations_per_command_max
         if count >= limit and part not in parts:
@@ -190,7 +193,7 @@ class Transaction:
             )
 
     def _name(self, key: object) -> str | None:
-        """The key in the whole map; None for one that cannot be stored, and so is absent."""
+        """Return the full key including the scope, or None if the key cannot be stored and therefore cannot exist."""
         try:
             return self._lowering.key(cast("str", key))
         except EncodingError:
@@ -238,7 +241,7 @@ class Transaction:
         if limit is not None and len(found) == limit:
             if not found:
                 return found
-            last = found[-1][0]  # nothing after it was read
+            last = found[-1][0]  # no later key was read
             keys = KeyRange(last, keys.stop) if reverse else KeyRange(keys.start, last + "\0")
         self._make_room(self._ranges_read, keys)
         self._ranges_read[keys] = None
@@ -247,11 +250,11 @@ class Transaction:
     # -- for run_transaction -------------------------------------------------------------------------------------------
 
     def _end(self) -> None:
-        """The function has returned."""
+        """Invalidate the transaction after its function has returned."""
         self._ended = True
 
     def _command(self) -> bytes:
-        """The command: it makes the writes if nothing that was read has changed."""
+        """Encode the command that applies the writes if nothing that was read has changed."""
         compares = [
             Comparison(Target.MOD_REVISION, key, Relation.EQUAL, revision) for key, revision in self._keys_read.items()
         ]
@@ -269,7 +272,7 @@ class Transaction:
             )
 
     def _still_holds(self, keyspace: Keyspace) -> bool:
-        """Whether everything that was read is the same in this state of the map."""
+        """Return whether everything that the transaction read is unchanged in this keyspace."""
         for key, revision in self._keys_read.items():
             record = keyspace.get(key)
             if revision != (0 if record is None else mod_revision_of(record)):
@@ -280,14 +283,14 @@ class Transaction:
 async def run_transaction(
     replicator: Replicator, propose: Propose, scope: str, fn: Callable[[Transaction, *Ts], T], args: tuple[*Ts]
 ) -> T:
-    """As ``Store.transact``."""
+    """Implement ``Store.transact``."""
     if inspect.iscoroutinefunction(fn) or not callable(fn):
         raise ConfigurationError(
             f"transact takes a plain function, which may be run several times, not {fn!r:.100}: await before and after"
         )
     replicator.check_thread()
     settings = replicator.settings
-    # As the deadlines of the peer, one tick early: so the caller gets the error within request_timeout_s.
+    # Like the peer's deadlines, this is one tick early, so that the caller sees the error within request_timeout_s.
     deadline = trio.current_time() + settings.request_budget_s
     runs, fresh = 0, False
     while True:
@@ -296,12 +299,12 @@ async def run_transaction(
         answer = _run(fn, tx, args)
         runs += 1
         if isinstance(answer, Raised) or not tx._writes:
-            # An exception ("no such account") may come from an old state, too: so the state is confirmed first.
+            # An exception such as "no such account" can also result from stale data, so confirm the reads first.
             if not fresh:
                 await _barrier(replicator, deadline, answer)
                 fresh = True
                 if not tx._still_holds(replicator.replica.keyspace):
-                    continue  # the state cannot change between the barrier and the next run
+                    continue  # the state cannot change between the barrier and the next attempt
             return answer.unwrap()
         if runs > 1 and trio.current_time() >= deadline:
             raise UnavailableError(
@@ -321,7 +324,7 @@ async def run_transaction(
 def _run(fn: Callable[[Transaction, *Ts], T], tx: Transaction, args: tuple[*Ts]) -> Result[T]:
     try:
         value = fn(tx, *args)
-    except Exception as exc:  # any exception of the function is for the caller
+    except Exception as exc:  # every exception from the function is passed on to the caller
         return Raised(exc)
     finally:
         tx._end()

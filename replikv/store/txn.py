@@ -1,4 +1,4 @@
-"""Transactions as in etcd: comparisons, operations if all of them hold, and operations if not."""
+"""etcd-style transactions: a list of comparisons, operations to run if they all hold, and operations to run if not."""
 
 from __future__ import annotations
 
@@ -51,15 +51,15 @@ _RELATIONS: Final[dict[str, Relation]] = {
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Compare:
-    """A comparison of one key; or, with None for the key, of every key of a range.
+    """A comparison on one key or, if the key is None, on every key in a range.
 
-    Use the class methods: ``Compare.version("lock", "==", 0)``, ``Compare.value(None, "!=", "busy",
-    prefix="workers/")``. The property of the key is on the left: ``Compare.version("key", ">", 3)`` holds from the
-    fourth version on. All comparisons of a transaction are of the state before it.
+    Use the class methods: ``Compare.version("lock", "==", 0)`` or ``Compare.value(None, "!=", "busy",
+    prefix="workers/")``. The key's property is the left operand, so ``Compare.version("key", ">", 3)`` holds from the
+    fourth version onwards. All comparisons are evaluated against the state before the transaction.
 
-    A missing key has version, revisions and lease 0, and the value ``ABSENT``. A comparison of a range holds if it
-    holds for each key. A range without keys is compared as a missing key, as in etcd: ``Compare.version(None, "==", 0,
-    prefix="locks/")`` holds if there are no keys.
+    For a missing key, the version, revisions and lease are 0, and the value is ``ABSENT``. A range comparison holds if
+    it holds for every key in the range. As in etcd, an empty range is compared like a missing key, so
+    ``Compare.version(None, "==", 0, prefix="locks/")`` holds if there are no keys under that prefix.
     """
 
     target: Target
@@ -93,10 +93,10 @@ class Compare:
         start: str | None = None,
         stop: str | None = None,
     ) -> Compare:
-        """The value, by Python's equality and order: ``1 == 1.0 == True``. A value that contains a nan equals nothing.
+        """Compare the key's value, using Python's equality and ordering (so ``1 == 1.0 == True``).
 
-        ``ABSENT`` stands for no value, and equals only itself. Where Python has no order, as between a str and an int,
-        ``<`` and ``>`` do not hold. They do not hold for a missing key either.
+        A value that contains NaN equals nothing. ``ABSENT`` represents a missing key and equals only itself. ``<`` and
+        ``>`` are false for a missing key, and for values that Python cannot order, such as a str and an int.
         """
         return cls(Target.VALUE, key, operator, value, prefix, start, stop)
 
@@ -111,7 +111,7 @@ class Compare:
         start: str | None = None,
         stop: str | None = None,
     ) -> Compare:
-        """How often the key was put since it was last absent; 0 if it is absent."""
+        """Compare the key's version: the number of puts since it was created, or 0 if it does not exist."""
         return cls(Target.VERSION, key, operator, version, prefix, start, stop)
 
     @classmethod
@@ -125,7 +125,7 @@ class Compare:
         start: str | None = None,
         stop: str | None = None,
     ) -> Compare:
-        """The revision that made the key; 0 if it is absent."""
+        """Compare the revision at which the key was created, which is 0 if it does not exist."""
         return cls(Target.CREATE_REVISION, key, operator, revision, prefix, start, stop)
 
     @classmethod
@@ -139,7 +139,7 @@ class Compare:
         start: str | None = None,
         stop: str | None = None,
     ) -> Compare:
-        """The revision that last changed the key; 0 if it is absent. A range does not include deleted keys."""
+        """Compare the revision of the key's last change, which is 0 if it does not exist. Ranges skip deleted keys."""
         return cls(Target.MOD_REVISION, key, operator, revision, prefix, start, stop)
 
     @classmethod
@@ -153,7 +153,7 @@ class Compare:
         start: str | None = None,
         stop: str | None = None,
     ) -> Compare:
-        """The lease that the key is attached to, or its id; None for a key without a lease, or an absent one."""
+        """Compare the key's lease with a lease or lease id. None matches a missing key or a key without a lease."""
         number = lease.id if isinstance(lease, HeldLease) else 0 if lease == 0 else lease_id(lease)
         return cls(Target.LEASE, key, operator, number, prefix, start, stop)
 
@@ -163,7 +163,7 @@ class Compare:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Put:
-    """Set a key. Its result is the revision. ``lease`` is as in ``store.put``."""
+    """An operation that sets a key. Its result is the revision. ``lease`` works as in ``store.put``."""
 
     key: str
     value: Any
@@ -172,14 +172,14 @@ class Put:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Delete:
-    """Remove a key. Its result is whether it was there."""
+    """An operation that deletes a key. Its result is whether the key existed."""
 
     key: str
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class DeleteRange:
-    """Remove the keys of a range (all keys by default). Its result is how many there were."""
+    """An operation that deletes the keys in a range (all keys by default). Its result is the number deleted."""
 
     prefix: str = ""
     start: str | None = None
@@ -188,14 +188,14 @@ class DeleteRange:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Get:
-    """Read a key. Its result is an Entry, or None."""
+    """An operation that reads a key. Its result is an Entry, or None if the key does not exist."""
 
     key: str
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class GetRange:
-    """Read the first ``limit`` keys of a range. Its result is a list of Entry, in key order."""
+    """An operation that reads up to ``limit`` keys of a range. Its result is a list of Entry objects in key order."""
 
     prefix: str = ""
     start: str | None = None
@@ -205,7 +205,7 @@ class GetRange:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Txn:
-    """A transaction within a transaction. Its result is a TxnResult."""
+    """A nested transaction. Its result is a TxnResult."""
 
     compares: Iterable[Compare]
     then: Iterable[Operation]
@@ -213,20 +213,20 @@ class Txn:
 
 
 Operation: TypeAlias = Put | Delete | DeleteRange | Get | GetRange | Txn
-"""The operations of a transaction."""
+"""Any operation that a transaction can contain."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class TxnResult:
-    """The result of a transaction. True if its comparisons held."""
+    """The result of a transaction. It is truthy if all the comparisons held."""
 
     succeeded: bool
-    """Whether all comparisons held, so that ``then`` was done, and not ``otherwise``."""
+    """Whether all the comparisons held, in which case ``then`` ran instead of ``otherwise``."""
     revision: int
-    """The revision of the transaction if it changed something, else the newest at that moment."""
+    """The transaction's revision if it changed anything, or otherwise the latest revision at the time it ran."""
     results: tuple[Any, ...]
-    """One for each operation that was done: Put: int, Delete: bool, DeleteRange: int, Get: Entry or None, GetRange:
-    list of Entry, Txn: TxnResult."""
+    """One result for each operation that ran: an int for Put and DeleteRange, a bool for Delete, an Entry or None for
+    Get, a list of Entry objects for GetRange, and a TxnResult for Txn."""
 
     def __bool__(self) -> bool:
         return self.succeeded
@@ -235,16 +235,16 @@ class TxnResult:
 # -- conversion for the state machine ----------------------------------------------------------------------------------
 
 _NO_LEASE: Final = 2**64 - 1
-"""Never granted. A put with ``KEEP`` to a missing key names this lease, so that every replica rejects it."""
+"""A lease id that is never granted. A ``KEEP`` put to a missing key uses it, so that every replica rejects the put."""
 
 
 class Lowering:
-    """Checks a transaction and converts it for the command: full keys, encoded values.
+    """Validates a transaction and converts it to the state machine's form, with full keys and encoded values.
 
     Raises:
-        EncodingError, ValueTooLargeError: a key, a value, or the whole cannot be stored.
-        DuplicateKeyError: it writes a key twice.
-        ConfigurationError: it makes no sense.
+        EncodingError, ValueTooLargeError: a key, a value or the transaction as a whole cannot be stored.
+        DuplicateKeyError: the transaction writes a key twice.
+        ConfigurationError: the transaction is malformed.
     """
 
     def __init__(self, scope: str, settings: Settings, keyspace: Keyspace) -> None:
@@ -253,15 +253,16 @@ class Lowering:
         self._keyspace = keyspace
         self._depth = 0
         self.kept: list[Comparison] = []
-        """Comparisons of the leases of puts with ``KEEP``, as this replica knows them. If there are any, the
-        transaction is nested in another one, which has these comparisons. If they fail, it must be converted again."""
+        """Comparisons that check that the keys of ``KEEP`` puts still have the leases seen on this replica. If there
+        are any, they guard an outer transaction that wraps the caller's. If they fail, the conversion must be
+        repeated."""
         self.missing: list[str] = []
-        """Missing keys of puts with ``KEEP``."""
+        """The keys of ``KEEP`` puts that do not exist."""
         self._operations = 0
         self._value_bytes = 0
 
     def lower(self, txn: Txn) -> tuple[RawTxn, Txn]:
-        """The converted transaction; and the given one with its parts in tuples, for :func:`convert_result`."""
+        """Return the converted transaction, and a tuple-based copy of the original for :func:`convert_result`."""
         choice, kept = self._choice(txn, 1)
         if (key := machine_txn.written_twice(choice)) is not None:
             key = key[len(self._scope) :]
@@ -278,13 +279,13 @@ class Lowering:
         return choice, kept
 
     def key(self, key: str) -> str:
-        """A key of the whole map."""
+        """Validate a key and return it with the scope prepended."""
         key = self._scope + check_key(key)
         encode_key(key, self._settings.key_bytes_max)
         return key
 
     def value(self, key: str | None, value: Any) -> bytes:
-        """A value of a key, or the operand for a range (``key`` is None), encoded."""
+        """Encode a value for a key or, if ``key`` is None, the operand of a range comparison."""
         try:
             return encode_value(value, self._settings.value_bytes_max)
         except EncodingError as exc:
@@ -293,7 +294,7 @@ class Lowering:
             ) from exc
 
     def put(self, key: str, value: Any, lease: HeldLease | int | Keep | None) -> machine_txn.Put:
-        """A put, converted."""
+        """Convert a put to the state machine's form."""
         name = self.key(key)
         return machine_txn.Put(name, self.value(key, value), self._keep(name) if lease is KEEP else lease_id(lease))
 
@@ -305,7 +306,7 @@ class Lowering:
             return _NO_LEASE
         lease = lease_of(record)
         self.kept.append(Comparison(Target.LEASE, name, Relation.EQUAL, lease))
-        if not lease:  # a missing key has lease 0, too
+        if not lease:  # a missing key also has lease 0
             self.kept.append(Comparison(Target.VERSION, name, Relation.GREATER, 0))
         return lease
 
@@ -323,7 +324,7 @@ class Lowering:
             kept.append([])
             for operation in operations:
                 if isinstance(operation, Txn):
-                    step, operation = self._choice(operation, depth + 1)  # noqa: PLW2901  # the same, in tuples
+                    step, operation = self._choice(operation, depth + 1)  # noqa: PLW2901  # a copy built from tuples
                     lowered[-1].append(step)
                 else:
                     lowered[-1].append(self._step(operation))
@@ -360,7 +361,7 @@ class Lowering:
         return machine_txn.Get(keys, min(limit, machine_txn.UNLIMITED))
 
     def _all_of(self, name: str, items: Iterable[Any], kind: Any) -> tuple[Any, ...]:
-        """The comparisons or operations, as a tuple. Stops at the limit, since the iterable may be endless."""
+        """Collect comparisons or operations into a tuple, stopping at the limit in case the iterable is infinite."""
         wanted = "comparisons (Compare.value, ...)" if kind is Compare else "operations (Put, Get, Txn, ...)"
         if isinstance(items, kind) or not isinstance(items, Iterable):
             raise ConfigurationError(f"{name} takes a list of {wanted}, not {type(items).__qualname__}")
@@ -395,13 +396,13 @@ def _too_deep() -> ValueTooLargeError:
 
 
 def nothing_to_keep(keys: Iterable[str]) -> LeaseExpiredError:
-    """For a put that is to keep the lease of a key that is not there."""
+    """Return the error for a ``KEEP`` put to a key that does not exist."""
     names = ", ".join(map(repr, itertools.islice(keys, 3)))
     return LeaseExpiredError(f"there is no lease to keep: {names:.300} is not there (any more); nothing was changed")
 
 
 def convert_result(txn: Txn, result: TransactResult, revision: int, scope: str) -> TxnResult:
-    """The reverse of :meth:`Lowering.lower`: the result of the state machine, as the caller gets it."""
+    """Convert the state machine's result to the caller's TxnResult, reversing :meth:`Lowering.lower`."""
     done = txn.then if result.succeeded else txn.otherwise
     length = len(scope)
     results: list[Any] = []

@@ -1,4 +1,4 @@
-// A gRPC server in Go that registers itself, and calls all servers that it finds, those in Python too.
+// A gRPC server in Go that registers itself and calls every server it discovers, including the Python ones.
 //
 // go run . GATEWAY ADDRESS
 package main
@@ -19,7 +19,7 @@ import (
 	"google.golang.org/grpc"
 )
 
-const service = "services/greeter" // the service "greeter" of ServiceRegistry
+const service = "services/greeter" // ServiceRegistry's "greeter" service
 
 func main() {
 	gateway, address := os.Args[1], os.Args[2]
@@ -57,7 +57,7 @@ func main() {
 	}
 }
 
-// serve answers the method Greeter/Greet.
+// serve handles the Greeter/Greet method.
 func serve(address string) {
 	listener, err := net.Listen("tcp", address)
 	check(err)
@@ -73,7 +73,7 @@ func serve(address string) {
 	go server.Serve(listener)
 }
 
-// plain is the codec of messages that are plain bytes.
+// plain is a codec for messages that are raw bytes.
 type plain struct{}
 
 func (plain) Marshal(message interface{}) ([]byte, error) { return *message.(*[]byte), nil }

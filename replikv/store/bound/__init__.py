@@ -1,1 +1,1 @@
-"""Settings objects that follow the map: ``cluster.bind``."""
+"""Settings objects that stay in sync with the map (``cluster.bind``)."""

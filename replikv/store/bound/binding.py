@@ -1,4 +1,4 @@
-"""One settings object and its keys: which values are right, and which take effect if some are not."""
+"""Binds a settings object to its keys, validates their values, and decides which apply when some are invalid."""
 
 from __future__ import annotations
 
@@ -20,25 +20,25 @@ from replikv.store.bound.templates import template_of
 __all__ = ["HIDDEN", "LAST_VALID_PREFIX", "Binding", "EffectiveValues", "Values"]
 
 Values: TypeAlias = Mapping[str, bytes | None]
-"""Key -> its encoded value; None if the key is absent."""
+"""Maps each key to its encoded value, or to None if the key is absent."""
 
 HIDDEN: Final = "**********"
-"""What people see in place of a secret, as in pydantic."""
+"""The placeholder displayed instead of a secret, as in pydantic."""
 
 LAST_VALID_PREFIX: Final = "_replikv/last-right/"
-"""Under this prefix and a key with a wrong value is its last right one (``copies.py``)."""
+"""The prefix under which the last valid value of a key is saved while its value is invalid (see ``copies.py``)."""
 
 VERSIONS_MAX: Final = 32
-"""The versions of a key among which its last right value is looked for."""
+"""The number of recent versions of a key that are searched for its last valid value."""
 
 REASON_CHARACTERS_MAX: Final = 300
 
 SHORT_CHARACTERS_MAX: Final = 3
-"""So short a secret is part of other words and numbers by chance."""
+"""Secrets up to this length are likely to appear inside other words and numbers by chance."""
 
 
 class Binding:
-    """A settings object under a prefix. Raises ConfigurationError."""
+    """A settings object bound to a key prefix. The constructor raises ConfigurationError if either is invalid."""
 
     def __init__(self, prefix: str, settings: object) -> None:
         if not issubclass(type(prefix), str) or not prefix or prefix[-1].isalnum():
@@ -53,11 +53,11 @@ class Binding:
         self.range = KeyRange(prefix=self.prefix)
         self.settings = settings
         self.paths: dict[str, tuple[str, ...]] = {}
-        """Key -> the names that lead to its field. A nested object comes before its fields."""
+        """Maps each key to the attribute path of its field. A nested object precedes its fields."""
         self.secrets: dict[str, object] = {}
-        """Key of a secret -> its original value."""
+        """Maps the key of each secret field to its original value."""
         self.spellings: dict[str, str] = {}
-        """A key with the name of an environment variable, in lower case -> the key of its field."""
+        """Maps keys spelled like environment variables, in lower case, to the key of the corresponding field."""
         self._add_fields(type(settings), settings, (), (), hidden=False)
         try:
             self._template = template_of(settings)
@@ -85,16 +85,16 @@ class Binding:
                 self._add_fields(nested, value, path, (*within, kind), hidden=hidden or not field.shown)
 
     def make(self, values: Values, changes: Values) -> Any:
-        """A new object with the values, and the changes on top. Raises SchemaError, with the key of a change."""
+        """Build an object from ``values`` overlaid with ``changes``, or raise a SchemaError naming a changed key."""
         merged = {**values, **changes}
         plain: dict[str, Any] = {}
         try:
             plain = {key: decode_value(data) for key in self.paths if (data := merged.get(key)) is not None}
             return self._template.make(self._tree(plain)) if plain else self._template.original
-        except (Exception, SystemExit) as exc:  # a validator that was written for the start may call sys.exit
+        except (Exception, SystemExit) as exc:  # a validator written for program startup may call sys.exit
             wrong = InvalidValueError.of(exc)
             path, reason = wrong.path, self._without_secrets(wrong.reason, plain)
-        # The keys on the way to the wrong field, or below it.
+        # Find the changed keys that are ancestors or descendants of the invalid field, or the field itself.
         keys = [key for key in changes if all(a == b for a, b in zip(self.paths[key], path, strict=False))]
         keys = keys or list(changes)
         field = ".".join(path)
@@ -104,7 +104,7 @@ class Binding:
         raise SchemaError(f"{', '.join(keys)}: {reason}", key, field, HIDDEN if key in self.secrets else plain.get(key))
 
     def _tree(self, plain: dict[str, Any]) -> dict[str, Any]:
-        """The values in nested dicts. A deeper key wins over the same field in a dict above it."""
+        """Arrange the values in nested dicts. A deeper key overrides the same field in a dict stored at its parent."""
         tree: dict[str, Any] = {}
         for key, value in plain.items():
             *above, name = self.paths[key]
@@ -121,7 +121,7 @@ class Binding:
         return tree
 
     def _without_secrets(self, reason: str, plain: dict[str, Any]) -> str:
-        """The message of a validator, unless it quotes a secret."""
+        """Return a validator's message, or a generic message if it quotes a secret."""
         secrets = [*self.secrets.values(), *(plain.get(key) for key in self.secrets)]
         with contextlib.suppress(RecursionError):
             if not any(_quotes(reason, text) for text in _texts(secrets)):
@@ -129,7 +129,7 @@ class Binding:
         return f"{self.name} refuses it; the reason is hidden, since it may contain a secret"
 
     def show(self, made: Any) -> None:
-        """Give the application's object the values of a new one."""
+        """Copy the values of a newly built object into the application's settings object."""
         if made is not self._shown:
             update_in_place(self.settings, made, self._shown)
             self._shown = made
@@ -153,16 +153,16 @@ def _texts(value: Any) -> Iterator[str]:
     elif isinstance(value, bytes):
         yield repr(value)[2:-1]
     elif isinstance(value, str | int | float):
-        with contextlib.suppress(ValueError):  # an int of thousands of digits
+        with contextlib.suppress(ValueError):  # an int with thousands of digits
             yield str(value)
 
 
 class EffectiveValues:
-    """The values of a binding that are in effect, by one replica.
+    """The values that are in effect for a binding, according to one replica.
 
-    Usually these are the stored ones. If the class refuses those, the retained changes are tried in their order, and
-    each one takes effect that the class accepts. So a process that starts later comes to the same values as those that
-    have seen the changes come.
+    Normally these are the stored values. If the settings class rejects them, the retained changes are replayed in
+    order, and each change that the class accepts takes effect. A process that starts later therefore arrives at the
+    same values as the processes that saw the changes happen.
     """
 
     def __init__(self, binding: Binding) -> None:
@@ -170,12 +170,12 @@ class EffectiveValues:
         self._stored: Values = {}
         self._used: Values = {}
         self.made = binding.make({}, {})
-        """An object with the values in effect."""
+        """A settings object that holds the effective values."""
         self.refused: dict[str, str] = {}
-        """Key whose stored state is not in effect -> why."""
+        """Maps each key whose stored value or deletion is not in effect to the reason."""
 
     def read(self, keyspace: Keyspace) -> None:
-        """Take the values of the replica, as far as they are right."""
+        """Load the replica's values, skipping any that are invalid."""
         self._stored = {key: keyspace.get_value(key) for key in self.binding.paths}
         if self._apply(self._stored) is not None:
             wanted: Values = {}
@@ -189,13 +189,13 @@ class EffectiveValues:
         self.refused = {key: str(error) for key, error in errors.items() if error is not None}
 
     def used(self, key: str) -> bytes | None:
-        """The value in effect; None unless it is one of the map."""
+        """Return the key's effective value, or None if that value does not come from the map."""
         return self._used.get(key)
 
     def check(self, changes: Values) -> None:
         """Raise SchemaError unless these changes would take effect."""
         if self.refused:
-            with contextlib.suppress(SchemaError):  # they may be what the refused values have lacked
+            with contextlib.suppress(SchemaError):  # the changes may make the rejected values valid
                 self.binding.make(self._stored, changes)
                 return
         self.binding.make(self._used, changes)
@@ -204,7 +204,7 @@ class EffectiveValues:
         return {key: data for key, data in values.items() if data != self._used.get(key)}
 
     def _apply(self, values: Values) -> SchemaError | None:
-        """Let all of the values take effect, or return why not."""
+        """Apply all the values together, or apply none and return the validation error."""
         if differences := self._differences(values):
             try:
                 self.made = self.binding.make(self._used, differences)
@@ -214,13 +214,16 @@ class EffectiveValues:
         return None
 
     def _apply_valid(self, values: Values) -> None:
-        """Let the values take effect together, except those that the class names as wrong."""
+        """Apply the values together, leaving out those that the class reports as invalid."""
         differences = self._differences(values)
         while (error := self._apply(differences)) is not None and error.field:
             del differences[error.key]
 
     def _history(self, keyspace: Keyspace) -> list[Values]:
-        """The retained changes since the values in effect, by revision. Copies stand for those not retained."""
+        """Return the retained changes made after the effective values, grouped by revision.
+
+        Saved copies of the last valid values stand in for changes that are no longer retained.
+        """
         revisions: dict[int, dict[str, bytes | None]] = {}
         for key in self.binding.paths:
             for record in keyspace.versions(key, VERSIONS_MAX):

@@ -1,7 +1,8 @@
-"""The bindings of a cluster, which outlast its runs, and their connection to the replica of one run.
+"""A cluster's settings bindings, which persist across restarts of the cluster, and their link to the current replica.
 
-An object gets its values in the driver's turn that has applied them, before any task runs. So it has them when ``put``
-returns, and when a watch or a callback gets the change. This runs the validators of the class in that turn.
+A bound object is updated in the same driver iteration that applies the change, before any task runs. It is therefore
+already up to date when ``put`` returns, and when a watch or callback receives the change. As a consequence, the class's
+validators run inside that iteration.
 """
 
 from __future__ import annotations
@@ -24,19 +25,20 @@ from replikv.store.replicator import Propose, Replicator
 __all__ = ["Bindings"]
 
 UNKNOWN_MAX: Final = 10
-"""How many keys that are no fields are reported for a prefix."""
+"""The maximum number of keys per prefix that are reported for not matching any field."""
 
 RESERVED: Final = "_replikv/"
-"""In the keys of replikv itself. A gateway for etcd keeps them below its own prefix, which may be a bound one."""
+"""The marker for replikv's internal keys. An etcd gateway stores such keys under its own prefix, which may be bound."""
 
 GATEWAY_TEXTS: Final = RESERVED + "json/"
-"""Under this prefix and a key, the gateway for etcd may keep the value once more (``etcd/values.py``)."""
+"""The prefix under which the etcd gateway may store a second copy of a key's value (see ``etcd/values.py``)."""
 
 
 class Bindings:
-    """The settings objects of a Cluster.
+    """The settings objects bound to a Cluster.
 
-    With ``of``, those of another Cluster of this process: puts are checked by them, and the other one changes them.
+    If ``of`` is given, this shares the bindings of another Cluster in the same process. Puts are validated against
+    those bindings, but only the other Cluster updates the objects.
     """
 
     def __init__(self, of: Bindings | None = None) -> None:
@@ -45,11 +47,11 @@ class Bindings:
         self._effective_values: dict[Binding, EffectiveValues] = {}
         self._log = get_logger("settings")
         self._problems: dict[Binding, list[str]] = {} if of is None else of._problems
-        # -- of a run --
+        # -- state of the current run --
         self._replicator: Replicator | None = None
         self._thread: LoopThread | None = None
         self._copies: LastValidCopies
-        # The state that the readings are of.
+        # The keyspace and revision from which the effective values were read.
         self._keyspace: Keyspace | None = None
         self._revision = 0
 
@@ -57,7 +59,7 @@ class Bindings:
         return len(self._all)
 
     def add(self, prefix: str, settings: object) -> None:
-        """As :meth:`Cluster.bind`."""
+        """Implement :meth:`Cluster.bind`."""
         bound = next((each for each in self._all if each.settings is settings), None)
         if bound is None:
             self._all.append(Binding(prefix, settings))
@@ -65,11 +67,11 @@ class Bindings:
             raise ConfigurationError(f"this object is bound to {bound.prefix!r} already: bind another {bound.name}")
         replicator, thread = self._replicator, self._thread
         if replicator is not None and thread is not None:
-            with contextlib.suppress(ClusterClosedError):  # also in a forked child: the next run fills the object
+            with contextlib.suppress(ClusterClosedError):  # closed or forked; the next run fills the object
                 thread.call(self._read, replicator.settings.request_timeout_s)
 
     def attach(self, replicator: Replicator) -> Propose:
-        """Follow the replica of a new run, from now on. Returns its ``propose``, with a check of each command."""
+        """Start tracking a new run's replica, and return a ``propose`` function that validates each command first."""
         self._copies = LastValidCopies(replicator, self._effective_values.values())
         self._thread, self._replicator, self._keyspace = LoopThread(), replicator, None
         if self._changes_objects:
@@ -89,11 +91,11 @@ class Bindings:
         return checked
 
     def may_concern(self, payload: bytes) -> bool:
-        """Whether a command has a bound prefix anywhere: cheaper than to decode it."""
+        """Return whether a bound prefix occurs anywhere in the command. This is cheaper than decoding it."""
         return bool(self._all) and any(binding.prefix.encode() in payload for binding in self._all)
 
     def check(self, writes: Values) -> None:
-        """Raise SchemaError if one of the values would not take effect. Deletions alone are always allowed."""
+        """Raise SchemaError if any of the values would not take effect. Writes that only delete are always allowed."""
         self._read()
         for key, data in writes.items():
             if data is not None and (reason := self._unknown(key)):
@@ -104,25 +106,25 @@ class Bindings:
                 effective.check(changes)
 
     def hides(self, key: str) -> bool:
-        """Whether people are not shown the value of a key."""
+        """Return whether a key's value is a secret that must not be displayed."""
         return any(
             key.replace(GATEWAY_TEXTS, "", 1).removeprefix(LAST_VALID_PREFIX) in binding.secrets
             for binding in self._all
         )
 
     def describe(self) -> list[dict[str, object]]:
-        """Each binding, for the control socket."""
+        """Describe each binding for the control socket."""
         return [
             {"prefix": one.prefix, "keys": [*one.paths], "secrets": [*one.secrets], "spellings": one.spellings}
             for one in self._all
         ]
 
     def problems(self) -> list[str]:
-        """A sentence for each key that is not in effect. From any thread."""
+        """Return a message for each key that is not in effect. Thread-safe."""
         return [problem for problems in list(self._problems.values()) for problem in problems]
 
     def _read(self) -> None:
-        """Read the keys of each binding again, if they have changed."""
+        """Reload each binding whose keys have changed."""
         if not self._all or self._replicator is None:
             return
         keyspace, bindings = self._replicator.replica.keyspace, list(self._all)
@@ -154,7 +156,7 @@ class Bindings:
         yield from itertools.islice(filter(None, map(self._unknown, keys)), UNKNOWN_MAX)
 
     def _unknown(self, key: str) -> str | None:
-        """What is wrong with a key under a bound prefix that is no field; None for any other key."""
+        """Return an error message if the key is under a bound prefix but matches no field, or None otherwise."""
         bindings = [binding for binding in self._all if key.startswith(binding.prefix)]
         if not bindings or RESERVED in key or any(key in binding.paths for binding in bindings):
             return None

@@ -1,6 +1,6 @@
-"""Converts plain data and text to the type of a field, for classes that do not convert: dataclasses and attrs.
+"""Converts plain data and text to a field's type, for dataclasses and attrs classes, which do not do so themselves.
 
-No message contains the value, which may be a secret.
+Error messages never include the value, because it may be a secret.
 """
 
 from __future__ import annotations
@@ -31,9 +31,10 @@ _COLLECTIONS: Final[dict[Any, type]] = {
 
 
 def interpretations(value: Any) -> Iterator[Any]:
-    """What a stored value may mean, itself first.
+    """Yield the possible interpretations of a stored value, starting with the value itself.
 
-    Text may be JSON. And a number may be meant as text, since the shell stores a password of digits as a number.
+    A string may contain JSON. A number may be meant as a string, because the CLI stores an all-digit password as a
+    number.
     """
     yield value
     with contextlib.suppress(ValueError, RecursionError):
@@ -44,7 +45,7 @@ def interpretations(value: Any) -> Iterator[Any]:
 
 
 def first_accepted(accept: Callable[[Any], Any], value: Any) -> Any:
-    """The result for the first reading of a value that a function accepts. Raises WrongValueError."""
+    """Return the result of ``accept`` for the first interpretation that it accepts, or raise InvalidValueError."""
     refusal = None
     for effective in interpretations(value):
         try:
@@ -57,14 +58,14 @@ def first_accepted(accept: Callable[[Any], Any], value: Any) -> Any:
 
 
 def convert(annotation: Any, value: Any) -> Any:
-    """The value as one of this type. Raises WrongValueError."""
+    """Convert a value to the annotated type, or raise InvalidValueError."""
     members = alternatives(annotation)
     if type(value) in members:
         return value
     refusals = []
     for member in members:
         try:
-            return first_accepted(lambda effective: _convert(member, effective), value)  # noqa: B023 - called at once
+            return first_accepted(lambda effective: _convert(member, effective), value)  # noqa: B023 - not deferred
         except InvalidValueError as exc:
             refusals.append(exc)
     raise refusals[0]

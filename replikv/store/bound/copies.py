@@ -1,7 +1,8 @@
-"""Copies of last right values, for processes that start when the history no longer has them.
+"""Saves the last valid value of a setting, for processes that start after it has been compacted from the history.
 
-A process that refuses a stored value copies the one that it uses to a key of its own. A process that accepts a value
-deletes a copy that is older. So releases that disagree about a value do not undo each other's writes.
+A process that rejects a stored value copies the value that it is using to a separate key. A process that accepts a
+value deletes the copy only if the copy is older. Releases that disagree about a value therefore do not undo each
+other's writes.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ __all__ = ["LastValidCopies"]
 
 
 class LastValidCopies:
-    """Writes the copies for the readings of one run."""
+    """Maintains the copies of the last valid values during one run of the cluster."""
 
     def __init__(self, replicator: Replicator, effective_values: Collection[EffectiveValues]) -> None:
         self._replicator = replicator
@@ -28,9 +29,9 @@ class LastValidCopies:
         self._writing = False
 
     def update(self) -> None:
-        """Begin to write what is needed, which is usually nothing."""
+        """Start a task that writes or deletes copies, if any are out of date. Usually there is nothing to do."""
         if not self._writing and self._next_write() is not None:
-            with contextlib.suppress(ReplikvError):  # the peer is ending
+            with contextlib.suppress(ReplikvError):  # the peer is shutting down
                 self._replicator.start_soon(self._write, "last right values")
                 self._writing = True
 
@@ -39,7 +40,7 @@ class LastValidCopies:
             while (write := self._next_write()) is not None:
                 with contextlib.suppress(UnavailableError, OutcomeUnknownError):
                     if (await self._replicator.propose(CommandKind.MAP, encode_transact(write)))[0]:
-                        break  # the map is full: the next change of a setting tries again
+                        break  # the map is full; retry on the next change to a setting
         self._writing = False
 
     def _next_write(self) -> RawTxn | None:

@@ -1,4 +1,4 @@
-"""The fields of a settings class: of a pydantic model, a dataclass, an attrs class or a msgspec Struct."""
+"""Introspects the fields of a settings class: a pydantic model, dataclass, attrs class or msgspec Struct."""
 
 from __future__ import annotations
 
@@ -17,9 +17,10 @@ __all__ = ["Field", "InvalidValueError", "alternatives", "fields_of", "is_secret
 
 
 class InvalidValueError(Exception):
-    """The class refuses a value. ``path`` has the names that lead to the field; none if no single field is wrong.
+    """The settings class rejected a value.
 
-    It is no ValueError, so that it passes through pydantic unchanged.
+    ``path`` is the attribute path of the invalid field, and is empty if no single field is at fault. This is
+    deliberately not a ValueError, so that it propagates through pydantic unchanged.
     """
 
     def __init__(self, reason: str, *path: str) -> None:
@@ -29,7 +30,7 @@ class InvalidValueError(Exception):
 
     @classmethod
     def of(cls, error: BaseException, *path: str) -> InvalidValueError:
-        """The same for any error of a validator, below a path."""
+        """Convert any exception from a validator to an InvalidValueError, prepending ``path`` to its location."""
         if isinstance(error, InvalidValueError):
             return cls(error.reason, *path, *error.path)
         if type(error).__module__.startswith("pydantic") and hasattr(error, "errors"):
@@ -37,7 +38,7 @@ class InvalidValueError(Exception):
             words = _LIMITS.get(first["type"])
             reason = words.format_map(first["ctx"]) if words else first["msg"].removeprefix("Value error, ")
             return cls(reason, *path, *map(str, first["loc"]))
-        # The validators of attrs have more arguments behind their message.
+        # attrs validators pass extra exception arguments after the message.
         reason = error.args[0] if error.args and isinstance(error.args[0], str) else str(error)
         if not reason or not isinstance(error, ValueError | TypeError):
             reason = f"{type(error).__name__}: {reason}".removesuffix(": ")
@@ -53,16 +54,16 @@ _LIMITS = {
 
 
 class Field(NamedTuple):
-    """A field that can be set."""
+    """A settable field of a settings class."""
 
     annotation: Any
     argument: str
-    """Its name in ``__init__``."""
+    """The field's parameter name in ``__init__``."""
     shown: bool = True
-    """False if the class leaves it out of its ``repr``."""
+    """False if the class omits the field from its ``repr``."""
 
     def nested_class(self, value: object) -> type | None:
-        """The class whose fields are deeper keys, given the field's present value; None if there is none."""
+        """Return the class whose fields map to nested keys, given this field's current value, or None."""
         if library_of(type(value)):
             return type(value)
         classes = [each for each in alternatives(self.annotation) if library_of(each)]
@@ -70,7 +71,7 @@ class Field(NamedTuple):
 
 
 def library_of(kind: object) -> Literal["pydantic", "msgspec", "attrs", "dataclasses"] | None:
-    """What has made a class with fields; None for anything else."""
+    """Return the name of the library that defines a class with fields, or None for any other object."""
     if not isinstance(kind, type) or type in kind.__mro__:
         return None
     if hasattr(kind, "__pydantic_root_model__"):
@@ -84,7 +85,7 @@ def library_of(kind: object) -> Literal["pydantic", "msgspec", "attrs", "datacla
 
 @functools.lru_cache(256)
 def fields_of(kind: Any) -> dict[str, Field]:
-    """The fields by name. Raises ConfigurationError if the annotations cannot be read."""
+    """Return a class's fields by name. Raise ConfigurationError if its annotations cannot be resolved."""
     library = library_of(kind)
     if library == "pydantic":
         return {name: Field(one.annotation, _alias(name, one), one.repr) for name, one in kind.model_fields.items()}
@@ -117,7 +118,7 @@ def _alias(name: str, field: Any) -> str:
 
 
 def alternatives(annotation: Any) -> list[Any]:
-    """The members of a union, or else the one type: without ``Annotated`` and the like."""
+    """Return the members of a union, or the type itself, with ``Annotated`` and similar wrappers removed."""
     annotation, _ = resolved(annotation)
     if typing.get_origin(annotation) in (typing.Union, types.UnionType):
         return [each for member in typing.get_args(annotation) for each in alternatives(member)]
@@ -125,7 +126,7 @@ def alternatives(annotation: Any) -> list[Any]:
 
 
 def is_secret(annotation: Any, within: tuple[Any, ...] = ()) -> bool:
-    """Whether a value of this type is a secret, or may contain one. ``within`` are the types that contain it."""
+    """Return whether a value of this type is or may contain a secret. ``within`` lists the enclosing types."""
     if annotation in within:
         return False
     within = (*within, annotation)

@@ -1,4 +1,4 @@
-"""Changes an object in place, also a frozen one."""
+"""Updates an object in place, even if it is frozen."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ T = TypeVar("T")
 
 
 def clone(settings: T) -> T:
-    """A shallow copy, without the values of cached properties."""
+    """Return a shallow copy without the values of cached properties."""
     made = copy.copy(settings)
     for name in _cached(made):
         del vars(made)[name]
@@ -25,7 +25,7 @@ def clone(settings: T) -> T:
 
 
 def set_field(settings: object, name: str, value: object) -> None:
-    """Set an attribute, without any code of the class."""
+    """Set an attribute directly, bypassing the class's ``__setattr__`` and validators."""
     slot = getattr(type(settings), name, None)
     if isinstance(slot, types.MemberDescriptorType):
         slot.__set__(settings, value)
@@ -34,7 +34,10 @@ def set_field(settings: object, name: str, value: object) -> None:
 
 
 def update_in_place(settings: Any, new: Any, previous: Any) -> None:
-    """Give an object the attributes of a new one, in one step for all threads. It has those of ``previous`` so far."""
+    """Copy the attributes of ``new`` into ``settings``, atomically with respect to other threads.
+
+    ``previous`` is the object whose attributes ``settings`` currently has.
+    """
     steps: list[Callable[[], object]] = []
     if hasattr(settings, "__dict__"):
         steps += [partial(vars(settings).pop, name, None) for name in _cached(settings)]
@@ -43,12 +46,12 @@ def update_in_place(settings: Any, new: Any, previous: Any) -> None:
     steps += [partial(slot.__delete__, settings) for slot in present.keys() - slots.keys()]  # cached by attrs
     for slot, value in slots.items():
         if slot.__name__ == "__pydantic_private__" and value is not None:
-            # Only those that the class has computed anew: the application may have set the others.
+            # Copy only the private attributes that the class recomputed. The application may have set the others.
             before = previous.__pydantic_private__
             steps.append(partial(present[slot].update, {k: v for k, v in value.items() if v is not before.get(k)}))
         else:
             steps.append(partial(slot.__set__, settings, value))
-    # All steps are functions in C, and so is this loop: the interpreter does not switch threads in it.
+    # Every step and the loop itself run in C, so the interpreter cannot switch threads partway through.
     list(map(operator.call, steps))
 
 
@@ -59,7 +62,7 @@ def _cached(settings: object) -> list[str]:
 
 
 def _slots(settings: object) -> dict[types.MemberDescriptorType, Any]:
-    """The slots that have a value."""
+    """Return the object's populated slots and their values."""
     found = {}
     for base in type(settings).__mro__:
         for slot in vars(base).values():

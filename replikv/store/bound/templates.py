@@ -1,8 +1,8 @@
-"""Makes a settings object with some other values, by the rules of its class.
+"""Builds a copy of a settings object with some values changed, using its class's conversion and validation rules.
 
-The object that was bound has values which its class has converted already. Not every conversion can be made twice: one
-that splits text at commas fails for a list. So these values are kept as they are, while the checks of the whole object
-run for every change.
+The bound object's values have already been converted by its class, and not every conversion can be repeated: one that
+splits a string at commas fails on a list. These values are therefore kept as they are, while the validators for the
+whole object run on every change.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ __all__ = ["Template", "template_of"]
 
 
 def template_of(settings: object) -> Template:
-    """The template with the present values of an object. Raises WrongValueError and ConfigurationError."""
+    """Return a template of the object's current values. May raise InvalidValueError or ConfigurationError."""
     library = library_of(type(settings))
     assert library is not None
     return {"pydantic": _Model, "msgspec": _Struct, "attrs": _Attrs, "dataclasses": _Dataclass}[library](settings)
@@ -40,11 +40,14 @@ class Template:
             again = self._make({})
         except Exception as exc:
             raise InvalidValueError.of(exc) from exc
-        # Fields that the class changes each time when it makes an object.
+        # The fields whose values the class alters every time it builds an object.
         self._unstable = {name for name, value in self._values.items() if getattr(again, name) != value}
 
     def make(self, changes: dict[str, Any]) -> Any:
-        """An object with this plain data for some fields. A nested object takes a dict. Raises WrongValueError."""
+        """Build an object with the given fields set from plain data, or raise InvalidValueError.
+
+        The changes to a nested object are given as a dict.
+        """
         values = {}
         for name, value in changes.items():
             try:
@@ -74,18 +77,18 @@ class Template:
         except InvalidValueError:
             if field.nested_class(None) is not None or not any(map(library_of, alternatives(field.annotation))):
                 raise
-            return self._convert(name, parsed)  # it may be another class of a union
+            return self._convert(name, parsed)  # the value may be for a different class in the union
 
     def _convert(self, name: str, value: Any) -> Any:
-        """The plain data for a field, as :meth:`_make` takes it."""
+        """Convert plain data for a field to the form that :meth:`_make` expects."""
         return convert(self._fields[name].annotation, value)
 
     def _make(self, values: dict[str, Any]) -> Any:
-        """A new object with these values, checked. Raises what the class raises."""
+        """Build and validate a new object with these values. Exceptions from the class propagate."""
         raise NotImplementedError
 
     def _with(self, values: dict[str, Any]) -> dict[str, Any]:
-        """The values of all fields. The original ones are copies, since a validator may change what it gets."""
+        """Return the values of all fields. Original values are copied, because a validator may mutate its input."""
         return {name: values[name] if name in values else _copied(value) for name, value in self._values.items()}
 
 
@@ -105,7 +108,7 @@ class _Dataclass(Template):
         try:
             return super()._convert(name, value)
         except InvalidValueError:
-            if hasattr(self._class, "__pydantic_validator__"):  # a dataclass of pydantic knows more conversions
+            if hasattr(self._class, "__pydantic_validator__"):  # pydantic dataclasses support more conversions
                 return value
             raise
 
@@ -121,7 +124,7 @@ class _Attrs(Template):
             if attribute.type is None and kind in (bool, int, float, str, list, tuple, set, dict):
                 return convert(int | float if kind is int else kind, value)
             return super()._convert(name, value)
-        if attribute.converter in (bool, list, tuple, set, frozenset):  # these would misread text: bool("false")
+        if attribute.converter in (bool, list, tuple, set, frozenset):  # these misread strings, as in bool("false")
             value = convert(attribute.converter, value)
         return first_accepted(partial(importlib.import_module("attr").setters.convert, self.original, attribute), value)
 
@@ -145,7 +148,7 @@ class _Attrs(Template):
 class _Struct(Template):
     def _convert(self, name: str, value: Any) -> Any:
         annotation = self._fields[name].annotation
-        if annotation is bool:  # msgspec does not know "yes" and "on"
+        if annotation is bool:  # msgspec does not accept "yes" or "on"
             return convert(bool, value)
         msgspec = importlib.import_module("msgspec")
         return first_accepted(partial(msgspec.convert, type=annotation, strict=False, dec_hook=convert), value)
@@ -155,7 +158,7 @@ class _Struct(Template):
 
 
 def _validators_with_info(schema: Any) -> Iterator[Callable[[Any, Any], Any]]:
-    """Those that follow the conversion in the core schema of a field, in their order."""
+    """Yield the validators in a field's core schema that run after conversion and take an info argument, in order."""
     if schema["type"] in ("default", "nullable", "function-before", "function-wrap", "function-after"):
         yield from _validators_with_info(schema["schema"])
     if schema["type"] == "function-after" and schema["function"]["type"] == "with-info":
@@ -163,9 +166,9 @@ def _validators_with_info(schema: Any) -> Iterator[Callable[[Any, Any], Any]]:
 
 
 class _Model(Template):
-    """A model of pydantic. Its core schema is used with a function around each field, and without ``__init__``.
+    """The template for a pydantic model. It runs the core schema with each field wrapped, and bypasses ``__init__``.
 
-    The ``__init__`` of a BaseSettings would read the environment, files and vaults again, in the peer's event loop.
+    Calling ``BaseSettings.__init__`` would read the environment, files and vaults again, inside the peer's event loop.
     """
 
     def __init__(self, settings: Any) -> None:
@@ -175,9 +178,9 @@ class _Model(Template):
         self._definitions: dict[str, Any] = {}
         schema = self._adapted(type(settings).__pydantic_core_schema__)
         self._validator = self._core.SchemaValidator(schema, self._config)
-        # Field -> whether its validators accept the original value unchanged. The first object finds that out.
+        # Whether each field's validators accept its original value unchanged. Determined on the first build.
         self._repeatable: dict[str, bool] = {}
-        # The same for single validators of the other fields, by field and position.
+        # For fields that are not repeatable, whether each individual validator is, keyed by field and position.
         self._repeatable_checks: dict[tuple[str, int], bool] = {}
         self._changed: set[str] = set()
         self._made: Any = None
@@ -217,13 +220,13 @@ class _Model(Template):
         try:
             return first_accepted(validate, value)
         except InvalidValueError as exc:
-            with contextlib.suppress(Exception):  # a strict field takes an enum or a path only as such
+            with contextlib.suppress(Exception):  # a strict field accepts an enum or path only as an instance
                 if self._is_strict(name):
                     return validate(convert(self._fields[name].annotation, value))
             raise InvalidValueError.of(exc, name) from None
 
     def _check_kept(self, name: str, checks: list[Callable[[Any, Any], Any]], value: Any, info: Any) -> Any:
-        """For a value that is not converted again, ask the validators that may compare it with other fields."""
+        """For a value that is not converted again, run the validators that may compare it with other fields."""
         if name not in self._changed and not self._repeatable[name]:
             for position, check in enumerate(checks):
                 if (name, position) not in self._repeatable_checks:
@@ -251,4 +254,4 @@ class _Model(Template):
     def _make(self, values: dict[str, Any]) -> Any:
         self._changed = set(values)
         self._validator.validate_python(_as_arguments(self._class, self._with(values)))
-        return self._made  # as in ``__init__``, what a validator of the model returns does not count
+        return self._made  # as in ``__init__``, the return value of a model validator is ignored

@@ -1,4 +1,4 @@
-"""What a command of the map would write. Every call that writes becomes a command, so none escapes a check of these."""
+"""Extracts the writes from a map command. Every write becomes a command, so none can bypass validation."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ __all__ = ["writes_of"]
 
 
 def writes_of(payload: bytes, keyspace: Keyspace, fields: Collection[str]) -> Iterator[Values]:
-    """The writes of a command that puts, for each of its branches. Of a deleted range, only the ``fields`` count."""
+    """Yield the writes that each branch of a command would make. Range deletions cover only keys in ``fields``."""
     operation = payload[0]
     if operation in (Operation.PUT, Operation.SETDEFAULT, Operation.REPLACE, Operation.INCREMENT):
         header = commands.REPLACE if operation == Operation.REPLACE else commands.KEYED
@@ -23,7 +23,7 @@ def writes_of(payload: bytes, keyspace: Keyspace, fields: Collection[str]) -> It
         key, data = payload[header.size : end].decode(), payload[end:]
         if operation == Operation.INCREMENT and (stored := keyspace.get_value(key)) is not None:
             if type(number := decode_value(stored)) is not int:
-                return  # the replicas refuse it
+                return  # the replicas will reject the command
             data = encode_value(number + decode_value(data), sys.maxsize)
         yield {key: data}
     elif operation == Operation.COMPARE_AND_SET:

@@ -1,1 +1,1 @@
-"""Maps whose values are all of one class."""
+"""Typed maps, whose values are all instances of one class."""

@@ -1,8 +1,8 @@
-"""Classes of other libraries that convert themselves to plain data and back: msgspec Structs and pydantic models.
+"""Codecs for msgspec Structs and pydantic models, which do their own conversion to and from plain data.
 
-A library is imported only if a class of it is given. Both are less strict than a typed map: by default, pydantic
-converts ``"5"`` to an int, and both ignore unknown fields. So an object that was read is converted back, and the result
-must be equal to the stored value. A value that is put is checked in the same way before.
+Each library is imported only when one of its classes is used. Both are less strict than a typed map: by default,
+pydantic converts ``"5"`` to an int, and both ignore unknown fields. A decoded object is therefore converted back to
+plain data, and the result must equal the stored value. Values get the same round-trip check before they are stored.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ __all__ = ["ModelCodec", "model_codec_of"]
 
 
 _MSGSPEC_TYPES: Final = (bytes, datetime.datetime, datetime.date, decimal.Decimal, uuid.UUID)
-"""Types of keys that are stored unchanged, and not as a str."""
+"""The types that msgspec should store unchanged instead of converting them to str."""
 
 _SEQUENCES: Final = frozenset({list, tuple})
 
 
 class ModelCodec(abc.ABC):
-    """One class of another library."""
+    """The codec for one model class from a third-party library."""
 
     def __init__(self, model_class: Any, library: types.ModuleType, ignore_unknown: bool) -> None:
         self._class = model_class
@@ -39,14 +39,14 @@ class ModelCodec(abc.ABC):
 
     @abc.abstractmethod
     def dump(self, value: Any) -> Any:
-        """The model as builtin objects."""
+        """Convert a model instance to builtin types."""
 
     @abc.abstractmethod
     def load(self, plain: Any) -> Any:
-        """The model for such a dict. Raises the errors of the library."""
+        """Build a model instance from the output of :meth:`dump`. The library's exceptions propagate."""
 
     def encode(self, value: Any) -> dict[str, Any]:
-        """As :meth:`Shape.encode`."""
+        """See :meth:`Shape.encode`."""
         if type(value) is not self._class:
             raise MismatchError.of(self.description, value)
         try:
@@ -59,7 +59,7 @@ class ModelCodec(abc.ABC):
         return plain
 
     def decode(self, plain: Any) -> Any:
-        """As :meth:`Shape.decode`."""
+        """See :meth:`Shape.decode`."""
         try:
             value = self.load(plain)
         except Exception as exc:
@@ -68,7 +68,7 @@ class ModelCodec(abc.ABC):
         return value
 
     def _compare(self, stored: Any, dumped: Any) -> None:
-        """Raise MismatchError if the library has changed the stored data, apart from defaults."""
+        """Raise MismatchError if the round trip changed the stored data, other than by filling in defaults."""
         if type(stored) is dict and type(dumped) is dict:
             for key, value in stored.items():
                 if key in dumped:
@@ -89,10 +89,10 @@ class ModelCodec(abc.ABC):
 
 
 class _Struct(ModelCodec):
-    """A ``msgspec.Struct``."""
+    """The codec for a ``msgspec.Struct``."""
 
     def dump(self, value: Any) -> Any:
-        # Sets become lists: sorted, so that equal ones are stored alike.
+        # Sets become sorted lists, so that equal sets have the same encoding.
         return self._library.to_builtins(value, builtin_types=_MSGSPEC_TYPES, order="deterministic")
 
     def load(self, plain: Any) -> Any:
@@ -100,7 +100,7 @@ class _Struct(ModelCodec):
 
 
 class _Model(ModelCodec):
-    """A ``pydantic.BaseModel``, of pydantic 2."""
+    """The codec for a pydantic 2 ``BaseModel``."""
 
     def dump(self, value: Any) -> Any:
         return value.model_dump(by_alias=True)
@@ -110,9 +110,9 @@ class _Model(ModelCodec):
 
 
 def model_codec_of(model_class: type, ignore_unknown: bool) -> ModelCodec | None:
-    """The codec of a class of one of these libraries; None for any other class.
+    """Return the codec for a msgspec or pydantic class, or None for any other class.
 
-    Raises ConfigurationError where the library is missing, or of a version that is not supported.
+    Raises ConfigurationError if the library is missing or its version is not supported.
     """
     bases = {(base.__module__.partition(".")[0], base.__name__) for base in model_class.__mro__}
     if ("msgspec", "Struct") in bases:
@@ -137,7 +137,7 @@ def _library(name: str, model_class: type) -> types.ModuleType:
 
 
 def _plain(value: Any) -> Any:
-    """Replace members of enums by their values."""
+    """Replace enum members with their values, recursively."""
     if isinstance(value, enum.Enum):
         return value.value
     if type(value) is dict:
@@ -148,14 +148,14 @@ def _plain(value: Any) -> Any:
 
 
 def _same(stored: object, dumped: object) -> bool:
-    """Equal, and of the same type: 1 is not True. But an int may stand for a float, and NaN is NaN."""
+    """Return whether two values are equal and of the same type. An int may match a float, and NaN matches NaN."""
     if type(stored) is not type(dumped) and not (type(stored) is int and type(dumped) is float):
         return False
     return stored == dumped or (stored != stored and dumped != dumped)  # only NaN differs from itself
 
 
 def _reason(exc: Exception) -> str:
-    """The message of the library, in one line."""
+    """Return the library's error message as a single line."""
     return f"{type(exc).__qualname__}: {' '.join(str(exc).split())[:_REASON_MAX]}"
 
 

@@ -1,7 +1,7 @@
-"""The schema of a typed map: the stored form of its class, the version, and the upgrades of older versions.
+"""The schema of a typed map: the stored form of its class, its version, and the upgrades from older versions.
 
-The stored form is a dict of the fields, and of ``"schema-version"``. That is no identifier, so no field has this name.
-Untyped readers can read this form, too.
+The stored form is a dict of the fields plus a ``"schema-version"`` entry. That name is not a valid identifier, so it
+cannot collide with a field. Untyped readers can also read this form.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ __all__ = ["VERSION_ENTRY", "Schema", "Upgrade", "resolved"]
 T = TypeVar("T")
 
 Upgrade: TypeAlias = Callable[[dict[str, Any]], dict[str, Any]]
-"""Converts the fields of one version to those of the next, as plain data."""
+"""A function that converts the fields of one schema version to those of the next, as plain data."""
 
 VERSION_ENTRY: Final = "schema-version"
 
@@ -64,7 +64,7 @@ _STORABLE: Final = (
 
 
 class Schema(Generic[T]):
-    """One version of a class."""
+    """One schema version of a typed map's class."""
 
     def __init__(
         self,
@@ -74,7 +74,7 @@ class Schema(Generic[T]):
         ignore_unknown: bool,
         value_bytes_max: int = sys.maxsize,
     ) -> None:
-        """Raises ConfigurationError for wrong arguments, and for a class that cannot be stored."""
+        """Raise ConfigurationError if an argument is invalid or the class cannot be stored."""
         if type(version) is not int or version < 1:
             raise ConfigurationError(f"version must be an int of at least 1, not {version!r}")
         _check_upgrades(version, upgrade)
@@ -84,7 +84,7 @@ class Schema(Generic[T]):
         self._codec: Shape | ModelCodec = _codec_of(record_class, ignore_unknown, value_bytes_max)
 
     def encode(self, key: str, value: T) -> dict[str, Any]:
-        """The stored form of a value. Raises SchemaError, and ValueTooLargeError if it is far too large."""
+        """Return a value's stored form. Raise SchemaError, or ValueTooLargeError if the value is far too large."""
         try:
             plain = self._codec.encode(value)
             if VERSION_ENTRY in plain:
@@ -99,7 +99,7 @@ class Schema(Generic[T]):
         return {VERSION_ENTRY: self.version, **plain}
 
     def decode(self, key: str, plain: Any) -> T:
-        """The value of this stored form. Raises SchemaError."""
+        """Return the value for a stored form. Raise SchemaError if the data does not match the class."""
         try:
             fields = self._upgraded(plain)
             value: T = self._codec.decode(fields)
@@ -110,7 +110,7 @@ class Schema(Generic[T]):
         return value
 
     def _upgraded(self, plain: Any) -> dict[str, Any]:
-        """The fields as of this version."""
+        """Return the stored fields, upgraded to this schema version."""
         if type(plain) is not dict:
             raise MismatchError.of("a dict of its fields", plain)
         fields = dict(plain)
@@ -124,7 +124,7 @@ class Schema(Generic[T]):
             )
         if version == self.version:
             return fields
-        fields = copy.deepcopy(fields)  # errors have the stored data, and an upgrade may change its argument
+        fields = copy.deepcopy(fields)  # an upgrade may mutate its argument, and errors report the stored data
         for step in range(version, self.version):
             upgrade = self._upgrade.get(step)
             if upgrade is None:
@@ -177,7 +177,7 @@ def _is_record(annotation: object) -> bool:
 
 
 class _Shapes:
-    """Makes the shapes of annotations. A class has one shape, also where it contains itself."""
+    """Builds shapes from type annotations. Each class gets a single shape, even if it is recursive."""
 
     def __init__(self, ignore_unknown: bool, value_bytes_max: int) -> None:
         self._ignore_unknown = ignore_unknown
@@ -185,7 +185,7 @@ class _Shapes:
         self._records: dict[type, RecordShape] = {}
 
     def shape_of(self, annotation: Any, where: str) -> Shape:
-        """The shape of an annotation, which is at ``where``. Raises ConfigurationError."""
+        """Return the shape for an annotation, or raise a ConfigurationError that names the location ``where``."""
         annotation, notes = resolved(annotation)
         if zones := [note for note in notes if isinstance(note, datetime.tzinfo)]:
             if annotation is not datetime.datetime or len(zones) > 1:
@@ -238,7 +238,7 @@ class _Shapes:
         shapes = [self.shape_of(argument, where) for argument in arguments]
         if any(isinstance(shape, AnyShape) for shape in shapes):
             return AnyShape()
-        # An int is read as int, where both int and float are allowed.
+        # If both int and float are allowed, a stored int is read as an int.
         shapes.sort(key=lambda shape: isinstance(shape, FloatShape))
         by_kind: dict[type, Shape] = {}
         for shape in shapes:
@@ -263,7 +263,7 @@ class _Shapes:
 
 
 def resolved(annotation: Any) -> tuple[Any, list[object]]:
-    """The type without Annotated, Final, NewType and aliases by ``type``; and the notes of Annotated."""
+    """Strip Annotated, Final, NewType and ``type`` aliases, and return the bare type and the Annotated metadata."""
     notes: list[object] = []
     while True:
         if typing.get_origin(annotation) is typing.Annotated:
@@ -280,7 +280,10 @@ def resolved(annotation: Any) -> tuple[Any, list[object]]:
 
 
 def _fields_of(record_class: type) -> dict[str, tuple[str, Any, bool]]:
-    """Name -> its name in ``__init__``, its annotation, and whether it is required. Raises ConfigurationError."""
+    """Map each field name to its ``__init__`` parameter, its annotation, and whether it is required.
+
+    Raises ConfigurationError if the class cannot be constructed from its annotated fields.
+    """
     name = record_class.__qualname__
     try:
         hints = typing.get_type_hints(record_class, include_extras=True)

@@ -1,7 +1,7 @@
-"""The conversion of objects of a known type to plain data and back, strict in both directions.
+"""Strict conversion between objects of a known type and plain data, in both directions.
 
-A *shape* converts one type. It recognises plain data by its exact type, before it makes an object. A union whose
-members have the same stored type is rejected when its shape is made (``schema.py``).
+A *shape* converts one type. It checks the exact type of the plain data before building an object. A union whose members
+have the same stored type is rejected when its shape is built (see ``schema.py``).
 """
 
 from __future__ import annotations
@@ -39,11 +39,11 @@ __all__ = [
 ]
 
 _SORT_BYTES_MAX: Final = 2**31
-"""No limit: ``value_bytes_max`` limits the whole value."""
+"""Effectively no limit, because ``value_bytes_max`` already limits the whole value."""
 
 
 class MismatchError(Exception):
-    """A value does not fit its type. ``field`` says where; each containing object adds its part."""
+    """A value does not match its type. ``field`` is the path to the value, which each enclosing object extends."""
 
     def __init__(self, problem: str) -> None:
         super().__init__(problem)
@@ -52,17 +52,17 @@ class MismatchError(Exception):
 
     @classmethod
     def of(cls, expected: str, found: object) -> MismatchError:
-        """The error for another type than the expected one."""
+        """Return the error for a value that does not have the expected type."""
         return cls(f"expected {expected}, found {describe(found)}")
 
     def inside(self, step: str) -> MismatchError:
-        """Add a containing object to ``field``: ``".name"`` or ``"[3]"``."""
+        """Prepend a step such as ``".name"`` or ``"[3]"`` to ``field``, and return this error."""
         self.field = step + self.field
         return self
 
 
 def describe(found: object) -> str:
-    """A value in a message: its type, and a short form of it."""
+    """Describe a value for an error message, giving its type and a short representation."""
     kind = type(found).__qualname__
     if found is None or found is True or found is False:
         return repr(found)
@@ -74,29 +74,29 @@ def describe(found: object) -> str:
 
 
 class Shape(abc.ABC):
-    """One type. ``kinds`` are the exact types of plain data that it is stored as."""
+    """The converter for one type. ``kinds`` holds the exact plain-data types that it can be stored as."""
 
     kinds: frozenset[type]
     description: str
-    """Its name in messages."""
+    """The type's name in error messages."""
     hashed = False
-    """Whether it may be a key, or an element of a set, in its stored form."""
+    """Whether the stored form can be used as a dict key or set element."""
 
     def encode(self, value: Any) -> Any:
-        """The object as plain data. Raises MismatchError."""
+        """Convert an object to plain data. Raise MismatchError if it does not match the type."""
         if not self._accepts(value):
             raise MismatchError.of(self.description, value)
         return self._to_plain(value)
 
     def decode(self, plain: Any) -> Any:
-        """The object for this plain data. Raises MismatchError."""
+        """Convert plain data to an object. Raise MismatchError if it does not match the type."""
         if type(plain) not in self.kinds:
             raise MismatchError.of(self.description, plain)
         return self._from_plain(plain)
 
     @abc.abstractmethod
     def _accepts(self, value: Any) -> bool:
-        """Whether the object is of this type. Does not look at its items or fields."""
+        """Return whether the object has this type, without checking its items or fields."""
 
     def _to_plain(self, value: Any) -> Any:
         return value
@@ -115,12 +115,12 @@ class AnyShape(Shape):
         return True
 
     def decode(self, plain: Any) -> Any:
-        """As :meth:`Shape.decode`: returns the data unchanged."""
+        """Implement :meth:`Shape.decode` by returning the data unchanged."""
         return plain
 
 
 class AtomShape(Shape):
-    """A type that is stored unchanged. Subclasses are rejected, since they would come back as another type."""
+    """A type that is stored unchanged. Subclasses are rejected, because they would be read back as a different type."""
 
     hashed = True
 
@@ -133,7 +133,7 @@ class AtomShape(Shape):
 
 
 class ZonedShape(Shape):
-    """A datetime in a time zone: stored as any datetime, with its offset alone, and given the zone when it is read."""
+    """A datetime in a given time zone. Only its UTC offset is stored, and the zone is restored on reading."""
 
     kinds = frozenset({datetime.datetime})
     hashed = True
@@ -150,12 +150,12 @@ class ZonedShape(Shape):
             raise MismatchError.of(self.description, plain)
         try:
             return plain.astimezone(self._zone)
-        except OverflowError as exc:  # beyond the first or last datetime
+        except OverflowError as exc:  # outside the range that datetime supports
             raise MismatchError(f"{plain} cannot be expressed in {self._zone}") from exc
 
 
 class FloatShape(Shape):
-    """A float. An int is accepted, too (PEP 484), if the float is the same number."""
+    """A float. An int is also accepted (PEP 484) if a float can represent it exactly."""
 
     kinds = frozenset({float, int})
     description = "float"
@@ -178,7 +178,7 @@ class FloatShape(Shape):
 
 
 class EnumShape(Shape):
-    """A member of an enum, stored as its value."""
+    """An enum member, stored as its value."""
 
     hashed = True
 
@@ -201,7 +201,7 @@ class EnumShape(Shape):
 
 
 class LiteralShape(Shape):
-    """One of some values: 1 is not True here."""
+    """One of a fixed set of literal values. Types must match exactly, so 1 does not match True."""
 
     hashed = True
 
@@ -218,7 +218,7 @@ class LiteralShape(Shape):
 
 
 class UnionShape(Shape):
-    """One of several types, whose stored types differ."""
+    """A union of types whose stored types are all distinct."""
 
     def __init__(self, shapes: Sequence[Shape], by_kind: Mapping[type, Shape]) -> None:
         self._shapes = shapes
@@ -238,12 +238,12 @@ class UnionShape(Shape):
 
 
 class ContainerShape(Shape):
-    """A container with any number of items. Each item takes at least one byte."""
+    """A variable-length container. Each item takes at least one byte when encoded."""
 
     items_max = sys.maxsize
 
     def encode(self, value: Any) -> Any:
-        """As :meth:`Shape.encode`. Raises ValueTooLargeError, before it looks at the items, if there are too many."""
+        """Extend :meth:`Shape.encode` to raise ValueTooLargeError up front if there are too many items."""
         if self._accepts(value) and len(value) > self.items_max:
             raise ValueTooLargeError(
                 f"a {self.description} of {len(value)} items takes more than {self.items_max} bytes: split it over"
@@ -253,7 +253,7 @@ class ContainerShape(Shape):
 
 
 class ListShape(ContainerShape):
-    """A list of one type."""
+    """A list whose items all have the same type."""
 
     kinds = frozenset({list})
 
@@ -272,7 +272,7 @@ class ListShape(ContainerShape):
 
 
 class VariadicShape(ListShape):
-    """``tuple[T, ...]``: stored as a list, as tuples are."""
+    """A ``tuple[T, ...]``, which is stored as a list, like all tuples."""
 
     kinds = frozenset({list, tuple})
 
@@ -292,7 +292,7 @@ class VariadicShape(ListShape):
 
 
 class TupleShape(Shape):
-    """A tuple of a known length, each item of a type of its own."""
+    """A fixed-length tuple with a separate type for each item."""
 
     kinds = frozenset({list, tuple})
 
@@ -320,9 +320,9 @@ class TupleShape(Shape):
 
 
 class SetShape(ContainerShape):
-    """A set or a frozenset: stored as a set, or as a list where its elements are stored as something that has no hash.
+    """A set or frozenset. It is stored as a set, or as a list if the stored form of its elements is unhashable.
 
-    Such a list is sorted by the bytes of its elements, so that equal sets are stored alike.
+    The list is sorted by the encoded bytes of its elements, so that equal sets have the same encoding.
     """
 
     def __init__(self, element: Shape, kind: type) -> None:
@@ -353,7 +353,7 @@ class SetShape(ContainerShape):
 
 
 class DictShape(ContainerShape):
-    """A dict of one type of keys and one of values."""
+    """A dict with one key type and one value type."""
 
     kinds = frozenset({dict})
 
@@ -379,18 +379,18 @@ class DictShape(ContainerShape):
 
 
 class FieldShape(NamedTuple):
-    """One field of a class."""
+    """One field of a dataclass or attrs class."""
 
     name: str
     argument: str
-    """Its name in ``__init__``."""
+    """The field's parameter name in ``__init__``."""
     shape: Shape
     required: bool
-    """Whether it has no default."""
+    """Whether the field has no default value."""
 
 
 class RecordShape(Shape):
-    """A dataclass or an attrs class: a dict of its fields."""
+    """A dataclass or attrs class, stored as a dict of its fields."""
 
     kinds = frozenset({dict})
 
@@ -399,7 +399,7 @@ class RecordShape(Shape):
         self._ignore_unknown = ignore_unknown
         self.description = record_class.__qualname__
         self.fields: dict[str, FieldShape] = {}
-        """By name. Filled in later: a class may contain itself."""
+        """The fields by name. They are filled in after construction, because a class may be recursive."""
 
     def _accepts(self, value: Any) -> bool:
         return type(value) is self._class
@@ -427,7 +427,7 @@ class RecordShape(Shape):
 
 
 class _Nothing:
-    """What is found where a field is missing."""
+    """The placeholder that error messages show for a missing field."""
 
 
 _Nothing.__qualname__ = "nothing"
@@ -435,7 +435,7 @@ _NOTHING: Final = _Nothing()
 
 
 def _inside(call: Callable[[Any], Any], value: Any, step: str, name: object) -> Any:
-    """``call(value)``, where the value is found at ``step.format(name)``."""
+    """Return ``call(value)``, prepending ``step.format(name)`` to the path of any MismatchError."""
     try:
         return call(value)
     except MismatchError as exc:

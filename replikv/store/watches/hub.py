@@ -1,4 +1,4 @@
-"""Distributes the changes of the replica to the watches of the process."""
+"""Distributes the replica's changes to the watches in this process."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from replikv.store.watches.watch import Watch, WatchOptions
 __all__ = ["WatchHub"]
 
 SPARE_STEPS: Final = 256
-"""Steps without a pause that the readers of all watches together may take after each sweep: some 2 ms."""
+"""The number of changes that all watch readers combined may take without yielding after each sweep (about 2 ms)."""
 
 
 class WatchHub:
-    """Gives the changes that the replica has applied to the live watches, in one sweep per turn of the driver.
+    """Delivers applied changes to the live watches, in one sweep per driver iteration.
 
-    The time for a change depends on the watches that match it, and not on their total number
-    (``store/watches/index.py``). Watches of the same keys share one list of changes.
+    The cost of a change depends on the number of watches that match it, not on the total number of watches (see
+    ``store/watches/index.py``). Watches on the same keys share one list of changes.
     """
 
     def __init__(self, replicator: Replicator) -> None:
@@ -33,30 +33,30 @@ class WatchHub:
         self.check_thread = replicator.check_thread
         self._closed = False
         self._open = 0
-        """Watches that are not closed, live or not."""
+        """The number of open watches, whether live or not."""
         self._live = WatchIndex()
         self._pin: mvcc.Pin | None = None
-        """Pins the revision up to which the live watches have all changes: a command of the next sweep may compact the
-        changes before they are distributed. None exactly while there are no live watches."""
+        """A pin on the last revision published to the live watches. Without it, a command could compact changes before
+        the next sweep distributes them. None if and only if there are no live watches."""
         self._keyspace: Keyspace | None = None
-        """The keyspace of the pin. An installed snapshot replaces the keyspace of the replica."""
+        """The keyspace that the pin belongs to. Installing a snapshot replaces the replica's keyspace."""
         self.spare_steps = 0
-        """Steps without a pause that are left for readers until the next sweep."""
+        """The number of changes that readers may still take without yielding before the next sweep."""
         replicator.add_listener(self._publish)
 
     @property
     def keyspace(self) -> Keyspace:
-        """The present keyspace of the replica."""
+        """The replica's current keyspace."""
         return self._replicator.replica.keyspace
 
     @property
     def watches(self) -> int:
-        """How many watches are open."""
+        """The number of open watches."""
         return self._open
 
     @property
     def published(self) -> int:
-        """The revision up to which the live watches have all changes. There must be a live watch."""
+        """The revision up to which the live watches have received all changes. Requires at least one live watch."""
         assert self._pin is not None
         return self._pin.revision
 
@@ -68,10 +68,10 @@ class WatchHub:
 
     @trio.lowlevel.enable_ki_protection
     def open(self, options: WatchOptions, *, since: int | None = None, snapshot: bool = False) -> Watch:
-        """Open a watch of the changes after ``since``, by default after the newest revision. The caller closes it.
+        """Open a watch for changes after ``since``, which defaults to the latest revision. The caller must close it.
 
-        If ``since`` is below the retained history, the first step of the watch raises CompactedError. Raises
-        ConfigurationError when ``settings.watches_max`` watches are open.
+        If ``since`` is older than the retained history, the first iteration raises CompactedError. Raises
+        ConfigurationError if ``settings.watches_max`` watches are already open.
         """
         if self._open >= self._watches_max:
             raise ConfigurationError(
@@ -93,7 +93,7 @@ class WatchHub:
         self._open -= 1
 
     def close(self) -> None:
-        """End every watch with ClusterClosedError. Readers get the waiting changes first."""
+        """Fail every watch with ClusterClosedError. Readers receive any buffered changes first."""
         self._closed = True
         self._replicator.remove_listener(self._publish)
         for watch in list(self._live):
@@ -101,7 +101,7 @@ class WatchHub:
 
     @trio.lowlevel.enable_ki_protection
     def add(self, watch: Watch) -> None:
-        """Make a watch live: it gets all changes from now on."""
+        """Make a watch live, so that it receives all changes from now on."""
         if self._pin is None:
             self._keyspace = self.keyspace
             self._pin = self._keyspace.pin()
@@ -109,7 +109,7 @@ class WatchHub:
 
     @trio.lowlevel.enable_ki_protection
     def remove(self, watch: Watch) -> None:
-        """Give the watch no more changes."""
+        """Stop delivering changes to a watch."""
         self._live.remove(watch)
         if not self._live and self._pin is not None:
             self._pin.release()
@@ -123,8 +123,8 @@ class WatchHub:
             return
         if keyspace.revision == self._pin.revision:
             return
-        # The matching changes of each audience. They are not stored in the audiences: there may be ten thousand of
-        # those, and the garbage collector would traverse the last changes of each.
+        # The matching changes for each watch group. They are not stored on the groups, because there may be ten
+        # thousand groups, and the garbage collector would traverse each group's last batch.
         batches: dict[WatchGroup, list[mvcc.Change]] = {}
         groups_of = self._live.groups_of
         for _, changes in keyspace.changes_pinned(self._pin, keyspace.revision):
@@ -140,13 +140,13 @@ class WatchHub:
         after = done.revision
         self.spare_steps = SPARE_STEPS
         for group, batch in batches.items():
-            for watch in list(group):  # a copy, since a watch that lags is removed
+            for watch in list(group):  # iterate over a copy, because a lagging watch is removed
                 watch._offer(after, batch)
 
     def _follow(self, keyspace: Keyspace) -> bool:
-        """Continue after a snapshot was installed. Returns whether a live watch is left.
+        """Switch to the keyspace of a newly installed snapshot, and return whether any live watches remain.
 
-        The snapshot has the retained history. A watch that needs older changes ends with CompactedError.
+        The snapshot includes the retained history. A watch that needs older changes fails with CompactedError.
         """
         assert self._pin is not None
         published = self._pin.revision

@@ -1,11 +1,11 @@
-"""An index of live watches by their keys: it finds the watches of a changed key.
+"""An index that finds the live watches matching a changed key.
 
-A search takes one look-up for the key, one for each length of a watched prefix, and O(log n) for ranges. Watches that
-do not match take no time.
+A search takes one lookup for the key, one for each distinct length of watched prefix, and O(log n) for ranges. Watches
+that do not match cost nothing.
 
-Ranges are in an interval tree: a treap, each of whose nodes has the highest end of its subtree. A treap is a search
-tree that is also a heap by random priorities. It stays balanced in any order of changes, and needs only a split and a
-merge. A search takes O(log n), and at worst as much again for each interval that it finds.
+Ranges are stored in an interval tree: a treap in which each node records the highest endpoint in its subtree. A treap
+is a search tree that is also a heap on random priorities. It stays balanced regardless of the order of updates, and
+needs only split and merge operations. A search takes O(log n), plus at worst O(log n) for each interval found.
 """
 
 from __future__ import annotations
@@ -24,31 +24,31 @@ __all__ = ["Intervals", "WatchGroup", "WatchIndex"]
 
 
 class WatchGroup(dict["Watch", None]):
-    """The live watches of the same keys, in the order in which they were added. They share their lists of changes.
+    """The live watches on the same keys, in insertion order. They share their lists of changes.
 
-    It is a dict, so that a watch is removed in O(1), and it equals only itself. An object that contains a dict would
-    take one more cache miss for each access.
+    This subclasses dict so that removing a watch is O(1), but it compares by identity. Wrapping a dict instead would
+    cost an extra cache miss on every access.
     """
 
     __slots__ = ()
     __eq__ = object.__eq__
-    __hash__ = object.__hash__  # type: ignore[assignment]  # of a dict: None
+    __hash__ = object.__hash__  # type: ignore[assignment]  # dict sets this to None
 
 
 class WatchIndex:
-    """Live watches. No audience in it is empty."""
+    """An index of the live watches. It never contains an empty group."""
 
     def __init__(self) -> None:
         self._keys: dict[str, WatchGroup] = {}
         self._prefixes: dict[str, WatchGroup] = {}
         self._prefixes_of_length: Counter[int] = Counter()
-        """How many prefixes of that length there are. No zeros."""
+        """The number of watched prefixes of each length. Zero counts are removed."""
         self._lengths: list[int] = []
-        """The keys of ``_prefixes_of_length``, ascending."""
+        """The keys of ``_prefixes_of_length``, in ascending order."""
         self._ranges: dict[tuple[str, str | None], WatchGroup] = {}
-        """(start, stop) -> the watches of that range."""
+        """Maps each (start, stop) range to its watches."""
         self._intervals: Intervals[WatchGroup] = Intervals()
-        """The same audiences, for searches by key."""
+        """The same groups as in ``_ranges``, indexed for lookup by key."""
 
     def __bool__(self) -> bool:
         return bool(self._keys or self._prefixes or self._ranges)
@@ -58,7 +58,7 @@ class WatchIndex:
             yield from group
 
     def groups_of(self, key: str) -> list[WatchGroup]:
-        """The audiences of all watches that include this key."""
+        """Return the groups of all watches that match this key."""
         found: list[WatchGroup] = []
         group = self._keys.get(key)
         if group is not None:
@@ -131,7 +131,7 @@ class WatchIndex:
 T = TypeVar("T")
 
 End: TypeAlias = tuple[bool, str]
-"""(whether there is no end, the end). Sorts by end; no end is the highest."""
+"""An interval's upper bound as (is unbounded, stop), so that an unbounded interval sorts last."""
 
 
 class _Node(Generic[T]):
@@ -142,35 +142,35 @@ class _Node(Generic[T]):
         self.end = end
         self.item = item
         self.priority = priority
-        # Invariants: the left subtree is before the node by (start, end), and the right subtree after it. No child has
-        # a higher priority. ``highest`` is the highest end in the subtree of the node.
+        # Invariants: by (start, end), the left subtree sorts before this node and the right subtree after it. No child
+        # has a higher priority. ``highest`` is the highest end in this node's subtree.
         self.left: _Node[T] | None = None
         self.right: _Node[T] | None = None
         self.highest = end
 
 
 class Intervals(Generic[T]):
-    """Items with distinct intervals: from ``start`` on, and below ``stop`` unless that is None."""
+    """An interval tree of items with distinct half-open intervals [start, stop). A ``stop`` of None is unbounded."""
 
     def __init__(self) -> None:
         self._root: _Node[T] | None = None
-        self._random = random.Random(0)  # noqa: S311  # for balance, not for secrets
+        self._random = random.Random(0)  # noqa: S311  # used for balancing, not for security
 
     def __bool__(self) -> bool:
         return self._root is not None
 
     def add(self, start: str, stop: str | None, item: T) -> None:
-        """Add an item with an interval that has none yet. O(log n)."""
+        """Add an item under an interval that is not in the tree yet. O(log n)."""
         end = _end(stop)
         before, behind = _split(self._root, (start, end))
         self._root = _merge(_merge(before, _Node(start, end, item, self._random.random())), behind)
 
     def remove(self, start: str, stop: str | None) -> None:
-        """Remove the item of an interval. O(log n). Raises KeyError."""
+        """Remove an interval and its item in O(log n). Raise KeyError if the interval is not in the tree."""
         self._root = _without(self._root, (start, _end(stop)))
 
     def at(self, key: str) -> list[T]:
-        """The items of all intervals that contain the key, in any order."""
+        """Return the items of all intervals that contain the key, in no particular order."""
         found: list[T] = []
         here = (False, key)
         pending = [self._root]
@@ -191,13 +191,13 @@ def _end(stop: str | None) -> End:
 
 
 def _update_highest(node: _Node[T]) -> _Node[T]:
-    """The node, whose children are new."""
+    """Recompute ``highest`` after the node's children have changed, and return the node."""
     node.highest = max([node.end, *(child.highest for child in (node.left, node.right) if child is not None)])
     return node
 
 
 def _split(node: _Node[T] | None, interval: tuple[str, End]) -> tuple[_Node[T] | None, _Node[T] | None]:
-    """Two treaps: what is before the place, and the rest."""
+    """Split a treap in two: the nodes that sort before ``interval``, and the rest."""
     if node is None:
         return None, None
     if (node.start, node.end) < interval:
@@ -208,7 +208,7 @@ def _split(node: _Node[T] | None, interval: tuple[str, End]) -> tuple[_Node[T] |
 
 
 def _merge(left: _Node[T] | None, right: _Node[T] | None) -> _Node[T] | None:
-    """One treap of two, the first of which is before the second."""
+    """Merge two treaps, where every node in ``left`` sorts before every node in ``right``."""
     if left is None or right is None:
         return left or right
     if left.priority > right.priority:

@@ -1,4 +1,4 @@
-"""Which changes a watch gives: of which keys, and of which kinds."""
+"""Selects the keys and the kinds of change that a watch reports."""
 
 from __future__ import annotations
 
@@ -19,22 +19,22 @@ _KINDS: Final = frozenset({"put", "delete", "expire"})
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Selection:
-    """A set of keys and of kinds. Keys are whole ones, the scope included."""
+    """The keys and the kinds of change that a watch selects. Keys are full keys, including the scope."""
 
     key: str | None
-    """The only key, or None."""
+    """The key, if the watch selects a single key; otherwise None."""
     prefix: str | None
-    """The prefix, if that is the only condition; or None."""
+    """The prefix, if the watch selects by prefix alone; otherwise None."""
     keys: KeyRange
-    """The range of the keys. It is set in all three cases, to the same set of keys."""
+    """The selected keys as a range. This is always set, whether the watch selects a key, a prefix or a range."""
     kinds: Set[str] | None = None
-    """None: all."""
+    """The selected kinds of change, or None for all kinds."""
 
     def __contains__(self, key: str) -> bool:
         return key in self.keys
 
     def matches_kind(self, record: Record) -> bool:
-        """Whether the change to this record is of a selected kind."""
+        """Return whether the change that produced this record is of a selected kind."""
         return self.kinds is None or kind_of(record) in self.kinds
 
     def __str__(self) -> str:
@@ -50,13 +50,13 @@ class Selection:
 def select(
     scope: str, prefix: str, key: str | None, start: str | None, stop: str | None, kinds: Iterable[Kind] | None
 ) -> Selection:
-    """The selection that the arguments of a watch in a scope describe. Raises EncodingError and ConfigurationError."""
+    """Build a selection from a watch's arguments. Raise EncodingError or ConfigurationError if they are invalid."""
     wanted = check_kinds(kinds)
     if key is not None:
         if prefix or start is not None or stop is not None:
             raise ConfigurationError(f"key={key!r} names the only key: leave prefix, start and stop out")
         key = scope + check_text("key", key)
-        return Selection(key, None, KeyRange(key, key + "\0"), wanted)  # no str is between the two
+        return Selection(key, None, KeyRange(key, key + "\0"), wanted)  # no string sorts between these bounds
     prefix = scope + check_text("prefix", prefix)
     if start is None and stop is None:
         return Selection(None, prefix, KeyRange(prefix=prefix), wanted)
@@ -66,7 +66,7 @@ def select(
 
 
 def check_kinds(kinds: Iterable[str] | None) -> frozenset[str] | None:
-    """Raises ConfigurationError unless it is None, or a collection of kinds of changes."""
+    """Return ``kinds`` as a frozenset, or None. Raise ConfigurationError unless it is a collection of change kinds."""
     if kinds is None:
         return None
     try:
@@ -82,5 +82,5 @@ def check_kinds(kinds: Iterable[str] | None) -> frozenset[str] | None:
 
 
 def kind_of(record: Record) -> Kind:
-    """The kind of the change to this record. Takes constant time: it reads only the head."""
+    """Return the kind of change that produced this record. This reads only the header, so it takes constant time."""
     return "put" if is_live(record) else "expire" if lease_of(record) else "delete"

@@ -1,4 +1,4 @@
-"""Callbacks for changes: each subscription is a task of its own that reads a watch."""
+"""Change callbacks. Each subscription is a separate task that reads from a watch."""
 
 from __future__ import annotations
 
@@ -22,28 +22,28 @@ from replikv.store.watches.watch import Watch
 __all__ = ["Relay", "Subscription", "as_failure", "log_exit"]
 
 BATCH_MAX: Final = 128
-"""The most changes that a Relay gets at once: it takes about a millisecond to decode them."""
+"""The maximum number of changes in one Relay batch. Decoding that many takes about a millisecond."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Relay:
-    """A callback that runs in another thread or event loop. The way there costs more than most calls do."""
+    """A callback that runs in another thread or event loop, where the handoff costs more than most calls do."""
 
     each: Callable[[Iterator[Any]], Awaitable[None]]
-    """Calls it with one argument after the other. May end early, and does so with the first exception."""
+    """Calls the callback with each argument in turn. It may stop early, and always stops at the first exception."""
 
     def __call__(self, argument: object) -> Awaitable[None]:
-        """Call it once."""
+        """Call the callback with a single argument."""
         return self.each(iter((argument,)))
 
 
 class Subscription(ProcessLocal):
-    """A callback that is called for changes, until :meth:`cancel` or until the cluster closes. Made by ``subscribe``.
+    """A callback registered with ``subscribe``. It receives changes until :meth:`cancel` or until the cluster closes.
 
-    The callback is called for one change at a time, in order. If the watch of the subscription ends, another one is
-    opened. After a LaggedError no change is lost, since it reads the history. After a CompactedError changes are
-    missed, since the cluster no longer has them; a subscription with ``snapshot=True`` begins with the present state
-    again. ``on_error`` is called in both cases.
+    The callback is called with one change at a time, in order. If the underlying watch fails, a new one is opened.
+    After a LaggedError, no changes are lost, because the new watch replays them from the history. After a
+    CompactedError, changes are missed because the cluster no longer has them, and a subscription with ``snapshot=True``
+    restarts from the current state. ``on_error`` is called in both cases.
     """
 
     def __init__(
@@ -63,15 +63,16 @@ class Subscription(ProcessLocal):
         self._on_error = on_error
         self._replicator = replicator
         self._cancelled = False
-        # Opened here and not by the task, so that no change after the return of subscribe() is missed.
+        # Open the watch here rather than in the task, so that no change is missed after subscribe() returns.
         self._watch = open_watch(since, snapshot)
         self._scope = trio.CancelScope()
         self._log = get_logger("subscriptions")
 
     def cancel(self) -> None:
-        """Stop calling the callback, and cancel a call that is at an ``await``. The callback itself may call this.
+        """Stop calling the callback. This can be called from any thread, including from the callback itself.
 
-        Works in any thread. No callback begins after it. In the event loop, a running one may continue for a moment.
+        No new call starts after this returns, but a call that is already running may continue briefly. If the callback
+        is a coroutine function, a suspended call is cancelled.
         """
         self._cancelled = True
         self._replicator.call_soon(self._end)
@@ -82,7 +83,7 @@ class Subscription(ProcessLocal):
 
     @trio.lowlevel.enable_ki_protection
     async def _run(self) -> None:
-        """The subscription's task."""
+        """Deliver changes to the callback. This is the subscription's task."""
         self._replicator.check_thread()
         try:
             with self._scope:
@@ -97,22 +98,22 @@ class Subscription(ProcessLocal):
                     try:
                         await self._deliver()
                     except BaseExceptionGroup as group:
-                        # A nursery of the callback was cancelled, and one of its tasks has failed meanwhile.
+                        # A nursery in the callback was cancelled, and one of its tasks failed at the same time.
                         cancelled, failed = group.split(trio.Cancelled)
                         if failed is not None and not isinstance(failed, ExceptionGroup):
-                            raise  # for example Ctrl-C, which is to end the program
+                            raise  # for example Ctrl-C, which must stop the program
                         if failed is not None:
                             self._log.exception("a subscription's callback failed", exc_info=failed)
                         if cancelled is not None:
                             raise cancelled from None
         except (ClusterClosedError, trio.ClosedResourceError):
-            pass  # the cluster or the subscription has ended
+            pass  # the cluster closed or the subscription was cancelled
         except BaseException as exc:
             if not is_cancellation(exc):
                 log_exit(exc)
             raise
         finally:
-            self._cancelled = True  # a thread may still work on a batch
+            self._cancelled = True  # a thread may still be working on a batch
             self._watch.close()
 
     async def _deliver(self) -> None:
@@ -129,13 +130,13 @@ class Subscription(ProcessLocal):
                     await self._report(exc, change)
         except (LaggedError, CompactedError) as exc:
             self._log.bind(reason=str(exc), goes_on_from=exc.revision).warning("a subscription fell behind")
-            self._watch.close()  # before the next one is opened: watches_max may be reached
+            self._watch.close()  # close it before opening the next one, to stay within watches_max
             from_snapshot = self._snapshot and isinstance(exc, CompactedError)
             self._watch = self._open_watch(None if from_snapshot else exc.revision, from_snapshot)
             await self._call_on_error(exc)
 
     async def _relay(self, relay: Relay, change: Change) -> None:
-        """Hand over a change together with those that wait behind it."""
+        """Pass a change to the relay, batched with the changes buffered behind it."""
         batch = deque([change])
         with contextlib.suppress(trio.WouldBlock):
             while len(batch) < BATCH_MAX:
@@ -168,13 +169,13 @@ class Subscription(ProcessLocal):
 
 
 def log_exit(error: BaseException) -> None:
-    """Log that an exception of a callback, such as SystemExit, is passed on to the program's event loop."""
+    """Log that a callback's exception, such as SystemExit, is propagating to the program's event loop."""
     log = get_logger("subscriptions")
     log.warning("a subscription's callback ends the program", error=describe(error))
 
 
 def as_failure(error: BaseException) -> Exception:
-    """The error to report for a callback that runs where it cannot end the program, as in a thread."""
+    """Return the error to report for a callback that cannot exit the program, such as one running in a thread."""
     if isinstance(error, Exception):
         return error
     failure = RuntimeError(
@@ -185,7 +186,7 @@ def as_failure(error: BaseException) -> Exception:
     return failure
 
 
-@trio.lowlevel.disable_ki_protection  # it runs the application's code
+@trio.lowlevel.disable_ki_protection  # this runs application code
 async def _call(function: Callable[[Any], object], argument: object) -> None:
     result = function(argument)
     if inspect.isawaitable(result):

@@ -1,13 +1,14 @@
-"""Watches: streams of committed changes, each once, in revision order, without a gap.
+"""Watches: streams that deliver each committed change exactly once, in revision order and without gaps.
 
-A watch first reads the retained history, at the pace of its reader. When it has caught up, it is *live*: in each turn
-of the driver, the hub gives it the matching changes. The switch is synchronous, so no change is lost between the two. A
-live watch whose buffer is full ends with LaggedError. Another watch can read the missed changes from the history.
+A watch first replays the retained history at its reader's pace. Once it has caught up it is *live*, and the hub passes
+it the matching changes in each driver iteration. The switch is synchronous, so no change is lost between the two
+phases. A live watch whose buffer overflows fails with LaggedError, and a new watch can replay the missed changes from
+the history.
 
-Values are decoded when the reader takes a change, and never in a turn of the driver.
+Values are decoded when the reader takes a change, never during a driver iteration.
 
-The waiting changes of a watch are in a deque; with ``coalesce=True``, in a :class:`Coalesced`, which keeps the newest
-change of each key.
+Pending changes are buffered in a deque or, with ``coalesce=True``, in a :class:`Coalesced`, which keeps only the latest
+change to each key.
 """
 
 from __future__ import annotations
@@ -37,10 +38,10 @@ if TYPE_CHECKING:
 __all__ = ["Coalesced", "Watch", "WatchOptions"]
 
 SLICE_CHANGES: Final = 1024
-"""Changes of the history that are read between two checkpoints: about 0.2 ms."""
+"""The number of historical changes read between checkpoints (about 0.2 ms of work)."""
 
 RUN_S: Final = 0.001
-"""How long a reader continues without a pause, its own work included, while the hub has spare steps."""
+"""How long a reader may run without yielding, including its own work, while the hub has spare steps."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -49,25 +50,26 @@ class WatchOptions:
 
     selection: Selection
     scope: str = ""
-    """The prefix that is removed from the keys of changes."""
+    """The prefix that is stripped from the key of each change."""
     buffer: int = 1024
-    """The most changes that may wait for the reader. A single revision may have more."""
+    """The maximum number of changes buffered for the reader. A single revision may exceed it."""
     previous: bool = True
-    """Whether changes have the previous values."""
+    """Whether changes include the previous value."""
     progress: bool = False
     coalesce: bool = False
 
 
 class Watch(ProcessLocal):
-    """An async iterator of changes, made by ``async with store.watch(...) as changes``.
+    """An async iterator of changes, created by ``async with store.watch(...) as changes``.
 
-    Iteration ends only with an error: LaggedError, CompactedError or ClusterClosedError, and trio.ClosedResourceError
-    once the block is left. Several tasks may iterate over one watch: each change goes to one of them. A cancelled
-    ``__anext__`` takes no change.
+    Iteration only stops with an error: LaggedError, CompactedError, ClusterClosedError, or trio.ClosedResourceError
+    once the ``async with`` block has exited. Several tasks may iterate over the same watch, and each change is
+    delivered to exactly one of them. A cancelled ``__anext__`` does not consume a change.
 
-    Each step is a checkpoint. If a change is waiting, the reader may continue without a turn of other tasks, for a
-    millisecond at most. The hub limits the number of such steps for all readers of a peer together. Without them, a
-    reader would get one change per turn, and would lag behind a peer that applies dozens of commands per turn.
+    Each iteration is a checkpoint. However, if a change is already buffered, the reader may continue for up to a
+    millisecond without yielding to other tasks. The total number of such iterations is limited across all of a peer's
+    readers. Without them, a reader would receive only one change per event loop iteration, and would fall behind a peer
+    that applies dozens of commands in that time.
     """
 
     __slots__ = (
@@ -98,35 +100,35 @@ class Watch(ProcessLocal):
         self._hub = hub
         self._check_thread = hub.check_thread
         self._options = options
-        # Copies of the three options that every change needs. With many watches, each further object is a cache miss.
+        # Copies of the three options that every change needs. With many watches, each indirection is a cache miss.
         self._kinds = options.selection.kinds
         self._scope_length = len(options.scope)
         self._progress = options.progress
-        # Every matching change up to this revision was given or is in _ready. It is not updated while the watch is
-        # live: changes above it that the hub offers are new.
+        # Every matching change up to this revision has been delivered or is in _ready. This is not updated while the
+        # watch is live, because any later change that the hub offers is new.
         self._position = since
-        # All changes have a greater revision. The state that a watch may begin with is given at this revision.
+        # All changes have a greater revision than this. The initial state, if any, is reported at this revision.
         self._since = since
-        # The waiting changes. None until the first has to wait: in most watches the reader waits, and not the changes.
+        # The buffered changes. Allocated lazily, because most readers keep up and never need a buffer.
         self._ready: deque[mvcc.Change] | Coalesced | None = None
         self._state: Iterator[tuple[str, Record]] | None = None
         self._live = False
         self._closed = False
         self._error: Exception | None = None
-        # Tasks that wait for a change, first come first; empty unless live.
+        # The tasks waiting for a change, in FIFO order. Empty unless the watch is live.
         self._sleepers: list[trio.lowlevel.Task] = []
-        # The task that slept last, and its abort function. That is kept, so that not every change makes another object
-        # for the garbage collector.
+        # The task that last went to sleep, and its abort function. The function is cached to avoid creating another
+        # object for the garbage collector on every change.
         self._sleeper: trio.lowlevel.Task | None = None
         self._abort: Callable[[object], trio.lowlevel.Abort] = _unused
-        # When the reader must pause for other tasks, though changes are waiting.
+        # The time at which the reader must yield to other tasks, even if changes are buffered.
         self._pause_at = 0.0
-        # The revision of the last change or mark; the revision of the last mark; and whether another mark is due when
-        # no change is waiting.
+        # The revision of the last change or progress notification, the revision of the last notification, and whether
+        # another notification is due once the buffer is empty.
         self._delivered = since
         self._progress_revision = -1
         self._progress_due = False
-        # Whether a mark was requested before the watch was live. It is due when the watch is live.
+        # Whether a progress notification was requested before the watch went live. It becomes due at that point.
         self._progress_requested = False
 
     @property
@@ -162,9 +164,9 @@ class Watch(ProcessLocal):
 
     @trio.lowlevel.enable_ki_protection
     def take_nowait(self) -> Change:
-        """A change that is waiting for the reader. Raises trio.WouldBlock if the iterator has to look for the next one.
+        """Return the next buffered change, or raise trio.WouldBlock if the buffer is empty.
 
-        Not a checkpoint: a reader that takes many changes calls the iterator now and then.
+        This is not a checkpoint, so a reader that takes many changes should also use the iterator periodically.
         """
         self._check_thread()
         if not self._ready:
@@ -172,7 +174,7 @@ class Watch(ProcessLocal):
         return self._convert(*self._ready.popleft())
 
     async def _yield_control(self) -> None:
-        """A checkpoint before a waiting change: with a turn of other tasks, unless there are spare steps."""
+        """Execute a checkpoint before delivering a buffered change. Yield to other tasks unless spare steps remain."""
         hub = self._hub
         if hub.spare_steps > 0 and trio.current_time() < self._pause_at:
             hub.spare_steps -= 1
@@ -185,7 +187,7 @@ class Watch(ProcessLocal):
         self._pause_at = trio.current_time() + RUN_S
 
     def _sleep(self) -> Awaitable[mvcc.Change | None]:
-        """Wait for a change. Returns it, or None if the watch must be looked at again."""
+        """Wait for a change and return it, or return None if the caller must recheck the watch's state."""
         task = trio.lowlevel.current_task()
         self._sleepers.append(task)
         if task is not self._sleeper:
@@ -193,7 +195,7 @@ class Watch(ProcessLocal):
         return trio.lowlevel.wait_task_rescheduled(self._abort)  # noqa: ASYNC105  # the caller awaits it, which saves a frame
 
     async def _sleep_for(self, seconds: float) -> mvcc.Change | None:
-        """As :meth:`_sleep`. If there was no change within that time, a mark may be due."""
+        """Like :meth:`_sleep`, but with a timeout, after which a progress notification may become due."""
         with trio.move_on_after(seconds) as waiting:
             return await self._sleep()
         if waiting.cancelled_caught and self._live and self._hub.published > self._delivered:
@@ -218,23 +220,24 @@ class Watch(ProcessLocal):
         )
 
     def _revision_of(self, record: Record) -> int:
-        """The revision of a change. The state that a watch may begin with is given at the revision of that state."""
+        """Return the revision to report for a record. Records in the initial state report that state's revision."""
         return max(mod_revision_of(record), self._since)
 
     def _is_complete(self, revision: int) -> bool:
-        """Whether the change that was taken last is the last one of its revision."""
+        """Return whether the most recently taken change is the last one in its revision."""
         if not self._ready and self._state is not None:
-            self._read()  # the next slice of the state, if there is one
+            self._read()  # read the next slice of the initial state, if any
         ready = self._ready
         if not ready:
             return self._state is None
         return isinstance(ready, deque) and self._revision_of(ready[0][1]) != revision
 
     def _progress_change(self) -> Change | None:
-        """The mark that is due. No change is waiting, so all matching changes up to its revision were given before.
+        """Return the progress notification that is due.
 
-        None if it would repeat the last mark, and while the replica is behind ``since``: a watch that resumes from a
-        mark below that would repeat changes.
+        The buffer is empty, so all matching changes up to the notification's revision have been delivered. Return None
+        if the notification would repeat the previous one, or while the replica is behind ``since``, because a watch
+        that resumed from such a revision would repeat changes.
         """
         revision = self._hub.published if self._live else self._position
         if revision < self._position:
@@ -247,12 +250,14 @@ class Watch(ProcessLocal):
 
     @trio.lowlevel.enable_ki_protection
     def request_progress(self) -> None:
-        """Request a mark: a change of kind "progress" with the newest revision of this replica.
+        """Request a progress notification: a change of kind "progress" with this replica's latest revision.
 
-        The iterator gives it after all changes up to that revision, also without ``progress=True``, and also if nothing
-        has changed since the last mark. While the watch reads the history, the mark comes at the end of that. Several
-        requests before the mark count as one. Any task may call this while another one iterates. Raises
-        trio.ClosedResourceError once the block is left.
+        The iterator yields the notification after all changes up to that revision, even without ``progress=True`` and
+        even if nothing has changed since the last one. If the watch is still replaying history, the notification
+        arrives once it has caught up. Requests made before it arrives are merged into one.
+
+        Any task may call this while another task is iterating. Raises trio.ClosedResourceError once the ``async with``
+        block has exited.
         """
         self._check_thread()
         if self._closed:
@@ -267,7 +272,7 @@ class Watch(ProcessLocal):
 
     @trio.lowlevel.enable_ki_protection
     def close(self) -> None:
-        """End the watch: its iterator raises trio.ClosedResourceError. Idempotent."""
+        """Close the watch, so that iterating over it raises trio.ClosedResourceError. Idempotent."""
         if not self._closed:
             self._closed = True
             self._ready = None
@@ -277,16 +282,16 @@ class Watch(ProcessLocal):
     # -- the state and the history -------------------------------------------------------------------------------------
 
     def _start(self, state: Iterator[tuple[str, Record]] | None) -> None:
-        """Begin with the state as of ``_position`` if it is given, else with the history after that, or live at once.
+        """Start with ``state`` (as of ``_position``) if given. Otherwise replay later history, or go live immediately.
 
-        No change after this call is missed.
+        No change made after this call is missed.
         """
         self._state = state
         if state is None and self._position >= self._hub.keyspace.revision:
             self._go_live()
 
     def _read(self) -> None:
-        """Fill ``_ready`` with the next slice of whole revisions. At the end of the history, the watch becomes live."""
+        """Fill ``_ready`` with the next slice of whole revisions, and go live at the end of the history."""
         try:
             self._hub.check_open()
             if self._state is not None:
@@ -297,7 +302,7 @@ class Watch(ProcessLocal):
             self._error = exc
 
     def _read_state(self, state: Iterator[tuple[str, Record]]) -> None:
-        """Read the next slice of the state. The state counts as one revision."""
+        """Read the next slice of the initial state, which counts as a single revision."""
         batch = [
             (key, record, None) for key, record in itertools.islice(state, min(self._options.buffer, SLICE_CHANGES))
         ]
@@ -329,9 +334,9 @@ class Watch(ProcessLocal):
     # -- called by the hub: no user code, no decoding, no exceptions ---------------------------------------------------
 
     def _offer(self, after: int, batch: Sequence[mvcc.Change]) -> None:
-        """Add the changes of one sweep to the selected keys: whole revisions above ``after``, in order.
+        """Buffer one sweep's changes to the selected keys. ``batch`` holds whole revisions above ``after``, in order.
 
-        If a revision does not fit the buffer, the watch ends with LaggedError, at the revision before.
+        If a revision does not fit in the buffer, the watch fails with LaggedError at the preceding revision.
         """
         if after < self._position:  # this replica was behind ``since``
             batch = [change for change in batch if mod_revision_of(change[1]) > self._position]
@@ -356,10 +361,10 @@ class Watch(ProcessLocal):
         return ready
 
     def _take_what_fits(self, ready: deque[mvcc.Change] | Coalesced, batch: Sequence[mvcc.Change]) -> None:
-        """Add all changes of each revision that fits. End with LaggedError at the first that does not.
+        """Buffer whole revisions while they fit, and fail with LaggedError at the first one that does not.
 
-        An empty buffer takes a revision of any size (``operations_per_command_max`` limits it). So a watch that resumes
-        after the error always makes progress.
+        An empty buffer accepts a revision of any size (bounded by ``operations_per_command_max``), so a watch that
+        resumes after the error always makes progress.
         """
         buffer = self._options.buffer
         for revision, group in itertools.groupby(batch, lambda change: mod_revision_of(change[1])):
@@ -377,20 +382,20 @@ class Watch(ProcessLocal):
             ready.extend(changes)
 
     def _end(self, error: Exception) -> None:
-        """Add no more changes. Readers get the waiting changes, and then the error."""
+        """Stop accepting changes. Readers receive the buffered changes and then the error."""
         self._error = error
         self._state = None
         if self._live:
             self._live = False
             self._hub.remove(self)
         sleepers = self._sleepers[:]
-        self._sleepers.clear()  # in place: the abort functions have this list
+        self._sleepers.clear()  # clear in place, because the abort functions refer to this list
         for task in sleepers:
             trio.lowlevel.reschedule(task)
 
 
 def _wake(sleepers: list[trio.lowlevel.Task], task: trio.lowlevel.Task, _: object) -> trio.lowlevel.Abort:
-    """The abort function of a task that sleeps."""
+    """Remove a cancelled task from the sleepers. This is its trio abort function."""
     sleepers.remove(task)
     return trio.lowlevel.Abort.SUCCEEDED
 
@@ -404,28 +409,28 @@ def _unused(_: object) -> trio.lowlevel.Abort:
 
 
 class Coalesced:
-    """The newest waiting change of each key, in the order of their revisions.
+    """A buffer that keeps only the latest change to each key, in revision order.
 
-    Its previous value is that of the oldest waiting change of the key: the last value that the reader got, and none
-    that was skipped.
+    A merged change keeps the previous value of the key's oldest buffered change. That is the last value that the reader
+    saw, rather than one that was skipped.
     """
 
     __slots__ = ("_changes",)
 
     def __init__(self) -> None:
-        # key -> (record, replaced record), by ascending revision of the record: new changes are at the end.
+        # Maps each key to (record, replaced record), in ascending order of revision, with new changes at the end.
         self._changes: OrderedDict[str, tuple[Record, Record | None]] = OrderedDict()
 
     def __len__(self) -> int:
         return len(self._changes)
 
     def extend(self, changes: Iterable[mvcc.Change]) -> None:
-        """Add changes, which are newer than all that are there."""
+        """Add changes, which must be newer than all the buffered changes."""
         waiting = self._changes
         for key, record, replaced in changes:
             older = waiting.get(key)
             if older is not None:
-                replaced = older[1]  # noqa: PLW2901  # the merged change replaced this
+                replaced = older[1]  # noqa: PLW2901  # keep the oldest previous record
             waiting[key] = record, replaced
             waiting.move_to_end(key)
 
@@ -439,6 +444,6 @@ class Coalesced:
         self._changes.clear()
 
     def growth(self, changes: Sequence[mvcc.Change]) -> int:
-        """How many more changes would wait with these, which are all of one revision, and so of distinct keys."""
+        """Return how much the buffer would grow with these changes, which share a revision and have distinct keys."""
         waiting = self._changes
         return sum(key not in waiting for key, _, _ in changes)
