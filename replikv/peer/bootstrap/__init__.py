@@ -1,1 +1,1 @@
-"""How this peer gets into a cluster: static bootstrap, ``expect=``, discovery, joining, rejoining and recovery."""
+"""Cluster entry: static bootstrap, ``expect=``, discovery, joining, rejoining and quorum recovery."""

@@ -1,9 +1,9 @@
-"""Detects two processes that run on copies of one data directory: both have the same identity, and would vote twice.
+"""Detects two processes that run on clones of one data directory. They share an identity, so they could vote twice.
 
-The copy has another address than the original, as two processes cannot bind the same one. So a peer whose address
-differs from its address in the membership calls the recorded address, for the first time before it takes part. If the
-peer has moved, nobody answers there, or another peer does. If the original answers, the calling peer is the copy, and
-ends.
+Two processes cannot bind the same address, so the clone's address differs from the original's. A peer whose address
+differs from the one recorded in the membership therefore probes the recorded address, starting before it takes part in
+consensus. If the peer has simply moved, nothing answers there, or an unrelated peer does. If the original answers, the
+probing peer is the clone, and it stops.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ __all__ = ["check_for_original", "deny_copy", "is_copy", "watch_for_original"]
 
 
 def recorded_address(identity: Identity, admission: Admission) -> str:
-    """The address of this peer in the membership that it has applied; empty when it is not a member."""
+    """Return this peer's address in the applied membership, or an empty string if it is not a member."""
     record = admission.membership.members.get(identity.node_id)
     return "" if record is None else record.address
 
 
 def is_copy(hello: Hello, identity: Identity, admission: Admission) -> bool:
-    """Whether the caller runs on a copy of this peer's data directory, and has to end."""
+    """Return whether the connecting peer runs on a clone of this peer's data directory and must stop."""
     return (
         (hello.node_id, hello.incarnation) == (identity.node_id, identity.incarnation)
         and hello.address != identity.address
@@ -49,7 +49,7 @@ def is_copy(hello: Hello, identity: Identity, admission: Admission) -> bool:
 
 
 async def deny_copy(hello: Hello, identity: Identity, channel: Channel) -> None:
-    """Tell the caller that it is a copy. Raises trio's resource errors."""
+    """Refuse a connecting peer that runs on a cloned directory. May raise trio's resource errors."""
     await channel.receive()
     reason = (
         f"{Refused.NODE_ID}: the process at {hello.address} runs on a copy of the data_dir of {identity.node_id!r},"
@@ -63,7 +63,7 @@ async def deny_copy(hello: Hello, identity: Identity, channel: Channel) -> None:
 async def check_for_original(
     transport: Transport, settings: Settings, identity: Identity, admission: Admission
 ) -> None:
-    """Call the recorded address, if this peer has another one. Raises WrongClusterError when this peer is the copy."""
+    """Probe this peer's recorded address if it differs from the current one. Raise WrongClusterError on a clone."""
     address = recorded_address(identity, admission)
     if address in ("", identity.address):
         return
@@ -81,9 +81,9 @@ async def watch_for_original(
     admission: Admission,
     changed: Callable[[], trio.Event],
 ) -> None:
-    """Repeat the call as long as another address is recorded: both processes may have started at the same time.
+    """Repeat the clone check while a different address is recorded, in case both processes started simultaneously.
 
-    ``changed`` returns the event of the next change of the membership.
+    ``changed`` returns an event that is set on the next membership change.
     """
     while True:
         if recorded_address(identity, admission) in ("", identity.address):
@@ -93,7 +93,7 @@ async def watch_for_original(
 
 
 async def _send_compare_request(transport: Transport, settings: Settings, hello: Hello, address: str) -> object:
-    """The answer of the peer at the address; None without an answer. Raises OSError, ConfigurationError."""
+    """Return the response of the peer at ``address``, or None. May raise OSError or ConfigurationError."""
     channel = await transport.call(address, hello, settings)
     try:
         await channel.send(encode_request(CompareRequest(hello.cluster_id)))

@@ -1,4 +1,4 @@
-"""Applies the rules of ``lifecycle.py`` to what happens to one runtime of a peer, and keeps the decision."""
+"""Applies the rules in ``rejoining.py`` to the events of a peer's runtime, and stores the resulting decision."""
 
 from __future__ import annotations
 
@@ -32,31 +32,31 @@ if TYPE_CHECKING:
 __all__ = ["Decisions", "StartOptions"]
 
 LEADERLESS_TIMEOUTS: Final = 2.5
-"""Election timeouts after which a peer counts as leaderless: an election begins within two."""
+"""The number of election timeouts after which a peer counts as leaderless. An election starts within two."""
 
 
 @dataclass(frozen=True, slots=True)
 class StartOptions:
-    """What the arguments of a peer say about its cluster."""
+    """The cluster-related arguments that a peer was started with."""
 
     addresses: Sequence[str] = ()
-    """The given addresses of other members."""
+    """The configured addresses of other members."""
     replaces: bool = False
-    """As :attr:`Situation.replaces`."""
+    """See :attr:`Situation.replaces`."""
     joins: bool = False
-    """Whether it was started to join, and would never found a cluster."""
+    """Whether the peer was started only to join a cluster, and never bootstraps one."""
     expect: int = 0
-    """The number of processes that found a cluster (``expect.py``); 0 without ``expect=``."""
+    """The number of processes needed to bootstrap a cluster (``expect.py``), or 0 without ``expect=``."""
     listed: Sequence[str] = ()
     """The node ids in ``members=``."""
     ephemeral: bool = False
-    """Whether it will not come back once its host is gone."""
+    """Whether the peer is gone permanently once its host is gone."""
     restores: bool = False
-    """Whether it has a backup location, which a new cluster is restored from."""
+    """Whether the peer has a backup location from which a new cluster is restored."""
 
 
 class Decisions:
-    """Decides when a runtime ends, and what follows it."""
+    """Decides when a runtime must stop, and whether the peer then rejoins or fails."""
 
     def __init__(self, runtime: Runtime, start: StartOptions, transport: Transport, randomness: random.Random) -> None:
         self._runtime = runtime
@@ -66,11 +66,11 @@ class Decisions:
         self._random = randomness
         self._node_id = runtime.identity.node_id
         self._removed_before = runtime.storage.abandoned
-        # When this peer last had a leader, or began to look for one. None before the first tick.
+        # When this peer last had a leader, or started waiting for one. None before the first tick.
         self._led_at: float | None = None
-        # The start and the end of the last long gap between ticks with a leader, such as a pause of the process.
+        # Start and end time of the last long gap between ticks with a leader, for example a process pause.
         self._gap = -math.inf, -math.inf
-        # Since when the applied membership has bound this incarnation; minus infinity if it did from the start.
+        # When the applied membership first bound this incarnation. Minus infinity if it was already bound at startup.
         self._bound_at: float | None = None
         self.decision: Decision = None
         self._decided = trio.Event()
@@ -79,8 +79,8 @@ class Decisions:
             self._decide(rejoining.decide_on_rollback("an earlier run has noticed that", one_of_two=False))
 
     async def wait(self) -> Rejoin:
-        """Wait until the peer has to join again. Raises the error with which it ends."""
-        self.tick()  # a peer with an outdated disk has no other, and has to count its time without a leader
+        """Wait until the peer must rejoin. If it must stop instead, raise the error that stops it."""
+        self.tick()  # starts the leaderless timer: a peer with a rolled-back disk gets no other tick
         await self._decided.wait()
         if isinstance(self.decision, Rejoin):
             return self.decision
@@ -88,16 +88,16 @@ class Decisions:
         raise self.decision
 
     def _decide(self, decision: Decision) -> None:
-        """The first decision holds."""
+        """Record the decision, unless one has already been made."""
         if decision is not None and self.decision is None:
             self.decision = decision
             self._runtime.driver.outdated = isinstance(decision, Rejoin) and decision.outdated
             self._decided.set()
 
-    # -- the facts -----------------------------------------------------------------------------------------------------
+    # -- observed state ------------------------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """A heartbeat interval has passed."""
+        """Update the leader and binding timestamps. Called once per heartbeat interval."""
         raft, settings, now = self._runtime.driver.node.raft, self._runtime.settings, trio.current_time()
         follows = raft.leader != NO_NODE and raft.leader_contact_elapsed < settings.election_ticks
         if follows or raft.role is Role.LEADER or self._led_at is None:
@@ -121,14 +121,17 @@ class Decisions:
         return trio.current_time() - max(self._led_at, driver.leader_found_at, driver.quiescence.last_heartbeat_at)
 
     def _out_of_touch_s(self) -> float:
-        """As :attr:`leaderless_s`, but counts a pause, after which a peer briefly believes in its old leader."""
+        """Return :attr:`leaderless_s` plus any recent pause, after which a peer briefly still trusts its old leader."""
         began, ended = self._gap
         now, leaderless_s = trio.current_time(), self.leaderless_s
         confirmed = now - leaderless_s > ended + LEADERLESS_TIMEOUTS * self._runtime.settings.election_timeout_s
         return leaderless_s if confirmed else now - began
 
     def _situation(self, *, cause_forgotten: bool = False) -> Situation:
-        """With ``cause_forgotten``, only this peer's clock can tell whether it was removed for its silence."""
+        """Collect the inputs to the rules.
+
+        With ``cause_forgotten``, only the local clock can show whether this peer was removed for being unreachable.
+        """
         runtime, settings, leaderless_s = self._runtime, self._runtime.settings, self.leaderless_s
         silent_s = self._out_of_touch_s() if cause_forgotten else leaderless_s
         volatile = isinstance(runtime.storage, VolatileStorage)
@@ -150,10 +153,10 @@ class Decisions:
             or silent_s + election_s >= removal_after_s(settings, volatile=volatile or self._start.ephemeral),
         )
 
-    # -- what happens --------------------------------------------------------------------------------------------------
+    # -- events --------------------------------------------------------------------------------------------------------
 
     def refused(self, node_id: str, reason: str) -> None:
-        """A peer that this one has dialed refuses it."""
+        """Handle a refusal on an outgoing connection."""
         runtime = self._runtime
         if reason.startswith(Refused.REJOINING):
             self._log.info("refused", peer=node_id, reason=reason)
@@ -162,22 +165,22 @@ class Decisions:
         log = self._log.info if other_data and self._start.replaces and runtime.unused else self._log.warning
         log("refused", peer=node_id, reason=reason)
         runtime.refusals[node_id] = reason
-        # A late refusal may be about this peer's previous incarnation: the sentence names the refused one.
+        # A late refusal may refer to this peer's previous incarnation. The message names the refused incarnation.
         if not runtime.running or (other_data and not_incarnation(runtime.identity.incarnation) not in reason):
             return
-        # Or it may be about a hello from before this peer was bound. A valid refusal is repeated at the next dial.
+        # It may also refer to a hello sent before this peer was bound. A valid refusal is repeated on the next dial.
         self._record_binding()
         late = self._bound_at is not None and trio.current_time() < self._bound_at + runtime.settings.connect_timeout_s
         if late and reason.startswith((Refused.INCARNATION, Refused.REMOVED)):
             return
-        hello = runtime.admission.hello_of(node_id)  # a dialer admits the other side before it can be refused
+        hello = runtime.admission.hello_of(node_id)  # the dialer admits the remote peer before it can be refused
         recognized = hello is not None and runtime.admission.recognizes(hello)
         message = f"{node_id} refused {self._node_id}: {reason}"
         situation = self._situation(cause_forgotten=FORGOTTEN in reason)
         self._decide(rejoining.decide_on_refusal(situation, reason, message, recognized=recognized))
 
     def turned_away(self, hello: Hello, reason: str) -> None:
-        """A peer that has dialed this one refuses it."""
+        """Handle a refusal on an incoming connection."""
         runtime, admission = self._runtime, self._runtime.admission
         if (
             reason.startswith((Refused.INCARNATION, Refused.REMOVED))
@@ -189,25 +192,25 @@ class Decisions:
 
     @property
     def stops_if_removed(self) -> bool:
-        """Whether this peer ends if it is removed now."""
+        """Whether this peer would stop, rather than rejoin, if it were removed now."""
         return isinstance(rejoining.decide_on_removal(self._situation(), ""), ReplikvError)
 
     def removed(self) -> None:
-        """This peer has applied its own removal."""
+        """Decide what to do after this peer has applied its own removal."""
         message = f"{self._node_id} was removed from the cluster: to add it again, start it with join= or members="
         self._decide(rejoining.decide_on_removal(self._situation(), message))
 
     def on_disk_rollback(self, message: Message, evidence: str) -> None:
-        """The message shows that this peer has lost entries. Called within a turn of the driver."""
+        """Handle a message proving that this peer has lost entries. Called during a driver iteration."""
         runtime = self._runtime
         one_of_two = runtime.admission.attributes_of(message.sender).get(PARTNER) == runtime.identity.incarnation
         self._log.warning("disk went back in time", reason=evidence)
         self._decide(rejoining.decide_on_rollback(evidence, one_of_two=one_of_two))
-        # In a later term, no leader relies on what this peer has acknowledged before.
+        # Move to a later term, in which no leader relies on this peer's earlier acknowledgements.
         runtime.driver.node.raft.become_follower(message.term + 1, NO_NODE)
 
     def caught_up(self) -> None:
-        """This peer has the current membership. The first time, it reports names in ``members=`` that are not in it."""
+        """Warn, once, about names in ``members=`` that are not members. Called when this peer has caught up."""
         unknown, self._listed = sorted(self._listed - self._runtime.admission.membership.ids), set()
         if unknown:
             reason = (
@@ -216,11 +219,11 @@ class Decisions:
             )
             self._log.warning("listed peer is no member", reason=reason)
 
-    # -- what this peer finds out itself -------------------------------------------------------------------------------
+    # -- active checks -------------------------------------------------------------------------------------------------
 
     @trio.lowlevel.enable_ki_protection
     async def run_discovery(self) -> None:
-        """Call the given addresses when that is needed, until cancelled. Raises WrongClusterError on a copy."""
+        """Probe the configured addresses as needed until cancelled. Raise WrongClusterError on a cloned directory."""
         runtime = self._runtime
         discovery = Discovery(
             self._transport,
@@ -264,7 +267,7 @@ class Decisions:
 
     @trio.lowlevel.enable_ki_protection
     async def _check_for_existing_cluster(self, discovery: Discovery, bootstrap: StaticBootstrap) -> None:
-        """Look for a cluster that exists already, perhaps without any of its founding members."""
+        """Check for an existing cluster, which may no longer include any of its initial members."""
         runtime = self._runtime
         await bootstrap.complete.wait()
         while True:
@@ -272,13 +275,13 @@ class Decisions:
             bootstrap.can_resolve = hellos is not None
             if hellos is not None and not any(map(self._is_running_cluster, hellos)):
                 break
-            await trio.sleep(runtime.settings.election_timeout_s)  # then this peer rejoins
+            await trio.sleep(runtime.settings.election_timeout_s)  # if a cluster answered, this peer is about to rejoin
         bootstrap.join_checked = True
         runtime.try_bootstrap()
 
     @trio.lowlevel.enable_ki_protection
     async def _check_join_target(self, discovery: Discovery) -> None:
-        """Check once whether ``join=`` leads to the cluster that the data belongs to."""
+        """Check once whether ``join=`` points to the cluster that this peer's data belongs to."""
         runtime = self._runtime
         answers = await discovery.probe(runtime.identity.address) or ()
         hellos = [hello for hello in answers if hello.cluster_id and hello.incarnation != runtime.identity.incarnation]

@@ -1,7 +1,7 @@
-"""Calls the addresses from the arguments of a peer (``members=`` and ``join=``).
+"""Probes the addresses that a peer was configured with (``members=`` and ``join=``).
 
-The membership contains the addresses that were valid when it was written. When several members have moved at the same
-time, they find each other by their arguments. A peer without data finds a running cluster in the same way.
+The addresses in the membership were valid when they were recorded. If several members move at the same time, they find
+each other through their configured addresses instead. A peer without data finds a running cluster in the same way.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ __all__ = ["Discovery"]
 
 
 class Discovery:
-    """Calls the addresses when that is wanted, and passes each address and the hello of its peer to ``on_hello``.
+    """Probes addresses on demand, and passes each address and the hello received from it to ``on_hello``.
 
-    ``wait_needed`` waits until it is wanted, and returns whether it was so at once.
+    ``wait_needed`` blocks until discovery is needed, and returns True if it did not have to wait.
     """
 
     def __init__(
@@ -52,10 +52,10 @@ class Discovery:
                 nursery.start_soon(self._watch, address)
 
     async def probe(self, own_address: str) -> list[Hello] | None:
-        """Call all addresses once, wanted or not; return the hellos of the peers that answer in time.
+        """Probe every address once, even if discovery is not needed, and return the hellos that arrive in time.
 
-        None if no name can be resolved, that of ``own_address`` neither: then the name service does not work yet, and
-        silence says nothing about the other peers.
+        Return None if no name resolves, not even ``own_address``. DNS is not working yet in that case, so the lack of
+        responses proves nothing about the other peers.
         """
         found: list[Hello] = []
         is_resolved = False
@@ -96,7 +96,7 @@ class Discovery:
         try:
             channel = await self._transport.call(address, self._hello(), self._settings)
         except (OSError, ConfigurationError):
-            return None  # the links log the members that cannot be reached
+            return None  # the transport's links already log unreachable members
         hello = channel.hello
         await channel.aclose()
         if hello is not None:

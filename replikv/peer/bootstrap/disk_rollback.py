@@ -1,25 +1,26 @@
-"""Notices that the disk of this peer went back in time: it lacks entries that the peer has acknowledged.
+"""Detects a disk rollback, in which this peer's disk has lost entries that the peer acknowledged.
 
-The commit index in a heartbeat is never above what this peer has acknowledged to that leader in that term. An
-acknowledgement follows the sync, and no entry of a leader is replaced within its term. So a sound log matches that of
-the leader up to this index, however messages are delayed, repeated or reordered. If it does not, the disk has lost
-writes. No alarm is false.
+The commit index in a heartbeat never exceeds the index that this peer acknowledged to that leader in that term. Entries
+are acknowledged only after fsync, and a leader never replaces its own entries within its term. An intact log therefore
+matches the leader's log up to that index, no matter how messages are delayed, duplicated or reordered. If it does not,
+the disk has lost writes. The check has no false positives.
 
-Such a peer may have forgotten votes and acknowledgements of any term, as one that has lost its whole disk. It is
-treated alike:
+Such a peer may have forgotten votes and acknowledgements from any term, just like a peer that lost its whole disk, and
+it is treated the same way:
 
-1.  It handles no further message of Raft, and notes that on its disk for later starts.
-2.  It joins again as a learner with a new incarnation. A majority of the voters commits that change without this peer.
-    That majority shares a member with each majority that this peer was part of, and that member has forgotten nothing.
-    So the leader has every committed entry. And no candidate can still win with a forgotten vote: it lacks the change,
-    so this majority rejects it.
-3.  It receives a snapshot, and becomes a voter as any learner does.
+1.  It stops handling Raft messages, and records the rollback on disk so that this also holds after a restart.
+2.  It rejoins as a learner with a new incarnation. A majority of the voters commits that change without this peer. That
+    majority overlaps every majority that this peer was part of, in a member that has forgotten nothing, so the leader
+    has every committed entry. No candidate can still win with a forgotten vote either: its log lacks the change, so
+    this majority rejects it.
+3.  It receives a snapshot, and is promoted like any other learner.
 
-One of two voters cannot do that, since there is no majority without it. It need not: the other voter was part of every
-majority, so it has all committed entries, and its vote alone prevents two leaders in a term. It confirms in its hello
-that there are two voters (``PARTNER``), because the membership on the outdated disk proves nothing.
+This is impossible in a cluster with two voters, because there is no majority without the peer. It is also unnecessary:
+the other voter was part of every majority, so it has all committed entries, and its vote alone prevents two leaders in
+one term. The other voter confirms in its hello that there are exactly two voters (``PARTNER``), because the membership
+on the rolled-back disk cannot be trusted.
 
-``docs/recovery.md`` says what cannot be noticed.
+``docs/recovery.md`` describes the rollbacks that cannot be detected.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ __all__ = ["RollbackCheck"]
 
 
 class RollbackCheck:
-    """Compares messages with the log, before the core handles them."""
+    """Checks incoming messages against the log before the Raft core handles them."""
 
     def __init__(self, raft: Raft) -> None:
         self._raft = raft
@@ -40,7 +41,7 @@ class RollbackCheck:
         self._acknowledged = (0, 0)
 
     def inspect(self, message: Message) -> str | None:
-        """The evidence of a setback, if the message has any. Takes out a commit index that cannot be checked."""
+        """Return the message's evidence of a disk rollback, or None. Clear its commit index if that is unverifiable."""
         raft, log = self._raft, self._raft.log
         if type(message) is AppendEntries:
             term, index = self._acknowledged
@@ -57,7 +58,7 @@ class RollbackCheck:
                 return f"it has acknowledged entry {message.commit}, but its log ends at {last_index}"
             self._acknowledged = max(self._acknowledged, (message.term, message.commit))
             if last_term != message.term:
-                # An outdated log may end in entries that were replaced since, which must not be applied. A sound one
-                # still lacks entries of this leader, and receives the commit index with them.
+                # A rolled-back log may end in entries that have since been replaced and must not be applied. An intact
+                # log is still missing entries from this leader, and will receive the commit index along with them.
                 message.commit = 0
         return None

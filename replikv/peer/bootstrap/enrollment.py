@@ -1,4 +1,4 @@
-"""Gets a peer without a usable identity into a cluster, by joining one or by bootstrapping with ``expect=``."""
+"""Enrolls a peer that has no usable identity, either by joining a cluster or by bootstrapping with ``expect=``."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ class Enrollment:
                     nursery.start_soon(
                         expect_bootstrap.answer_while_joining, copy.copy(self._transport), joining.listen
                     )
-                    # Give up eventually: the last members of the cluster may stop in the meantime.
+                    # Do not wait forever, because the last members of the cluster may stop in the meantime.
                     await joiner.join(storage, lambda: joining.members, wait_for_cluster=False)
                     nursery.cancel_scope.cancel()
         else:
@@ -67,7 +67,7 @@ class Enrollment:
         self.step = None
 
     def _joiner(self, joining: Joining, rejoin: Rejoin | None = None, previous: Runtime | None = None) -> Joiner:
-        """``previous`` is the peer's previous runtime, if it must rejoin that same cluster."""
+        """Create a Joiner. ``previous`` is the peer's previous runtime if it must rejoin that runtime's cluster."""
         outdated = rejoin is not None and rejoin.outdated
         attributes = dict(self._attributes)
         if joining.learner:
@@ -90,7 +90,7 @@ class Enrollment:
         )
 
     async def _discover(self, storage: Storage, joining: Joining, answered: dict[str, float]) -> ExpectBootstrap | None:
-        """Look for the other processes. Returns None if this peer became an initial member, instead of finding one."""
+        """Discover the other processes. Return None if this peer became an initial member and so need not join."""
         node_id, address, config = joining.node_id, joining.address, self._config
         incarnation = await call_storage(storage, storage.draw_incarnation)
         hello = Hello(

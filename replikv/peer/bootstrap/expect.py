@@ -1,20 +1,21 @@
-"""The first start with ``expect=``: processes that know only a common host name found one cluster.
+"""Bootstrap with ``expect=``, in which processes that share only a DNS name form a single cluster.
 
-A process without data listens, and calls all addresses of ``join=`` in rounds. Its *view* is the set of processes that
-it has found in the last round in which every address answered. Its hello carries a hash of that.
+A process without data listens for connections and probes all ``join=`` addresses in rounds. Its *view* is the set of
+processes that it discovered in the last round in which every address answered. Its hello carries a hash of the view.
 
-1.  If a peer of a cluster answers, the process joins that cluster. If the hello names it as a founder, it becomes one.
-2.  It founds a cluster if every address has answered, its view has ``expect`` processes or more, all of them report the
-    same view, and its node id is the first there. The first processes of the view are the founders.
+1.  If a member of a cluster answers, the process joins that cluster. If that member's hello lists the process as an
+    initial member, it becomes one.
+2.  The process bootstraps a cluster if every address answered, its view contains at least ``expect`` processes, all of
+    them report the same view, and its node id sorts first. The first processes in the view are the initial members.
 
-An answer of the name service may be older than the one before it. So a process also calls the addresses that have
-answered lately, for as long as an answer can be old. Thus its view never loses a running process.
+A DNS response may be older than the previous one. A process therefore also probes the addresses that answered recently,
+for as long as a response can be stale. As a result, a running process never drops out of the view.
 
-So a partition only delays the founding. There are never two clusters, if the name service keeps two rules. It lists a
-process from some time on until its end. And each answer is the whole list of a recent moment, so the newer of two has
-all running processes of the older one. Then of two founders, one has the other in its view. That one has reported the
-same view, in which it is not the first, so it cannot found later; or it has founded before, and has answered as the
-peer of a cluster.
+A partition can thus only delay the bootstrap. Two clusters never form as long as DNS meets two conditions. First, once
+it lists a process, it keeps listing it until the process exits. Second, each response is the complete list as of some
+recent moment, so the newer of two responses includes every running process from the older one. Of any two processes
+that try to bootstrap, one (A) then has the other (B) in its view. Either B reported the same view, in which it does not
+sort first, so it cannot bootstrap later; or B bootstrapped earlier, and answered A as a member of a cluster.
 """
 
 from __future__ import annotations
@@ -41,23 +42,23 @@ __all__ = ["ExpectBootstrap", "dns_staleness_max_s"]
 
 VIEW: Final = "view"
 INITIAL_MEMBERS_MAX: Final = 5
-"""So many names and addresses fit into a hello."""
+"""The maximum number of initial members, chosen so that their names and addresses fit into a hello."""
 DNS_STALENESS_TIMEOUTS: Final = 4
-"""The greatest age of an answer of the name service, in founding timeouts. Kubernetes keeps answers for 30 s."""
+"""The maximum age of a DNS response, as a multiple of ``founding_timeout_s``. Kubernetes caches responses for 30 s."""
 
 
 def dns_staleness_max_s(settings: Settings) -> float:
-    """The assumed bound on how stale an answer of the name service is."""
+    """Return the assumed upper bound on the age of a DNS response, in seconds."""
     return DNS_STALENESS_TIMEOUTS * settings.founding_timeout_s
 
 
 class ExpectBootstrap:
-    """A process that looks for the others. It is the Receiver of a transport that only answers calls."""
+    """A process that is discovering its peers. It is the Receiver for a transport that only answers probes."""
 
     def __init__(
         self, transport: Transport, settings: Settings, own: Hello, expect: int, answered: dict[str, float]
     ) -> None:
-        """``answered`` is kept between the gatherings of a process: address -> the time of its last answer."""
+        """``answered`` maps each address to the time of its last response, and is shared across discovery attempts."""
         self._answered = answered
         self._transport = transport
         self._settings = settings
@@ -70,17 +71,17 @@ class ExpectBootstrap:
 
     @property
     def is_slow(self) -> bool:
-        """Whether this takes longer than a common start of several processes."""
+        """Whether discovery is taking longer than is normal for processes that start together."""
         return trio.current_time() >= self._since + REPORT_AFTER_S
 
     def diagnosis(self) -> str:
-        """What this process waits for, as a sentence."""
+        """Return a message that explains what this process is waiting for."""
         return f"waiting for {trio.current_time() - self._since:.1f} s to found a cluster: {self._obstacle}"
 
     async def discover(self, listen: str, addresses: Sequence[str], randomness: random.Random) -> Membership | None:
-        """The first membership, if this process is a founder; None if there is a cluster to join.
+        """Return the initial membership if this process is an initial member, or None if there is a cluster to join.
 
-        Raises AddressError.
+        May raise AddressError.
         """
 
         async def answer(task_status: trio.TaskStatus[str]) -> None:
@@ -105,13 +106,13 @@ class ExpectBootstrap:
 
     @trio.lowlevel.enable_ki_protection
     async def answer_while_joining(self, transport: Transport, listen: str) -> None:
-        """Answer calls once joining takes long: quorum recovery needs an answer from every listed address."""
-        self._view = ""  # a process that has seen a cluster must not help to found another
+        """Start answering probes if joining is slow, because quorum recovery needs every listed address to respond."""
+        self._view = ""  # a process that has seen a cluster must not help to bootstrap a second one
         await trio.sleep(REPORT_AFTER_S)
         await transport.run(self, listen=listen, settings=self._settings)
 
     async def _call_all(self, addresses: Sequence[str]) -> tuple[list[Hello], list[str]]:
-        """The hellos of the processes with our ``cluster_name``, and why other addresses have not answered."""
+        """Return the hellos of processes with our ``cluster_name``, and the reasons why other addresses failed."""
         hellos: list[Hello] = []
         silent: list[str] = []
         name = self._settings.cluster_name
@@ -143,7 +144,7 @@ class ExpectBootstrap:
             await channel.aclose()
             if (hello := channel.hello) is None:
                 raise ConfigurationError("expect= needs a transport whose calls have the hello of the other side")
-            if hello.cluster_id:  # joining decides whether it is the right one
+            if hello.cluster_id:  # the Joiner checks later whether this is the correct cluster
                 hellos.append(hello)
                 nursery.cancel_scope.cancel()
             elif hello.attributes.get(NAME, "") == name:
@@ -165,7 +166,7 @@ class ExpectBootstrap:
         return None
 
     def _try_bootstrap(self, hellos: Sequence[Hello], silent: Sequence[str]) -> Membership | None:
-        """Take the answers of a round; the first membership if this process founds the cluster now."""
+        """Process one round of responses. Return the initial membership if this process should bootstrap now."""
         own = self._own
         others = {hello.incarnation: hello for hello in hellos if hello.incarnation != own.incarnation}
         found = sorted([own, *others.values()], key=lambda hello: hello.node_id)
@@ -195,18 +196,18 @@ class ExpectBootstrap:
     # -- the transport's Receiver --------------------------------------------------------------------------------------
 
     def hello(self) -> Hello:
-        """As :meth:`Receiver.hello`. It has no cluster id."""
+        """Implement :meth:`Receiver.hello`. The hello has no cluster id."""
         return dataclasses.replace(self._own, attributes={**self._own.attributes, EMPTY: "yes", VIEW: self._view})
 
     def admit(self, hello: Hello) -> str:  # noqa: ARG002
-        """As :meth:`Receiver.admit`."""
+        """Implement :meth:`Receiver.admit`."""
         return f"{Refused.REJOINING}: {self._own.node_id!r} has no cluster yet: try again"
 
     def _ignore(self, *_: object, **__: object) -> None:
-        """No peer is admitted or dialed."""
+        """Ignore the event, since no peer is admitted or dialed during discovery."""
 
     async def _close(self, *_: object, **__: object) -> None:
-        """The hello is the whole answer."""
+        """Return immediately, since a probe needs nothing beyond the hello."""
 
     receive = connected = disconnected = unreachable = refused = turned_away = _ignore
     serve_channel = serve_stranger = _close

@@ -1,13 +1,13 @@
 """Joins a running cluster (thesis 4.2.1).
 
-The joining peer sends a request to any member. The member asks the leader to add the peer as a learner, and then sends
-a snapshot over the same channel. The snapshot contains the membership with the new peer in it. From there the peer
-starts as after a restart, and receives the later entries through the log.
+The joining peer sends a request to any member. That member asks the leader to add the peer as a learner, and then sends
+a snapshot over the same channel. The snapshot's membership already includes the new peer. From there the peer starts up
+as it would after a restart, and receives later entries through normal log replication.
 
-Before it asks, the peer calls all addresses side by side. So addresses that hang delay nothing, and the hellos show
-which addresses lead to another cluster.
+Before sending the request, the peer probes all addresses concurrently. Unresponsive addresses therefore cause no delay,
+and the hellos reveal which addresses belong to a different cluster.
 
-The peer keeps its incarnation while it joins. So the cluster recognizes it after a crash.
+The peer keeps the same incarnation throughout the join, so the cluster still recognizes it after a crash.
 """
 
 from __future__ import annotations
@@ -53,23 +53,23 @@ from replikv.transport.refusals import Refused
 __all__ = ["Joiner", "serve_joiner"]
 
 ID_IN_USE_TIMEOUTS: Final = 2
-"""Connect timeouts for which a joining peer asks again although its node id is in use: the members may not know yet
-that its former process has ended. A connection to a machine that vanished lasts one connect timeout."""
+"""How many connect timeouts a joining peer keeps retrying while its node id is in use. The members may not have noticed
+yet that its previous process exited: a connection to a host that has vanished takes one connect timeout to fail."""
 
 REPORT_AFTER_S: Final = 3.0
-"""For how long a joining peer waits without a log line: processes that start together need that long."""
+"""How long a joining peer waits before it logs a warning. Processes that start together need about this long."""
 
 STRAGGLER_WAIT_S: Final = 0.25
-"""How long to wait for the other addresses after one has answered (as RFC 8305). It doubles with each round."""
+"""How long to wait for the remaining addresses after the first response (as in RFC 8305). Doubles every round."""
 
 FULL_PAUSE_MAX_S: Final = 16.0
-"""The longest pause after a snapshot that found no room."""
+"""The maximum backoff after a snapshot could not be stored because the disk was full."""
 
 _HINT: Final = "; join= needs a running cluster: to found one, give members= or expect="
 
 
 class Joiner:
-    """A peer that is not a member yet."""
+    """Runs the join protocol for a peer that is not a member yet."""
 
     def __init__(
         self,
@@ -85,11 +85,11 @@ class Joiner:
         previous_incarnation: str = "",
         rejoin_reason: str = "",
     ) -> None:
-        """With ``recognizes``, only the peers that it accepts are asked: this peer returns to its own cluster.
+        """If ``recognizes`` is given, contact only peers that it accepts, so that this peer rejoins its own cluster.
 
-        ``previous_incarnation`` is the incarnation of data that is too old to recognize all members. Then other
-        peers are asked, too, on condition that their cluster binds it. Every peer that has an origin checks this
-        condition.
+        ``previous_incarnation`` is given when the local data is too old to recognize every member. Unrecognized peers
+        are then contacted too, with a request that is valid only if their cluster binds that incarnation. Every peer
+        that has an origin enforces this condition.
         """
         self._previous_incarnation = previous_incarnation
         self._recognizes = recognizes
@@ -103,27 +103,27 @@ class Joiner:
         self._cluster_id = cluster_id
         self._since = trio.current_time()
         self._pause_s = settings.reconnect_delay_s
-        # Address -> its last answer.
+        # Maps each address to its last response.
         self._answers: dict[str, Denied] = {}
         self._found_peer_with_data = False
         self._has_warned = False
-        """Whether a log line says that this peer waits."""
+        """Whether a warning that this peer is waiting has been logged."""
         self._log = get_logger("joining", node=node_id)
 
     @property
     def is_slow(self) -> bool:
-        """Whether joining takes longer than a common start of several processes."""
+        """Whether joining is taking longer than is normal for processes that start together."""
         return trio.current_time() >= self._since + REPORT_AFTER_S
 
     def diagnosis(self) -> str:
-        """What this peer waits for, as a sentence."""
+        """Return a message that explains what this peer is waiting for."""
         seconds = trio.current_time() - self._since
         return (
             f"joining for {seconds:.1f} s{self._reason_suffix}: {self._waiting_for() or 'no member has answered yet'}"
         )
 
     def _waiting_for(self) -> str:
-        """The last answer of a member that knows the state of the cluster, if there is one; else the last answer."""
+        """Return the latest denial reason, preferring denials from members that know the cluster's state."""
         answers = [*self._answers.values()]
         members = [answer for answer in answers if answer.denial is not Denial.ELSEWHERE]
         return (members or answers)[-1].reason if answers else ""
@@ -131,18 +131,18 @@ class Joiner:
     async def join(
         self, storage: Storage, addresses: Callable[[], Sequence[str]], *, wait_for_cluster: bool = True
     ) -> None:
-        """Ask the members at these addresses in turn, until one accepts this peer and has sent a snapshot.
+        """Try each address in turn until a member accepts this peer and sends a snapshot.
 
-        Then ``storage`` is initialized; the data of a former member in it is deleted. The attempts end by success,
-        rejection or cancellation. A cancellation leaves the storage unchanged or empty. Unless
-        ``wait_for_cluster``, they also end when no peer with data answers.
+        On success, ``storage`` is initialized and any data from a former membership is deleted. Retries continue until
+        the join succeeds, is rejected, or is cancelled. Cancellation leaves the storage unchanged or empty. If
+        ``wait_for_cluster`` is false, this method also returns when no peer with data responds.
 
         Raises:
-            WrongClusterError: the node id is in use, or its disk was lost, or it is another cluster.
-            AuthenticationError: every address answers, but none accepts our secret or our certificate.
+            WrongClusterError: the node id is in use, its disk was lost, or the addresses lead to a different cluster.
+            AuthenticationError: every address responds, but none accepts our secret or certificate.
             ConfigurationError: an address or another part of the request is invalid.
-            UpgradeRequiredError: the cluster uses commands that this program does not know.
-            StorageError: the disk of this peer has failed.
+            UpgradeRequiredError: the cluster uses commands that this program does not support.
+            StorageError: this peer's disk failed.
         """
         incarnation = await call_storage(storage, storage.draw_incarnation)
         hello = Hello(
@@ -161,7 +161,7 @@ class Joiner:
                 try:
                     denied = await self._request_join(address, storage, hello)
                 except StorageFullError as exc:
-                    full = full or str(exc)  # each attempt names another file, and would be logged
+                    full = full or str(exc)  # keep the first text: each attempt names a new file and would be logged
                     denied, longest_s = Denied(Denial.LATER, full), FULL_PAUSE_MAX_S
                 if denied is None:
                     return
@@ -178,7 +178,7 @@ class Joiner:
         self._pause_s = min(2 * self._pause_s, longest_s)
 
     async def _choose(self, addresses: Sequence[str], hello: Hello, straggler_wait_s: float) -> list[str]:
-        """The addresses to ask in this round. Raises AuthenticationError, WrongClusterError."""
+        """Return the addresses to try in this round. May raise AuthenticationError or WrongClusterError."""
         found = await self._call_all(addresses, hello, straggler_wait_s)
         self._answers = {address: denied for address, denied in self._answers.items() if address in found}
         rejections = [answer for answer in found.values() if isinstance(answer, AuthenticationError)]
@@ -204,7 +204,7 @@ class Joiner:
         return self._of_one_cluster(chosen)
 
     def _of_one_cluster(self, origins: Mapping[str, str]) -> list[str]:
-        """The addresses, unless they lead to several clusters: a peer without data cannot tell which one is meant."""
+        """Return the addresses, or an empty list if they span several clusters: an empty peer cannot choose one."""
         clusters = {origin: address for address, origin in origins.items() if origin}
         if len(clusters) <= 1:
             return sorted(origins, key=lambda address: not origins[address])
@@ -216,9 +216,9 @@ class Joiner:
         return []
 
     def _other_cluster(self, theirs: Hello | None) -> str | None:
-        """Why the peer with this hello is not to be asked."""
+        """Return the reason not to join through the peer that sent this hello, or None."""
         if theirs is None:
-            return None  # the transport does not tell it: the members decide
+            return None  # the transport does not expose the hello, so leave the check to the members
         if self._recognizes is not None:
             checks = theirs.cluster_id == self._cluster_id and theirs.attributes.get(ORIGIN)
             known = self._recognizes(theirs) or bool(self._previous_incarnation and checks)
@@ -237,7 +237,7 @@ class Joiner:
     async def _call_all(
         self, addresses: Sequence[str], hello: Hello, straggler_wait_s: float
     ) -> dict[str, Hello | Exception | None]:
-        """Address -> the hello of its peer, or the error. A host name may have the addresses of many peers."""
+        """Probe all addresses and map each to its hello or error. One host name may resolve to many peers."""
         resolved: dict[str, Sequence[str]] = dict.fromkeys(addresses, ())
         answers: dict[str, Hello | Exception | None] = {}
 
@@ -273,7 +273,7 @@ class Joiner:
         return {one: answers[one] for several in resolved.values() for one in several if one in answers}
 
     def _handle_denial(self, address: str, denied: Denied, retry_id_until: float) -> None:
-        """Raise an error if the answer is final; otherwise note it."""
+        """Raise an error if the denial is permanent, and record it otherwise."""
         if denied.denial is Denial.INVALID:
             raise ConfigurationError(denied.reason)
         if denied.denial is Denial.VERSION:
@@ -291,7 +291,7 @@ class Joiner:
             self._log.warning("waiting to join", asked=address, reason=denied.reason)
 
     async def _request_join(self, address: str, storage: Storage, hello: Hello) -> Denied | None:
-        """Send one request. None if this peer has become a member."""
+        """Send one join request. Return the denial, or None if this peer became a member."""
         incarnation = hello.incarnation
         try:
             channel = await self._transport.call(address, hello, self._settings)
@@ -313,7 +313,7 @@ class Joiner:
                 return answer
             self._log.info("joining", asked=address, cluster=answer.cluster_id)
             if storage.identity is not None:
-                # The old data is not needed: the cluster has committed this peer as a new member.
+                # The old data is no longer needed, because the cluster has committed this peer as a new member.
                 await call_storage(storage, storage.clear)
             snapshot = await receive_initial_snapshot(channel, storage)
             identity = Identity(answer.cluster_id, self._node_id, incarnation, self._address, self._listen)
@@ -334,7 +334,7 @@ class Joiner:
             reason = f"set Settings.cluster_name to {name!r}, so that a wrong address cannot lead into another cluster"
             self._log.warning("joined without a cluster name", reason=reason)
         log = self._log.bind(cluster=answer.cluster_id, index=snapshot.index)
-        (log.warning if self._has_warned else log.info)("joined")  # at the level of the line that this peer waits
+        (log.warning if self._has_warned else log.info)("joined")  # match the level of the "waiting to join" line
         return None
 
 
@@ -349,10 +349,11 @@ async def serve_joiner(
     send_snapshot: Callable[[Channel, str, int], Awaitable[None]],
     log: Logger,
 ) -> None:
-    """Serve a joining peer: have it added, and send it a snapshot that contains it. Raises trio's resource errors.
+    """Have a joining peer added to the cluster, then send it a snapshot that includes it as a member.
 
-    The request must arrive before the deadline, as only a few callers are served at the same time.
-    ``send_snapshot(channel, node_id, index)`` sends a snapshot of at least that index.
+    The request must arrive before the deadline, because only a few callers are served concurrently.
+    ``send_snapshot(channel, node_id, index)`` sends a snapshot that covers at least ``index``. May raise trio's
+    resource errors.
     """
     try:
         with trio.fail_at(deadline):
@@ -360,7 +361,7 @@ async def serve_joiner(
     except (MalformedFrameError, trio.TooSlowError):
         return
     if isinstance(request, ChangeRequest):
-        return  # only members may send it
+        return  # only members may request changes
     if isinstance(request, JoinRequest):
         log.info("join request received", newcomer=request.node_id, address=request.address)
     answer = await membership_changes.submit(request, deadline)

@@ -1,22 +1,23 @@
-"""Decides when an ephemeral cluster has lost its majority for good, and which survivor restarts the log.
+"""Decides when an ephemeral cluster has permanently lost its quorum, and which survivor restarts the log.
 
-Recovery gives up the writes that only the lost voters had, so it must never run while they are alive. It relies on the
-two rules of the name service that ``expect.py`` relies on. A peer is *stranded* once it has had no leader for longer
-than an answer of the name service can be stale. A stranded peer calls every listed address, and recovers only if:
+Recovery discards writes that only the lost voters had, so it must never run while they are alive. It relies on the same
+two DNS conditions as ``expect.py``. A peer is *stranded* once it has been without a leader for longer than a DNS
+response can be stale. A stranded peer probes every listed address, and recovers only if all of these rules hold:
 
-1.  Every address answers. A partition, a paused process or a restarting container leaves a listed address silent.
-2.  The list is complete: ``join=`` is one name, and it lists this peer. Otherwise, not being listed proves nothing, and
-    the addresses of all members must answer, too.
-3.  Every process there that has data is a stranded member of this cluster. These are the *survivors*.
-4.  The survivors are not a quorum of the newest committed membership, and no member is durable.
-5.  Its log is the most up to date among the survivors (paper 5.4.1), with the node id breaking ties.
+1.  Every address responds. A partition, a paused process or a restarting container leaves a listed address silent.
+2.  The list is complete: ``join=`` is a single name, and that name lists this peer. Otherwise, absence from the list
+    proves nothing, and every member's address must respond as well.
+3.  Every responding process that has data is a stranded member of this cluster. These are the *survivors*.
+4.  The survivors do not form a quorum of the latest committed membership, and no member is durable.
+5.  This peer's log is the most up to date among the survivors (paper 5.4.1), with the node id breaking ties.
 
-*The missing voters are gone.* They were running when this peer last had a leader, and the answer of the name service is
-from a later moment. So it would list any that still runs, and any process that has joined them since, and each listed
-one has answered without a leader. A voter that answers with a new incarnation has lost its data.
+*The missing voters are gone.* They were running when this peer last had a leader, and the DNS response is more recent
+than that. It would therefore list any of them that is still running, as well as any process that has joined them since,
+yet every listed process reported having no leader. A voter that responds with a new incarnation has lost its data.
 
-*Only one survivor recovers.* Each has been running for longer than an answer can be stale, so each sees all the others.
-Without a leader no log changes, so all agree on the newest. Once that one has recovered, it is not stranded any more.
+*Only one survivor recovers.* Every survivor has been running for longer than a DNS response can be stale, so they all
+see each other. Logs do not change without a leader, so they all agree on who has the newest log. Once that survivor has
+recovered, it is no longer stranded.
 """
 
 from __future__ import annotations
@@ -45,11 +46,11 @@ from replikv.transport.base import Hello, Transport
 __all__ = ["QuorumRecovery", "StrandedMember", "membership_at"]
 
 TIMER_FILE_NAME: Final = "leaderless"
-"""The file in which the time without a leader outlasts the process: workers may be replaced more often than that."""
+"""The file that persists the time spent without a leader, since workers may be replaced before the timer runs out."""
 
 
 class StrandedMember(NamedTuple):
-    """A stranded member. The greatest has the most up-to-date log."""
+    """A stranded member. Instances are ordered so that the greatest has the most up-to-date log."""
 
     last_term: int
     last_index: int
@@ -60,12 +61,12 @@ class StrandedMember(NamedTuple):
 
     @property
     def rejoins(self) -> bool:
-        """Whether it has left consensus, and waits to be added again."""
+        """Whether the member has stopped taking part in consensus and is waiting to be added again."""
         return REJOINS in self.hello.attributes
 
 
 def membership_at(runtime: Runtime, index: int) -> Membership:
-    """The membership after the entries of this peer's log up to ``index``, committed or not."""
+    """Return the membership that results from this peer's log up to ``index``, including uncommitted entries."""
     raft = runtime.driver.node.raft
     membership = raft.membership
     low, high = max(raft.membership_index, raft.log.applied), min(index, raft.log.last_index())
@@ -76,7 +77,7 @@ def membership_at(runtime: Runtime, index: int) -> Membership:
 
 
 class QuorumRecovery:
-    """The part of one peer in these rules."""
+    """Evaluates the quorum recovery rules for one peer."""
 
     def __init__(
         self,
@@ -88,18 +89,18 @@ class QuorumRecovery:
         hello: Callable[[], Hello],
         directory: tuple[FileSystem, Path] | None,
     ) -> None:
-        """``addresses`` are those of ``join=``, without this peer's own."""
+        """``addresses`` are the ``join=`` addresses, excluding this peer's own."""
         self._transport = transport
         self._settings = settings
         self._addresses = addresses
         self._runtime = runtime
         self._hello = hello
         self._directory = directory
-        # What earlier processes have counted, for the runtime that this one started with; and what the note says.
+        # Leaderless time inherited from earlier processes (for the first runtime only), and the value saved on disk.
         self._carried: tuple[Runtime, float] | None = None
         self._saved_s = 0.0
         self.obstacle = ""
-        """What the last round has found that prevents recovery; empty if nothing was looked at yet."""
+        """What prevented recovery in the last round, or an empty string if no check has run yet."""
         self._log = get_logger("recovery")
 
     def _leaderless_s(self) -> float:
@@ -108,7 +109,7 @@ class QuorumRecovery:
         return runtime.decisions.leaderless_s + (self._carried[1] if self._carried and carries else 0.0)
 
     def report(self) -> str:
-        """The value of ``STRANDED``; empty unless this peer is stranded."""
+        """Return the value of the ``STRANDED`` attribute, or an empty string if this peer is not stranded."""
         if self._leaderless_s() < dns_staleness_max_s(self._settings):
             return ""
         raft = self._runtime().driver.node.raft
@@ -116,19 +117,19 @@ class QuorumRecovery:
         return f"{last_term} {last_index} {raft.log.committed} {raft.term}"
 
     async def wait(self) -> list[StrandedMember]:
-        """Return the survivors, newest first, when this peer is to recover the cluster."""
+        """Wait until this peer should recover the cluster, then return the survivors, most up to date first."""
         if self._carried is None:
             self._saved_s = await self._load_timer()
             self._carried = self._runtime(), self._saved_s
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._keep_timer_saved)
-            while not (survivors := await self._survey()):  # noqa: ASYNC110  # each round asks the others
+            while not (survivors := await self._survey()):  # noqa: ASYNC110  # each round polls the other peers
                 await trio.sleep(self._settings.election_timeout_s)
             nursery.cancel_scope.cancel()
         return survivors
 
     async def _survey(self) -> list[StrandedMember]:
-        """Call the listed addresses once. Returns the survivors if all rules hold, otherwise nothing."""
+        """Probe the listed addresses once. Return the survivors if all rules hold, or else an empty list."""
         runtime, own = self._runtime(), self._hello()
         if STRANDED not in own.attributes:
             self.obstacle = ""
@@ -156,7 +157,7 @@ class QuorumRecovery:
         return [] if self.obstacle else survivors
 
     async def _call_all(self, addresses: Iterable[str]) -> tuple[list[Hello], list[str]]:
-        """The hellos at all addresses that these resolve to, and why the others have not answered."""
+        """Resolve and probe the addresses. Return the hellos received, and a reason for each address that failed."""
         hellos: list[Hello] = []
         silent: list[str] = []
 
@@ -168,7 +169,7 @@ class QuorumRecovery:
                 silent.append(f"{address} does not")
                 return
             await channel.aclose()
-            assert channel.hello is not None  # expect= needs such a transport
+            assert channel.hello is not None  # expect= requires a transport that exposes the hello
             hellos.append(channel.hello)
 
         async with trio.open_nursery() as nursery:
@@ -179,10 +180,10 @@ class QuorumRecovery:
                     nursery.start_soon(call, one)
         return hellos, silent
 
-    # -- the note ------------------------------------------------------------------------------------------------------
+    # -- the persisted timer -------------------------------------------------------------------------------------------
 
     def _timer_key(self) -> str:
-        """What a leader would change. A note with another key is from before the last leader."""
+        """Return a key that any new leader would change. A timer saved under another key predates the last leader."""
         runtime = self._runtime()
         raft = runtime.driver.node.raft
         return f"{runtime.identity.incarnation} {raft.term} {raft.log.last_index()}"
@@ -199,7 +200,7 @@ class QuorumRecovery:
 
     @trio.lowlevel.enable_ki_protection
     async def _keep_timer_saved(self) -> None:
-        """The note is a lower bound: it is not synced, and the time between two processes does not count."""
+        """Save the timer periodically. The value is a lower bound, since it is not fsynced and excludes downtime."""
 
         def write(files: FileSystem, directory: Path, text: str) -> None:
             path = directory / TIMER_FILE_NAME
@@ -223,7 +224,7 @@ def _survivor(hello: Hello) -> StrandedMember | None:
 
 
 def _member_obstacle(runtime: Runtime, members: Collection[Hello]) -> str:
-    """Rule 3."""
+    """Return why the responding members violate rule 3 of the module docstring, or an empty string."""
     for hello in sorted(members, key=lambda hello: hello.node_id):
         if runtime.admission.other_cluster(hello) is not None:
             return f"{hello.node_id} at {hello.address} belongs to another cluster: stop it, or take it off the list"
@@ -238,7 +239,7 @@ def _member_obstacle(runtime: Runtime, members: Collection[Hello]) -> str:
 
 
 def _quorum_obstacle(runtime: Runtime, survivors: Sequence[StrandedMember]) -> str:
-    """Rules 4 and 5."""
+    """Return why the survivors violate rule 4 or 5 of the module docstring, or an empty string."""
     newest = survivors[0]
     if newest.node_id != runtime.identity.node_id:
         return f"{newest.node_id} has the newest data, so it decides"
@@ -253,7 +254,7 @@ def _quorum_obstacle(runtime: Runtime, survivors: Sequence[StrandedMember]) -> s
             present.add(survivor.node_id)
     halves = filter(None, (membership.voters, membership.outgoing))
     has_quorum = all(2 * len(half & present) > len(half) for half in halves)
-    # Founders with a backup location wait for the first of them.
+    # Initial members with a backup location cannot elect a leader without the member whose name sorts first.
     if has_quorum and not (runtime.awaits_restore and min(membership.voters) not in present):
         return "a majority of the voters is still running"
     return ""

@@ -1,27 +1,27 @@
-"""The rules by which a peer stays in its cluster, joins it again, or ends: pure functions of a :class:`Situation`.
+"""The rules that decide whether a peer stays in its cluster, rejoins or stops, as pure functions of :class:`Situation`.
 
 ==========================================  ============================================================================
-what happens                                what the peer does
+event                                       what the peer does
 ==========================================  ============================================================================
-a refusal by a peer that may be a stranger  stays if it has a leader, or if its cluster has an origin; else as below
-a refusal before it has its own binding     stays if it has a leader: the other peer lags behind; else joins again
-it was removed for its silence              joins again
-it was removed on request                   joins again if this start asks for that; else ends with RemovedError
-it was removed, and nobody remembers why    with ``expires``, a start with addresses joins again; else as on request
-its node id is bound to other data          in memory: joins again. With an empty disk: joins again if ``replaces``.
-                                            With an earlier disk, or after an interrupted attempt to join: joins
-                                            again. Else ends with WrongClusterError
-it lacks entries that it has acknowledged   joins again; as one of two voters, stays and causes an election
-it lacks the StateMachine                   ends with UpgradeRequiredError
-before the founding, it meets a cluster     joins that one, if it has the same name
-``join=`` leads to another cluster only     stays if it has a leader and other members; else ends with WrongClusterError
-a peer that dials it refuses it             dials back to hear the refusal there, if :func:`should_dial_back`
-anything else                               stays: the reason may pass
+refused by an unrecognized peer             stays if it has a leader or its cluster has an origin; otherwise as below
+refused before its incarnation is bound     stays if it has a leader (the refusing peer is lagging); otherwise rejoins
+removed for being unreachable               rejoins
+removed on request                          rejoins if its arguments allow that; otherwise fails with RemovedError
+removed for a reason no longer known        rejoins with ``expires`` and configured addresses; otherwise as on request
+its node id is bound to other data          rejoins if it is in-memory, has an empty disk and ``replaces`` is set, has
+                                            an older disk, or was interrupted while joining; otherwise fails with
+                                            WrongClusterError
+it lacks entries that it acknowledged       rejoins; if it is one of two voters, stays and forces an election
+it lacks the StateMachine                   fails with UpgradeRequiredError
+it discovers a cluster before bootstrap     joins that cluster if the cluster name matches
+``join=`` leads only to another cluster     stays if it has a leader and is not alone; else fails with WrongClusterError
+refused on an incoming connection           dials back to confirm the refusal, subject to :func:`should_dial_back`
+anything else                               stays, because the cause may be temporary
 ==========================================  ============================================================================
 
-A peer joins again as a learner with a new incarnation. It deletes its data only after the cluster has committed that.
+A peer rejoins as a learner with a new incarnation. It deletes its data only after the cluster has committed the change.
 
-``decisions.py`` collects the facts for these rules. ``admission.py`` has the other side: whom a member refuses.
+``decisions.py`` collects the inputs to these rules. ``admission.py`` decides which peers a member refuses.
 """
 
 from __future__ import annotations
@@ -50,63 +50,64 @@ __all__ = [
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Situation:
-    """All facts about a peer that the rules depend on."""
+    """Everything about a peer that the rejoin rules depend on."""
 
-    # -- its start --
+    # -- how the peer was started --
     volatile: bool = False
-    """It keeps its data in memory."""
+    """Whether the peer keeps its data in memory."""
     addressed: bool = False
-    """Its arguments name other members."""
+    """Whether the peer was configured with the addresses of other members."""
     replaces: bool = False
-    """It has ``members=`` and ``join=``: these arguments ask it to continue or to join, as needed."""
+    """Whether the peer has both ``members=`` and ``join=``, which means that it resumes or joins as needed."""
     expires: bool = False
-    """By its settings, silent members with disks are removed."""
+    """Whether the peer's settings enable automatic removal of unreachable durable members."""
     removed_before: bool = False
-    """An earlier run has ended because this peer was removed, or while it joined again."""
+    """Whether an earlier run stopped because this peer was removed, or stopped while it was rejoining."""
 
-    # -- its data --
+    # -- the peer's data --
     unused: bool = False
-    """It has never voted and has an empty log, so the cluster does not need it."""
+    """Whether the peer has never voted and has an empty log, so that the cluster does not depend on it."""
     has_origin: bool = False
-    """It knows the origin of its cluster, so it recognizes all peers that know it, too."""
+    """Whether the peer knows its cluster's origin, and can therefore recognize every other peer that knows it."""
     alone: bool = False
-    """It is the only member."""
+    """Whether the peer is the only member."""
 
-    # -- its run --
+    # -- the current run --
     bootstrapping: bool = False
-    """It waits for the start of a new cluster."""
+    """Whether the peer is waiting for a new cluster to bootstrap."""
     has_known_leader: bool = False
-    """It has known a leader since its start."""
+    """Whether the peer has seen a leader since it started."""
     unbound: bool = False
-    """It has known a leader, but has not applied the entry that binds its incarnation. So its hello lacks that."""
+    """Whether the peer has seen a leader but has not yet applied the entry that binds its incarnation. Until then, its
+    hello does not include the binding."""
     leaderless: bool = False
-    """It has had no leader for longer than an election takes. A leader without a majority steps down."""
+    """Whether the peer has had no leader for longer than an election takes. A leader without a quorum steps down."""
     silent: bool = False
-    """It was out of touch for so long that a leader removes it."""
+    """Whether the peer was out of contact long enough for a leader to remove it."""
 
     @property
     def may_join(self) -> bool:
-        """Whether the arguments of a first start may also join a cluster that exists already."""
+        """Whether the peer's arguments allow it to join an existing cluster on its first start."""
         return self.addressed and (self.replaces or not self.volatile)
 
 
 @dataclass(frozen=True, slots=True)
 class Rejoin:
-    """The peer joins again, with an empty state."""
+    """The decision to rejoin the cluster with an empty state."""
 
     reason: str
     other_cluster: bool = False
-    """Whether it joins another cluster than the one that it was about to found."""
+    """Whether the peer joins a different cluster from the one that it was about to bootstrap."""
     outdated: bool = False
-    """Whether its disk went back in time. Then it never takes part with that data again, also after a restart."""
+    """Whether the peer's disk was rolled back. If so, that data is never used for consensus, even after a restart."""
 
 
 Decision: TypeAlias = Rejoin | ReplikvError | None
-"""Join again; end with this error; stay."""
+"""A Rejoin to rejoin the cluster, an error to stop with, or None to stay."""
 
 
 def decide_on_removal(situation: Situation, message: str) -> Rejoin | ReplikvError:
-    """The peer is no member any more. If an operator has removed a running process, that process ends."""
+    """Decide what a removed peer does. A process that an operator removed while it was running stops."""
     if situation.silent or FOR_SILENCE in message:
         return Rejoin("this peer was removed while the leader could not reach it")
     perhaps_silent = situation.expires and FORGOTTEN in message
@@ -117,7 +118,7 @@ def decide_on_removal(situation: Situation, message: str) -> Rejoin | ReplikvErr
 
 
 def decide_on_refusal(situation: Situation, reason: str, message: str, *, recognized: bool) -> Decision:
-    """A peer that this one has dialed refuses it. ``recognized``: that peer surely belongs to the same cluster."""
+    """Decide how to react to a refused dial. ``recognized`` means that the remote peer is definitely in our cluster."""
     if not (recognized or situation.unused) and (situation.has_origin or not situation.leaderless):
         return None
     if situation.unbound and reason.startswith((Refused.REMOVED, Refused.INCARNATION)):
@@ -133,38 +134,38 @@ def decide_on_refusal(situation: Situation, reason: str, message: str, *, recogn
         return None
     if situation.volatile or (situation.unused and (situation.replaces or situation.removed_before)):
         return Rejoin("the cluster knows this peer from the time before it lost its state")
-    # Also if it has followed a leader: its replacement may have been under way. If the later incarnation is running,
-    # the leader refuses to give the node id back.
+    # This applies even if the peer has followed a leader, because its replacement may have been in progress. If the
+    # newer incarnation is running, the leader refuses to hand the node id back.
     if recognized and not situation.unused:
         return Rejoin("its disk went back in time: the cluster knows it with a later data directory", outdated=True)
-    # After an attempt to join that was cut short, the other data may be this peer's next incarnation.
+    # After an interrupted join, the other data directory may be this peer's own next incarnation.
     if situation.removed_before and situation.may_join and not situation.has_known_leader:
         return Rejoin("an earlier run has ended while this peer joined again")
     return WrongClusterError(message)
 
 
 def decide_on_rollback(evidence: str, *, one_of_two: bool) -> Rejoin | None:
-    """The peer lacks what it has acknowledged. ``disk_rollback.py`` argues why one of two voters may stay."""
+    """Decide how to react to a disk rollback. ``disk_rollback.py`` explains why one of two voters may stay."""
     return None if one_of_two else Rejoin(f"its disk went back in time: {evidence}", outdated=True)
 
 
 def decide_on_existing_cluster(situation: Situation, who: str) -> Rejoin | None:
-    """At a given address there is a cluster with another id that :func:`is_running_cluster`."""
+    """Decide what to do when a configured address leads to a running cluster with a different cluster id."""
     if situation.bootstrapping and situation.may_join:
         return Rejoin(f"{who} belongs to a cluster that exists already", other_cluster=True)
     return None
 
 
 def decide_on_other_cluster(situation: Situation, message: str) -> ReplikvError | None:
-    """The peer has data, and all that answer at the addresses of ``join=`` belong to another cluster."""
+    """Decide what a peer with data does when every responding ``join=`` address belongs to a different cluster."""
     return WrongClusterError(message) if situation.alone or situation.leaderless else None
 
 
 def should_dial_back(situation: Situation, *, recognized: bool) -> bool:
-    """Whether to dial an unknown peer that has dialed this one and refused it: all known members may be gone.
+    """Return whether to dial an unknown peer that connected and then refused us, in case all known members are gone.
 
-    The caller may also look for a former owner of this address. A peer without data cannot tell, so it tries the given
-    addresses first, and with ``join=`` only those.
+    The remote peer may instead be looking for a previous owner of this address. A peer without data cannot distinguish
+    the two cases, so it tries its configured addresses first. With ``join=``, it tries only those.
     """
     if situation.unused:
         return situation.leaderless and not situation.replaces
@@ -172,6 +173,6 @@ def should_dial_back(situation: Situation, *, recognized: bool) -> bool:
 
 
 def is_running_cluster(hello: Hello, own_id: str, cluster_name: str) -> bool:
-    """Whether this is the hello of another peer, with data, of a cluster with the configured name."""
+    """Return whether the hello comes from another peer that has data and the configured cluster name."""
     same_name = hello.attributes.get(NAME, "") == cluster_name
     return same_name and hello.node_id != own_id and EMPTY not in hello.attributes

@@ -1,17 +1,17 @@
-"""Restarts the log from a given state: a backup when a cluster is bootstrapped, or a survivor's in quorum recovery.
+"""Restarts the log from a given state: a backup during bootstrap, or a survivor's state during quorum recovery.
 
-One peer writes the state as a snapshot far beyond the end of any log, with a new membership, and then campaigns. The
-others need no special code: it has the most up-to-date log, so they elect it, and install that snapshot like any other.
-So their processes and workers keep running, and their watches get CompactedError. The rename of the snapshot file makes
-the whole step atomic.
+One peer writes the state as a snapshot with a new membership, at an index far beyond the end of any log, and then
+campaigns. The other peers need no special handling. The seeding peer has the most up-to-date log, so they elect it and
+install its snapshot like any other. Their processes and workers keep running, and their watches fail with
+CompactedError. Renaming the snapshot file makes the whole step atomic.
 
-This breaks Raft's guarantees unless the old log can never grow again:
+This would break Raft's guarantees if the old log could ever grow again. It cannot, for these reasons:
 
--   In quorum recovery, ``quorum_recovery.py`` has established that. The survivors become the voters, so nothing is
-    committed before a majority of them has the skipped numbers.
--   At a bootstrap, all logs are empty, and founders with a backup location do not campaign (``Raft.awaits_log``). Only
-    the first by name reads the location. If there is a backup, it seeds the log as the only voter, and promotes the
-    others as they catch up. If not, it campaigns.
+-   In quorum recovery, ``quorum_recovery.py`` has already established this. The survivors become the voters, so nothing
+    is committed until a majority of them has stored the jump in numbering.
+-   During bootstrap, all logs are empty, and initial members with a backup location do not campaign
+    (``Raft.awaits_log``). Only the member whose name sorts first reads the location. If there is a backup, that member
+    seeds the log as the only voter and promotes the others as they catch up. Otherwise, it campaigns.
 """
 
 from __future__ import annotations
@@ -49,14 +49,14 @@ from replikv.storage.base import Storage
 __all__ = ["Seeder"]
 
 CHANGES_PER_STEP: Final = 256
-"""Keys that are deleted, or changes that are freed, between two checkpoints: about a millisecond."""
+"""The number of keys deleted or history changes freed between two checkpoints (about a millisecond of work)."""
 
 Seed = Callable[[], Awaitable[None]]
-"""Writes the new beginning of the log to the runtime's storage. The runtime must have stopped."""
+"""A function that writes the new start of the log to the runtime's storage. The runtime must be stopped first."""
 
 
 class Seeder:
-    """Watches for both occasions on behalf of one peer."""
+    """Waits until a peer has to seed the log, either to restore a backup or to recover the quorum."""
 
     def __init__(
         self,
@@ -72,7 +72,7 @@ class Seeder:
         self._log = get_logger("peer")
 
     async def wait(self) -> Seed:
-        """Return when this peer is to restart the log. Raises UpgradeRequiredError for a backup that it cannot use."""
+        """Wait until this peer should restart the log. Raise UpgradeRequiredError if it cannot use the backup."""
         seeds: list[Seed] = []
 
         @trio.lowlevel.enable_ki_protection
@@ -87,7 +87,7 @@ class Seeder:
             await trio.sleep_forever()
         return seeds[0]
 
-    # -- at a bootstrap ------------------------------------------------------------------------------------------------
+    # -- during bootstrap ----------------------------------------------------------------------------------------------
 
     async def _wait_restore(self) -> Seed | None:
         while self._backup is not None and (runtime := self._runtime()).driver.node.raft.log.last_index() == 0:
@@ -122,7 +122,7 @@ class Seeder:
 
     @staticmethod
     async def _restored(backup: ContinuousBackup, origin: str) -> Replica | None:
-        """The state in the newest backup, as ``replikv restore`` leaves it; None if there is no backup."""
+        """Return the newest backup's state as ``replikv restore`` would produce it, or None if there is no backup."""
         if (found := await backup.restore(origin)) is None:
             return None
         state, gap = found
@@ -136,7 +136,7 @@ class Seeder:
         record = dataclasses.replace(first.members[own], address=runtime.identity.address, attributes=attributes)
         await _write(runtime, state, 1, 1, {own}, {**first.members, own: record})
 
-    # -- after the loss of the quorum ----------------------------------------------------------------------------------
+    # -- after quorum loss ---------------------------------------------------------------------------------------------
 
     async def _wait_recovery(self) -> Seed | None:
         if self._recovery is None:
@@ -144,7 +144,7 @@ class Seeder:
         while True:
             survivors = await self._recovery.wait()
             runtime = self._runtime()
-            # Peers of different origins refuse each other, and this one may not have applied the entry with the origin.
+            # Peers with different origins refuse each other, and this peer may not have applied the origin yet.
             known = (survivor.hello.attributes.get(ORIGIN, "") for survivor in survivors)
             origin = runtime.admission.origin or max(known) or self._new_id()
             if self._backup is None or survivors[0].last_index:
@@ -166,7 +166,7 @@ class Seeder:
             state = await self._newest_state(runtime)
             await _revoke_leases(state)
             await _skip(state, NUMBERS_LEFT_OUT)
-        # Workers stay members, so that they keep running. Those of lost pods are removed for their silence.
+        # Workers remain members so that they keep running. Workers in lost pods are later removed as unreachable.
         records = {name: record for name, record in before.members.items() if is_permanent_learner(record.attributes)}
         voters: list[str] = []
         for survivor in survivors:
@@ -188,10 +188,10 @@ class Seeder:
         await _write(runtime, state, index, term, set(voters[: runtime.settings.voters_max]), records)
 
     async def _newest_state(self, runtime: Runtime) -> Replica:
-        """The state after this peer's whole log, or the backup's if the log lacks any of its writes.
+        """Return the state after this peer's entire log, or the backup's state if it has writes that the log lacks.
 
-        Entries that are not known to be committed count too, because they may have been acknowledged. They may also
-        have been replaced by a later leader, so a log that is longer than the backup does not always contain it.
+        Entries not known to be committed are included, because they may have been acknowledged. They may also have been
+        replaced by a later leader, so a log that is longer than the backup does not necessarily contain it.
         """
         replica = runtime.replica
         await _apply_committed(runtime)
@@ -207,7 +207,7 @@ class Seeder:
         return backup or await _copy(replica)
 
     async def _newer_backup(self) -> Replica | None:
-        """The lost voters may have backed up writes that no survivor has received."""
+        """Return the backup's state if it is newer. Lost voters may have backed up writes that no survivor received."""
         try:
             return None if self._backup is None else await self._backup.newer_state()
         except StorageError as exc:
@@ -244,7 +244,7 @@ async def _apply(runtime: Runtime, commands: Sequence[bytes]) -> None:
 
 
 async def _digest(replica: Replica) -> bytes:
-    """A hash of the snapshot, computed in slices."""
+    """Hash the replica's snapshot, yielding to the event loop between chunks."""
     digest = hashlib.sha256()
     for chunk in replica.snapshot(empty_chunks=True):
         digest.update(chunk)
@@ -253,7 +253,7 @@ async def _digest(replica: Replica) -> bytes:
 
 
 async def _copy(replica: Replica) -> Replica:
-    """A replica that nothing reads, so that it can be changed outside the log."""
+    """Return a private copy of the replica, which can safely be modified outside the log."""
     state = Replica(OpaqueMachine())
     restorer = state.restorer()
     for chunk in replica.snapshot(empty_chunks=True):
@@ -265,7 +265,7 @@ async def _copy(replica: Replica) -> Replica:
 
 
 async def _revoke_leases(state: Replica) -> None:
-    """Delete all leases and their keys. Their holders have given them up by now (``LeaseHolders.reliance_max_s``)."""
+    """Delete all leases and their keys. Holders no longer rely on them by now (``LeaseHolders.reliance_max_s``)."""
     leases, keyspace = state.map.leases, state.keyspace
     for lease in list(leases.table):
         while keys := keyspace.attachments.keys(lease, CHANGES_PER_STEP):
@@ -275,7 +275,7 @@ async def _revoke_leases(state: Replica) -> None:
 
 
 async def _skip(state: Replica, numbers: int) -> None:
-    """As :meth:`Replica.advance`, in slices."""
+    """Do the same as :meth:`Replica.advance`, but yield to the event loop periodically."""
     state.keyspace.compact(state.keyspace.revision)
     while state.keyspace.trim(CHANGES_PER_STEP):
         await trio.lowlevel.checkpoint()
@@ -285,11 +285,11 @@ async def _skip(state: Replica, numbers: int) -> None:
 async def _write(
     runtime: Runtime, state: Replica, index: int, term: int, voters: set[str], records: Mapping[str, MemberRecord]
 ) -> None:
-    """Replace the log in the runtime's storage by a snapshot of the state. Raises StorageError."""
+    """Replace the log in the runtime's storage with a snapshot of ``state``. May raise StorageError."""
     storage, identity = runtime.storage, runtime.identity
     if storage.outdated and storage.identity is not None:
         await call_storage(storage, storage.clear)  # that incarnation must never vote again
-    if storage.identity is None:  # also after an attempt to rejoin that was cut short
+    if storage.identity is None:  # also the case after an interrupted rejoin
         identity = dataclasses.replace(identity, incarnation=await call_storage(storage, storage.draw_incarnation))
     own = records[identity.node_id]
     if own.incarnation != identity.incarnation:
@@ -304,7 +304,7 @@ async def _write(
     write = Write(hard_state=HardState(term, NO_NODE, index), snapshot=metadata)
     await call_storage(storage, storage.write, [write])
     await call_storage(storage, storage.release, index)
-    storage.image.apply(write)  # last: until it is replaced, the stopped runtime reads its log from the image
+    storage.image.apply(write)  # done last, because the stopped runtime reads the image until it is replaced
 
 
 async def _write_snapshot(storage: Storage, metadata: SnapshotMetadata, state: Replica) -> None:

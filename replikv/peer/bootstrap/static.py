@@ -1,25 +1,26 @@
-"""The first start of a cluster: the conditions under which its members may elect a leader.
+"""Static bootstrap: the conditions under which the members of a new cluster may elect their first leader.
 
-An empty peer cannot tell a new cluster from a running one: it may have lost its disk, or have been removed. Two such
-peers of three would elect a leader and accept writes, while the third has the data of the cluster.
+An empty peer cannot distinguish a new cluster from a running one, because it may have lost its disk or been removed.
+In a cluster of three, two such peers could elect a leader and accept writes while the third holds the real data.
 
-**With ``join=``**, only the first member by name starts an election while it is empty. It does so once every listed
-member has reported that it is empty, and no peer at the addresses of ``join=`` has data. A report may be stale, but no
-cluster can have started since, because that takes this very member. Any other empty peer votes only if:
+**With ``join=``**, only the first member (the one whose name sorts first) starts an election while it is empty. It does
+so once every listed member has reported being empty and no peer at the ``join=`` addresses has data. A report may be
+stale, but no cluster can have started since then, because only this member can start one. Any other empty peer votes
+only in one of these cases:
 
-- the first member asks for a pre-vote while it is empty, so there has been no election that this peer could have
-  forgotten;
-- a member that has applied the incarnations of the members admits it, and so knows that it is the original;
-- or every listed member is empty or has admitted it. The first election was interrupted, and nobody objects.
+- The first member requests a pre-vote while it is empty, so there was no election that this peer could have forgotten.
+- A member that has applied the members' incarnations admits this peer, which confirms that it is the original.
+- Every listed member is empty or has admitted this peer. The first election was interrupted, and no member objects.
 
-It follows a leader at once. It does not campaign, because a member with data exists in all these cases, or is about to.
+Such a peer follows a leader immediately. It does not campaign, because in all these cases a member with data exists or
+is about to.
 
-**Without ``join=``**, an empty peer takes part in elections once all listed members have reported that they are empty,
-or once a member with data has admitted it. A majority of reports is enough after ``settings.founding_timeout_s``, so a
-cluster can start while a host is missing. Half of that time is enough when the first member by name has reported:
-clusters are usually scaled down from the other end, so it is the most likely one to have data. This rule is a guess.
+**Without ``join=``**, an empty peer takes part in elections once all listed members have reported being empty, or once
+a member with data has admitted it. After ``settings.founding_timeout_s``, reports from a majority are enough, so a
+cluster can start while a host is missing. The wait is halved if the first member has reported: clusters are usually
+scaled down from the highest name, so the first member is the most likely to have data. This rule is a heuristic.
 
-With a backup location, no founder campaigns until the first one by name has looked there (``seeding.py``).
+With a backup location, no initial member campaigns until the first member has checked for a backup (``seeding.py``).
 """
 
 from __future__ import annotations
@@ -37,20 +38,18 @@ from replikv.transport.base import Hello
 __all__ = ["StaticBootstrap"]
 
 REPORT_AFTER_S = 3.0
-"""For how long the doctor does not report missing members: processes that start together need that long."""
+"""How long ``doctor()`` waits before reporting missing members. Processes that start together need about this long."""
 
 
 class StaticBootstrap:
-    """The reports of the listed members, as a peer without data has received them."""
+    """Tracks, on a peer without data, which of the listed members have reported being empty."""
 
     def __init__(self, node_id: str, membership: Membership, timeout_s: float, *, waits_for_all: bool) -> None:
-        """With ``waits_for_all``, the cluster is founded by all listed members only, and after
-        ``join_checked`` has been set.
-        """
+        """With ``waits_for_all``, bootstrap requires every listed member, and ``join_checked`` must be set first."""
         self._voters = membership.voters
         self._node_id = node_id
         self.waits_for_all = waits_for_all
-        # Member with data -> whether it has applied its own binding, and with it those of the other first members.
+        # Maps each member with data to whether it has applied its own binding (and thus those of all initial members).
         self._with_data: dict[str, bool] = {}
         self._invited = False
         self.empty_members = {node_id}
@@ -58,9 +57,9 @@ class StaticBootstrap:
         self.complete = trio.Event()
         """Set when every listed member has reported that it has no data."""
         self.join_checked = not waits_for_all
-        """Whether the addresses of ``join=`` were called, and no peer there has data."""
+        """Whether the ``join=`` addresses have been probed without finding a peer that has data."""
         self.can_resolve = True
-        """Whether the names of the peers to ask can be resolved."""
+        """Whether the host names of the peers to probe can be resolved."""
         self.without_backup: set[str] = set()
         """The other members in ``empty_members`` that have no backup location."""
         self.restore_obstacle = ""
@@ -70,7 +69,7 @@ class StaticBootstrap:
         self._check_complete()
 
     def record_hello(self, hello: Hello) -> None:
-        """Take the report in the hello of a peer."""
+        """Record whether the peer that sent this hello has data."""
         if EMPTY not in hello.attributes:
             self._with_data[hello.node_id] = hello.bound_index > 0
         elif hello.node_id in self._voters:
@@ -82,7 +81,7 @@ class StaticBootstrap:
             self._check_complete()
 
     def accepts(self, message: Message, admitted_by: Callable[[str], bool]) -> bool:
-        """Whether this peer, while it is empty, may handle a message."""
+        """Return whether this peer may handle the message while it is still empty."""
         if not self.waits_for_all or not isinstance(message, RequestVote):
             return True
         self._invited |= message.pre_vote and message.term == 1 and message.sender == self.initiator
@@ -96,7 +95,7 @@ class StaticBootstrap:
 
     @property
     def can_start(self) -> bool:
-        """Whether the cluster may be founded now."""
+        """Whether the cluster may be bootstrapped now."""
         if self.complete.is_set():
             return self.join_checked and (self.campaigns_first or not self.waits_for_all)
         late = trio.current_time() >= self._since + self._grace_s
@@ -104,7 +103,7 @@ class StaticBootstrap:
 
     @property
     def _grace_s(self) -> float:
-        """For how long this peer waits for members that do not answer."""
+        """How long this peer waits for members that do not respond."""
         return self._timeout_s / 2 if min(self._voters) in self.empty_members else self._timeout_s
 
     @property
@@ -114,16 +113,16 @@ class StaticBootstrap:
 
     @property
     def campaigns_first(self) -> bool:
-        """Whether this peer starts the first election. The others wait, so that votes are not split."""
+        """Whether this peer starts the first election. The other members wait, to avoid a split vote."""
         return self._node_id == min(self.empty_members)
 
     @property
     def initiator(self) -> str:
-        """The first member by name: the only one that may restore a backup, or with ``join=`` start the cluster."""
+        """The member whose name sorts first. Only it may restore a backup or, with ``join=``, start the cluster."""
         return min(self._voters)
 
     def restore_diagnosis(self) -> str:
-        """As :meth:`diagnosis`, for a peer that has a backup location."""
+        """Return the equivalent of :meth:`diagnosis` for a peer that has a backup location."""
         if self.restore_obstacle or not (self.can_start or (self.complete.is_set() and self.join_checked)):
             return self.restore_obstacle or self.diagnosis()
         if trio.current_time() - self._since < REPORT_AFTER_S:
@@ -136,7 +135,7 @@ class StaticBootstrap:
         )
 
     def diagnosis(self) -> str:
-        """What this peer waits for, as a sentence; empty during the first seconds."""
+        """Return a message explaining what this peer is waiting for, or an empty string in the first few seconds."""
         waited_s = trio.current_time() - self._since
         if waited_s < REPORT_AFTER_S:
             return ""

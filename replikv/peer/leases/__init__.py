@@ -1,1 +1,1 @@
-"""Leases of keys: the part of the leader, and the part of the peers that hold leases."""
+"""Key leases: the server that runs on the leader, and the client that runs on peers that hold leases."""

@@ -1,4 +1,4 @@
-"""The ``async with`` blocks of this process that hold leases, and their end when the peer stops."""
+"""Tracks the ``async with`` blocks that hold leases in this process, and cancels them when the peer stops."""
 
 from __future__ import annotations
 
@@ -11,45 +11,45 @@ __all__ = ["LeaseHolders"]
 
 
 class LeaseHolders:
-    """All blocks that hold a lease: plain leases, locks, leaderships, services, jobs.
+    """All ``async with`` blocks that hold a lease: plain leases, locks, leaderships, services and jobs.
 
-    When the peer stops, its leases should end at once, and not after their time to live. But another process may begin
-    its work as soon as a lease is revoked. So the order is: the scope of the block's body is cancelled, the body ends,
-    and only then the block revokes its lease. The peer continues to serve meanwhile.
+    When the peer stops, its leases should be revoked immediately instead of expiring. However, another process may
+    start working as soon as a lease is revoked. The code inside the block is therefore cancelled first, and the context
+    manager revokes the lease only after that code has exited. The peer keeps serving requests in the meantime.
 
-    A body may take some time to end, for a shielded clean-up, and the peer waits for it. If the body still runs when
-    the time for leaving is over, its lease is not revoked: two processes would work at the same time. The lease expires
-    by itself, and until then no other process gets its keys.
+    The code may be slow to exit, for example during shielded cleanup, and the peer waits for it. If it is still running
+    when the shutdown timeout expires, its lease is not revoked, because two processes could then work at the same time.
+    The lease expires normally instead, and no other process can acquire its keys until then.
     """
 
     def __init__(self, reliance_max_s: Callable[[], float] = lambda: math.inf) -> None:
         self.reliance_max_s = reliance_max_s
-        """How long a holder may rely on a lease without an answer, whatever its TTL: quorum recovery ends leases."""
-        # Lease -> the function that cancels the body of its block.
+        """The longest a holder may rely on an unrenewed lease, regardless of TTL, as quorum recovery revokes leases."""
+        # Maps each lease to the function that cancels its ``async with`` block.
         self._stops: dict[int, Callable[[], None]] = {}
         self._stopping = False
         self._aborted = False
-        # Set and replaced when a block ends, or when the peer cannot revoke leases any more.
+        # Set and replaced when a block exits, or when the peer can no longer revoke leases.
         self._changed = trio.Event()
 
     def add(self, lease: int, stop: Callable[[], None]) -> None:
-        """Add a block that holds this lease. ``stop`` cancels its body, and is called at once if the peer is ending."""
+        """Register a lease holder. ``stop`` cancels the holder, and is called immediately if the peer is stopping."""
         self._stops[lease] = stop
         if self._stopping:
             stop()
 
     def remove(self, lease: int) -> None:
-        """The block has ended, or its lease is revoked. Idempotent."""
+        """Unregister a holder after it has exited or its lease was revoked. This is idempotent."""
         if self._stops.pop(lease, None) is not None:
             self._notify()
 
     @property
     def running(self) -> frozenset[int]:
-        """The leases whose blocks have not ended."""
+        """The leases whose holders are still running."""
         return frozenset(self._stops)
 
     async def cancel_all(self, deadline: float) -> None:
-        """Cancel all bodies. Return when their blocks have ended, at the deadline, or after :meth:`abort`."""
+        """Cancel all holders, and wait until they have exited, the deadline passes, or :meth:`abort` is called."""
         self._stopping = True
         for stop in list(self._stops.values()):
             stop()
@@ -58,7 +58,7 @@ class LeaseHolders:
                 await self._changed.wait()
 
     def abort(self) -> None:
-        """The peer cannot revoke leases any more: :meth:`cancel_all` returns without waiting."""
+        """Make :meth:`cancel_all` return without waiting, because the peer can no longer revoke leases."""
         self._aborted = True
         self._notify()
 

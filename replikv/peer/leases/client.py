@@ -1,9 +1,9 @@
-"""The questions of this peer's tasks to the leader: to keep a lease alive, or how long it has left.
+"""Sends this peer's lease requests to the leader, either to renew a lease or to query its remaining time.
 
-A question changes nothing in the log. So it is always safe to send it again: when the leader has changed, when the
-connection broke, when an answer is overdue. Each time it gets a new number. The answer repeats the number, so the
-client knows when that question was sent: the lease is granted from then on. Answers to earlier numbers are accepted,
-too: else a leader that answers more slowly than questions are repeated would never succeed.
+A lease request does not touch the log, so it is always safe to retry when the leader changes, the connection drops or
+a response is overdue. Each attempt gets a new number, which the response echoes. The client thus knows when the
+answered attempt was sent, and counts the lease's TTL from that time. Responses to earlier attempts are accepted too.
+Otherwise, requests would never succeed against a leader that responds more slowly than they are retried.
 """
 
 from __future__ import annotations
@@ -21,24 +21,24 @@ __all__ = ["LeaseClient"]
 
 REQUESTS_PER_FRAME: Final = 4096
 DISCARD_AFTER_TIMEOUTS: Final = 4
-"""After so many times ``timeout_ticks``, an answer is not expected any more."""
+"""How long to keep waiting for the response to a batch, as a multiple of ``timeout_ticks``."""
 
 
 class QueuedRequest:
-    """A question about one lease, and the task that waits for the answer."""
+    """A request for one lease, and the task that is waiting for the response."""
 
     __slots__ = ("deadline", "lease", "renew", "task")
 
     def __init__(self, lease: int, renew: bool, task: trio.lowlevel.Task, deadline: float) -> None:
         self.lease = lease
         self.renew = renew
-        # None when the task does not wait any more: cancelled, answered, or past its deadline.
+        # None once the task has been cancelled, has been answered, or has timed out.
         self.task: trio.lowlevel.Task | None = task
         self.deadline = deadline
 
 
 class SentBatch:
-    """The questions of one frame, as long as some of them have no answer."""
+    """The lease requests sent in one frame, kept until all of them have been answered."""
 
     __slots__ = ("at", "requests", "retried", "ticks")
 
@@ -46,31 +46,31 @@ class SentBatch:
         self.ticks = ticks
         self.at = at
         self.requests = requests
-        # Whether they were sent again under another number.
+        # Whether these requests have been resent under a new number.
         self.retried = False
 
 
 class LeaseClient:
-    """The questions in flight."""
+    """Tracks this peer's queued and in-flight lease requests."""
 
     def __init__(self, first_number: int) -> None:
         self._waiting: deque[QueuedRequest] = deque()
-        # Number -> its questions. Numbers begin at random in each process: an answer to the previous process of this
-        # peer must not be taken for an answer to this one.
+        # Sent batches by number. Each process starts numbering at a random value, so that a response meant for this
+        # peer's previous process is not mistaken for a current one.
         self._sent: dict[int, SentBatch] = {}
         self._number = first_number
 
     @property
     def idle(self) -> bool:
-        """Whether no caller waits."""
+        """Whether no callers are waiting."""
         return not (self._waiting or self._sent)
 
     @trio.lowlevel.enable_ki_protection
     async def request(self, lease: int, *, renew: bool, deadline: float) -> tuple[float, int, int]:
-        """Ask the leader about a lease. The caller must wake the driver. Cancelling changes nothing.
+        """Renew or query a lease on the leader. The caller must wake the driver. Cancellation is harmless.
 
-        Returns when the question was sent, the milliseconds for which the lease is granted from then on (0 if it does
-        not exist), and the milliseconds that it has left by the leader's clock.
+        Return the time at which the request was sent, the TTL in milliseconds granted from that time (0 if the lease
+        does not exist), and the remaining milliseconds according to the leader's clock.
         """
         request = QueuedRequest(lease, renew, trio.lowlevel.current_task(), deadline)
         self._waiting.append(request)
@@ -82,15 +82,15 @@ class LeaseClient:
         response: tuple[float, int, int] = await trio.lowlevel.wait_task_rescheduled(abort)
         return response
 
-    # -- the driver's --------------------------------------------------------------------------------------------------
+    # -- called by the driver ------------------------------------------------------------------------------------------
 
     @property
     def waiting(self) -> bool:
-        """Whether there may be anything to ask."""
+        """Whether there may be requests to send."""
         return bool(self._waiting)
 
     def take(self, now_ticks: int, now: float) -> LeaseRequests | None:
-        """The questions to send to the leader now. They count as sent at ``now``, so send them before anything else."""
+        """Return the next batch of requests, or None. The batch counts as sent at ``now``, so send it immediately."""
         taken: list[QueuedRequest] = []
         while self._waiting and len(taken) < REQUESTS_PER_FRAME:
             request = self._waiting.popleft()
@@ -103,7 +103,7 @@ class LeaseClient:
         return LeaseRequests(self._number, tuple((request.lease, request.renew) for request in taken))
 
     def handle_responses(self, responses: LeaseResponses) -> None:
-        """The leader has answered. Answers with unknown numbers are old. Questions without an answer still wait."""
+        """Deliver the leader's responses, ignoring stale batch numbers. Unanswered requests keep waiting."""
         sent = self._sent.get(responses.number)
         if sent is None:
             return
@@ -116,12 +116,12 @@ class LeaseClient:
             del self._sent[responses.number]
 
     def retry_all(self) -> None:
-        """The leader or the connection to it has changed: send all questions without an answer again."""
+        """Resend all unanswered requests after the leader or the connection to it has changed."""
         for sent in self._sent.values():
             self._retry(sent)
 
     def tick(self, now_ticks: int, timeout_ticks: int) -> None:
-        """Send questions again that are older than the patience, and forget frames that are much older."""
+        """Resend requests that are older than ``timeout_ticks``, and discard batches that are much older."""
         for number, sent in list(self._sent.items()):
             if sent.ticks >= now_ticks - timeout_ticks:
                 return
@@ -135,7 +135,7 @@ class LeaseClient:
             self._waiting.extend(request for request in sent.requests if request.task is not None)
 
     def expire(self, now: float, error: Callable[[], Exception]) -> None:
-        """Raise this error in the tasks whose deadline has passed."""
+        """Raise ``error()`` in every task whose deadline has passed."""
         groups: list[Iterable[QueuedRequest]] = [self._waiting, *(sent.requests for sent in self._sent.values())]
         for group in groups:
             for request in group:
@@ -145,7 +145,7 @@ class LeaseClient:
             self._waiting.popleft()
 
     def fail_all(self, error: Callable[[], Exception]) -> None:
-        """The peer stops: raise this error in all waiting tasks."""
+        """Raise ``error()`` in every waiting task because the peer is stopping."""
         self.expire(float("inf"), error)
 
     @staticmethod

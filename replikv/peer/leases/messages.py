@@ -1,4 +1,4 @@
-"""Carries lease questions and answers between this peer's tasks and the leader, which may be this peer itself."""
+"""Routes lease requests and responses between this peer's tasks and the leader, which may be this peer itself."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ __all__ = ["LeaseMessages"]
 
 
 class LeaseMessages:
-    """The lease messages of the driver."""
+    """Sends and receives lease messages on behalf of the driver."""
 
     def __init__(
         self, node: RawNode, transport: Transport, lease_client: LeaseClient, lease_server: LeaseServer
@@ -23,19 +23,19 @@ class LeaseMessages:
         self._node = node
         self._transport = transport
         self.lease_client = lease_client
-        """The questions of this peer."""
+        """The client that tracks this peer's lease requests."""
         self.lease_server = lease_server
-        """The answers of this peer while it leads."""
+        """The server that answers lease requests while this peer is the leader."""
 
     def handle(self, sender: str, content: LeaseRequests | LeaseResponses) -> None:
-        """A frame about leases has arrived."""
+        """Handle an incoming batch of lease requests or responses."""
         if isinstance(content, LeaseResponses):
             self.lease_client.handle_responses(content)
         elif self._node.raft.role is Role.LEADER:
             self.lease_server.handle(sender, content, trio.current_time())
 
     def send_requests(self, ticks: int) -> None:
-        """Send the waiting questions to the leader, which must be known. It begins a ReadIndex round for them."""
+        """Send queued requests to the leader, which must be known. On the leader, start a ReadIndex round for them."""
         raft = self._node.raft
         while (
             self.lease_client.waiting and (requests := self.lease_client.take(ticks, trio.current_time())) is not None
@@ -50,7 +50,7 @@ class LeaseMessages:
                 self._node.read_index(context)
 
     def send_responses(self, applied: int) -> None:
-        """All entries up to this index are applied: answer the questions that waited for them."""
+        """Respond to the requests that were waiting for entries up to index ``applied`` to be applied."""
         if not self.lease_server.answerable(applied):
             return
         for sender, responses in self.lease_server.release(applied, trio.current_time()):

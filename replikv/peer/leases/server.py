@@ -1,40 +1,41 @@
-"""The lease server: the deadline of each lease, and the end of leases that are due. Works on the leader alone.
+"""The lease server, which tracks lease deadlines and revokes expired leases. It is active only on the leader.
 
-Only this module counts time. The table of leases (machine/leases.py) has the time to live of each lease, and no
-deadline. So no clock decides what a replica does, and clocks need not agree: each leader counts on its own clock, and
-may count too long, but never too short. The guarantee:
+This is the only module that measures lease time. The lease table (machine/leases.py) stores each lease's TTL but no
+deadline, so replicas never depend on a clock and clocks need not agree. Each leader uses its own clock, and may expire
+a lease late but never early. The guarantee is:
 
-    A holder that gets an answer to a keep-alive has the lease for its full time to live, counted from when the holder
-    *sent* the question.
+    A holder that receives a response to a keep-alive owns the lease for its full TTL, counted from the time at which
+    the holder *sent* the request.
 
 Rules:
 
-1. *A new leader grants every lease its full time to live*, from its first tick as the leader. It does not know the
-   promises of earlier leaders, and need not: a majority confirmed the earlier leader after the question had arrived, so
-   the new leader was elected later still, and counts from a later moment.
-2. *A leader that was stalled does the same*: after a tick that comes more than an election timeout after the last one
-   (the process was stopped, or the time jumped), and after a confirmation that takes so long. Questions that were sent
-   meanwhile may still wait in a socket, or may have been lost.
-3. *A keep-alive counts from when the leader takes the question*, so from after it was sent, whether or not the leader
-   can answer it. The leader answers once a majority has confirmed, by a message sent after that, that it still leads
-   (ReadIndex), and it has applied all entries that were committed until then. So no newer leader counts from an earlier
-   moment, and a lease that a command in the log has ended does not exist any more. All questions of a turn share a
-   round.
-4. *Only a command ends a lease* (REVOKE). The leader appends it to its own log, without a session, and never forwards
-   it. From then on the leader answers no question about that lease, unless the command was surely not appended: it is
-   not known whether the command will be committed. If it is, each leader that answers later has applied it: see 3.
-5. *No lease ends before this leader has applied an entry of its own term, and a majority has confirmed the leader since
-   the lease was due.* So a leader without a quorum ends no lease. And keep-alives that waited in this peer's sockets
-   while it was stopped are taken first: the answers of the majority arrive after them. Neither condition needs a write:
-   a slow disk delays the ends of leases, but no keep-alive.
-6. *A lease with more keys than one command deletes* is ending (its time to live is 0) until its last key is deleted. A
-   new leader continues with it.
+1. *A new leader grants every lease its full TTL*, starting from its first tick as the leader. It does not need to know
+   what earlier leaders promised. A majority confirmed the earlier leader after the request arrived, so the new leader
+   was elected later than that and counts from a later time.
+2. *A leader does the same after a stall*, meaning a gap of more than an election timeout between two ticks (the process
+   was paused, or the clock jumped) or a confirmation that takes that long. Requests sent during the stall may still be
+   waiting in a socket, or may have been lost.
+3. *A keep-alive counts from the time at which the leader receives it*, which is after it was sent, whether or not the
+   leader manages to respond. The leader responds once a majority has confirmed its leadership through a message sent
+   after that time (ReadIndex) and it has applied all entries committed until then. Hence no newer leader counts from an
+   earlier time, and any lease revoked by a command in the log is already gone. All requests from one driver iteration
+   share a round.
+4. *Only a REVOKE command terminates a lease.* The leader appends it to its own log without a session, and never
+   forwards it. From then on, the leader does not respond to requests for that lease unless the command was definitely
+   not appended, because it cannot know whether the command will commit. If it does commit, any leader that responds
+   later will have applied it (rule 3).
+5. *No lease is revoked until this leader has applied an entry from its own term and a majority has confirmed its
+   leadership after the lease expired.* A leader without a quorum therefore revokes nothing. Keep-alives that queued up
+   in this peer's sockets while it was paused are also processed first, because the majority's responses arrive after
+   them. Neither condition requires a write, so a slow disk delays revocations but not keep-alives.
+6. *A lease with more keys than one command can delete* remains in an ending state, with a TTL of 0, until its last key
+   is deleted. A new leader resumes the deletion.
 
-All tables here use the *numbers* of leases (machine/leases.py), since an id may be chosen again after its lease has
-ended.
+All tables in this module are keyed by lease *number* (machine/leases.py), because a lease id may be reused after the
+lease is gone.
 
-The deadlines are in a heap. The item of a renewed lease is corrected only when it reaches the top: so a question costs
-one dict look-up, and so does a tick in which no lease is due.
+Deadlines are kept in a heap. A renewed lease's heap item is only updated when it reaches the top, so a request costs
+one dict lookup, and so does a tick in which no lease expires.
 """
 
 from __future__ import annotations
@@ -52,64 +53,64 @@ from replikv.peer.network.protocol import LeaseRequests, LeaseResponses
 __all__ = ["LeaseServer"]
 
 ROUNDS_MAX: Final = 2
-"""Rounds under way at once: one that is being confirmed, and one for the questions that came since."""
+"""The maximum number of concurrent rounds: one being confirmed, and one for requests that arrived since."""
 REQUESTS_MAX: Final = 65_536
-"""Questions that may wait for a round. Further ones are dropped, and the peers that sent them send them again."""
+"""The maximum number of requests waiting for a round. Excess requests are dropped, and their senders retry them."""
 DEADLINES_PER_TICK: Final = 1024
-"""Passed deadlines that are examined in one tick: about a millisecond. Their leases may have been renewed since. The
-others may still be renewed, while a proposed end cannot be taken back."""
+"""The maximum number of passed deadlines examined per tick (about a millisecond of work). Their leases may have been
+renewed since. Leases beyond this limit can still be renewed, whereas a proposed revocation cannot be withdrawn."""
 REVOKES_PER_LEASE: Final = 16
-"""Commands for one large lease that are under way at once."""
+"""The maximum number of REVOKE commands in flight for a single lease with many keys."""
 STALE_DEADLINES_MAX: Final = 64
-"""So many deadlines of leases that do not exist any more are kept before all deadlines are examined."""
+"""The number of deadlines for deleted leases that may accumulate before all deadlines are scanned."""
 
 
 class Round(NamedTuple):
-    """Questions that share one confirmation of the leader."""
+    """Lease requests that share one leadership confirmation."""
 
     began: float
     requests: list[tuple[str, LeaseRequests]]
 
 
 class LeaseServer:
-    """Deadlines and questions of one leadership; does nothing on a peer that does not lead.
+    """The lease deadlines and pending requests for one term as the leader. Inactive on other peers.
 
-    Invariant: the heap has one item for each number in ``_deadlines``, with a deadline at or before the true one.
+    Invariant: the heap has one item for each number in ``_deadlines``, whose deadline is no later than the real one.
     """
 
     def __init__(self, replica: Replica, stall_s: float, first_context: int) -> None:
         self._replica = replica
         self._stall_s = stall_s
-        # The context of the last round. Barriers use other numbers, and both ignore contexts that they do not know.
+        # The context of the last round. Read barriers use a different range, and both sides ignore unknown contexts.
         self._context = first_context
         self.reset()
 
     def reset(self) -> None:
-        """The leader or the term has changed."""
+        """Discard all state after a leader or term change."""
         self._deadlines: dict[int, float] = {}
         self._heap: list[tuple[float, int]] = []
-        # The newest number that has had a deadline.
+        # The highest lease number that has been given a deadline.
         self._newest = 0
         self._last_tick_at = -math.inf
-        # Number -> deadline, for leases whose REVOKE is proposed and not applied yet.
+        # Maps lease numbers to deadlines, for leases whose REVOKE has been proposed but not yet applied.
         self._proposed: dict[int, float] = {}
-        # Number of a lease that is ending -> how many keys it had when its commands were proposed.
+        # Maps each partially deleted lease's number to its key count when its REVOKE commands were proposed.
         self._ending: dict[int, int] = {}
         self._revocations: list[int] = []
         self._waiting: list[tuple[str, LeaseRequests]] = []
         self._request_count = 0
-        # Context -> round, in the order in which they began.
+        # Rounds by context, in the order in which they started.
         self._rounds: dict[int, Round] = {}
-        # (index that must be applied, questions): ascending.
+        # (index that must be applied, requests) pairs in ascending order.
         self._confirmed: deque[tuple[int, list[tuple[str, LeaseRequests]]]] = deque()
-        # When the newest confirmed round began; and whether leases that are due need another round.
+        # When the latest confirmed round started, and whether expired leases need another round.
         self._confirmed_at = -math.inf
         self._due = False
 
-    # -- questions -----------------------------------------------------------------------------------------------------
+    # -- requests ------------------------------------------------------------------------------------------------------
 
     def handle(self, sender: str, requests: LeaseRequests, now: float) -> None:
-        """Questions of the peer ``sender`` have arrived, before ``now``."""
+        """Queue requests from ``sender`` that arrived before ``now``, and extend the leases that they renew."""
         if self._request_count + len(requests.items) > REQUESTS_MAX:
             return
         self._request_count += len(requests.items)
@@ -122,11 +123,11 @@ class LeaseServer:
 
     @property
     def waiting(self) -> bool:
-        """Whether questions or due leases need a confirmation that is not under way."""
+        """Whether any requests or expired leases need a new confirmation round."""
         return self._due or bool(self._waiting)
 
     def begin_round(self, now: float) -> int | None:
-        """The context of a new ReadIndex round; None if no round is needed, or enough are under way."""
+        """Start a ReadIndex round and return its context. Return None if none is needed or too many are in flight."""
         if not self.waiting or len(self._rounds) >= ROUNDS_MAX:
             return None
         self._context += 1
@@ -136,18 +137,18 @@ class LeaseServer:
         return self._context
 
     def confirm(self, context: int, index: int) -> None:
-        """The round is confirmed: its questions are answered when ``index`` is applied."""
+        """Confirm a round, so that its requests are answered once ``index`` has been applied."""
         found = self._rounds.pop(context, None)
         if found is not None:
             self._confirmed_at = max(self._confirmed_at, found.began)
             self._confirmed.append((index, found.requests))
 
     def answerable(self, applied: int) -> bool:
-        """Whether :meth:`release` has answers."""
+        """Return whether :meth:`release` would return any responses."""
         return bool(self._confirmed) and self._confirmed[0][0] <= applied
 
     def release(self, applied: int, now: float) -> list[tuple[str, LeaseResponses]]:
-        """The answers whose index is applied, each with the peer that asked."""
+        """Return (requester, responses) pairs for the rounds whose read index has been applied."""
         responses: list[tuple[str, LeaseResponses]] = []
         while self.answerable(applied):
             for sender, requests in self._confirmed.popleft()[1]:
@@ -162,12 +163,12 @@ class LeaseServer:
         return responses
 
     def _ttl_ms(self, number: int) -> int:
-        """The time to live of the lease with this number; 0 if it is ending or does not exist any more."""
+        """Return the TTL of the lease with this number, or 0 if it is being deleted or no longer exists."""
         leases = self._replica.map.leases
         return leases.table.get(leases.with_number(number), 0)
 
     def _may_have_ended(self, number: int) -> bool:
-        """Whether a REVOKE of this lease is under way, so that it is not known whether the lease will end."""
+        """Return whether a REVOKE for this lease is in flight, so that its fate is still unknown."""
         return number in self._proposed and self._ttl_ms(number) > 0
 
     def _response(self, lease: int, now: float) -> tuple[int, int, int]:
@@ -182,7 +183,7 @@ class LeaseServer:
     # -- time ----------------------------------------------------------------------------------------------------------
 
     def tick(self, now: float, *, may_revoke: bool) -> None:
-        """A tick of the leader. ``may_revoke``: it has applied an entry of its own term."""
+        """Process a leader tick. ``may_revoke`` means that the leader has applied an entry from its own term."""
         stalled = now - self._last_tick_at > self._stall_s
         self._last_tick_at = now
         if self._rounds and now - next(iter(self._rounds.values())).began > self._stall_s:
@@ -194,14 +195,14 @@ class LeaseServer:
             self._rebuild(now, grant_again=stalled)
         self._track_new_leases(now)
         if may_revoke:
-            # In the order of the log: if a command is not applied yet, later ones are not applied, either.
+            # These are in log order, so once one command is unapplied, all later ones are unapplied too.
             for number in list(itertools.takewhile(lambda number: not self._may_have_ended(number), self._proposed)):
                 del self._proposed[number]
             self._revoke_expired(now)
             self._continue_ending()
 
     def _rebuild(self, now: float, *, grant_again: bool) -> None:
-        """Drop leases that do not exist any more. With ``grant_again``, grant all others their full time to live."""
+        """Drop the deadlines of deleted leases. With ``grant_again``, reset all other leases to their full TTL."""
         self._deadlines = {
             number: now + ttl_ms / 1000 if grant_again else deadline
             for number, deadline in self._deadlines.items()
@@ -213,8 +214,8 @@ class LeaseServer:
     def _track_new_leases(self, now: float) -> None:
         leases = self._replica.map.leases
         numbers: Iterable[int] = range(self._newest + 1, leases.next_id)
-        # Look up the new numbers: to iterate to the end of the table is slow after many deletions. But a new leader,
-        # and one after the first chosen id, has far more numbers than leases, and iterates the table.
+        # Look up the new numbers directly, because iterating to the end of the table is slow after many deletions.
+        # After a leader change or the first caller-chosen id, however, numbers far outnumber leases, so scan the table.
         if leases.next_id - self._newest > 2 * len(leases) + STALE_DEADLINES_MAX:
             numbers = [number for number in map(leases.number_of, leases.table) if number > self._newest]
         for number in numbers:
@@ -226,10 +227,10 @@ class LeaseServer:
         self._deadlines[number] = deadline
         heapq.heappush(self._heap, (deadline, number))
 
-    # -- ends ----------------------------------------------------------------------------------------------------------
+    # -- revocation ----------------------------------------------------------------------------------------------------
 
     def _revoke_expired(self, now: float) -> None:
-        """End leases that were due before the last confirmed round began. The others need another round."""
+        """Revoke leases that expired before the last confirmed round started. Later expiries need another round."""
         leases, deadlines, heap = self._replica.map.leases, self._deadlines, self._heap
         self._due = False
         for _ in range(DEADLINES_PER_TICK):
@@ -250,9 +251,9 @@ class LeaseServer:
                 return
 
     def _continue_ending(self) -> None:
-        """Continue with leases of which some keys are deleted, by commands of this leader or of an earlier one.
+        """Continue revoking leases whose keys were partly deleted by this leader or an earlier one.
 
-        If a lease has fewer keys than when its commands were proposed, those are applied, and more are needed.
+        If a lease has fewer keys than when its commands were proposed, those commands were applied and more are needed.
         """
         leases, keyspace = self._replica.map.leases, self._replica.map.keyspace
         ending = {leases.number_of(lease): lease for lease in leases.ending}
@@ -267,15 +268,15 @@ class LeaseServer:
                     return
 
     def _propose(self, number: int, keys: int) -> None:
-        """Propose as many REVOKE commands as the number of its keys requires."""
+        """Queue enough REVOKE commands to delete a lease with this many keys, up to ``REVOKES_PER_LEASE``."""
         commands = -(-keys // self._replica.cluster_settings.limits.operations)
         self._revocations += [number] * min(max(1, commands), REVOKES_PER_LEASE)
 
     def take_revocations(self, most: int) -> list[int]:
-        """The numbers of the leases to end now, each as many times as REVOKE commands are to be proposed for it.
+        """Return the numbers of the leases to revoke now, each repeated once per REVOKE command to propose.
 
-        About ``most`` in all; the others follow later. Those of one lease stay together: they are dropped together or
-        not at all.
+        About ``most`` items are returned, and the rest are left for later. The commands for one lease are never split
+        up, so that either all or none of them are dropped.
         """
         waiting = self._revocations
         if not waiting:
@@ -286,7 +287,7 @@ class LeaseServer:
         return revocations
 
     def dropped(self, revocations: list[int]) -> None:
-        """These commands were surely not appended: the leases may be renewed, or their end is proposed again."""
+        """Handle REVOKE commands that were definitely not appended, so the leases can be renewed or revoked again."""
         for number in revocations:
             self._ending.pop(number, None)
             deadline = self._proposed.pop(number, None)

@@ -1,1 +1,1 @@
-"""The members of a cluster: identities, addresses, votes, and changes of the membership."""
+"""Cluster membership: identities, addresses, voters and membership changes."""

@@ -1,16 +1,16 @@
-"""Which members this peer dials, and at which addresses.
+"""Decides which members this peer dials, and at which addresses.
 
-The address of a member is the one in the membership, or a newer one that the member has sent in a hello.
+A member's address is the one recorded in the membership, unless the member has sent a newer one in a hello.
 
-A voter dials all members, because it may become the leader at any time, and a leader sends to all members. A learner
-dials the voters only. A peer with an outdated membership could be left without connections. So every peer also dials
-the leader, voter or not, and dials all members after a long time without a leader.
+A voter dials every member, because it may become the leader at any time and a leader sends to all members. A learner
+dials only the voters. Since that could leave a peer with a stale membership without any connections, every peer also
+dials the leader, whether or not it is a voter, and dials all members after a long time without a leader.
 
-A learner that does not answer is dialed ever more rarely: it dials the voters when it returns. Voters are few, and the
-majority depends on them, so they are not.
+An unresponsive learner is dialed with increasing backoff, because it dials the voters itself when it comes back. This
+does not apply to voters, since there are few of them and the quorum depends on them.
 
-A peer that has a new address sends it when it dials. The members that it reaches forward the address to the others: two
-peers that have moved at the same time know only the old addresses of each other.
+A peer that has moved sends its new address when it dials. The members that it reaches forward the address to the rest,
+because two peers that moved at the same time know only each other's old addresses.
 """
 
 from __future__ import annotations
@@ -31,26 +31,26 @@ from replikv.transport.base import Hello, Transport
 __all__ = ["LEADERLESS_TIMEOUTS", "AddressBook", "needs_connection"]
 
 NEWER_MAX: Final = 64
-"""The number of nodes that are dialed before our log contains them. It is larger than the number of members."""
+"""The maximum number of nodes that are dialed before they appear in our log. This exceeds the number of members."""
 
 
 LEADERLESS_TIMEOUTS: Final = 5
-"""Election timeouts without a leader after which a learner dials the other learners, too. Most elections take less:
-with a shorter time, each election would make every learner dial every other one."""
+"""The number of election timeouts without a leader after which a learner also dials the other learners. Most elections
+finish sooner. With a lower value, every election would make all learners dial each other."""
 
 
 def needs_connection(membership: Membership, own: str, other: str, leader: str) -> bool:
-    """Whether the peer ``own``, which has this membership and follows this leader, may have to send to ``other``."""
+    """Return whether peer ``own``, given its membership and leader, may need to send to ``other``."""
     return (
         membership.is_voter(own)
         or membership.is_voter(other)
         or leader in (own, other)
-        or other not in membership.ids  # it has a newer membership, or has to learn that it was removed
+        or other not in membership.ids  # either it has a newer membership, or it must learn that it was removed
     )
 
 
 class AddressBook:
-    """Makes the transport dial the members that this peer sends to, and ends the other connections."""
+    """Keeps the transport connected to the members that this peer sends to, and closes all other connections."""
 
     def __init__(self, identity: Identity, admission: Admission, transport: Transport, settings: Settings) -> None:
         self._identity = identity
@@ -58,43 +58,43 @@ class AddressBook:
         self._transport = transport
         self._settings = settings
         self._ticks = 0
-        # Node id -> its address in the membership that was applied last.
+        # Maps each node id to its address in the most recently applied membership.
         self._recorded: dict[str, str] = {}
-        # Node id -> the address to dial, also of members that are not dialed.
+        # Maps each node id to the address to dial, including members that are not currently dialed.
         self._addresses: dict[str, str] = {}
         self.dialed: set[str] = set()
-        """The nodes that this peer is connected to, or tries to connect to."""
+        """The nodes that this peer is connected to or is trying to connect to."""
         self._leader = ""
         self._leaderless = False
-        # Node id -> its hello, for nodes that are bound at an index that this peer has not applied yet.
+        # The hellos of nodes that are bound at an index that this peer has not applied yet, by node id.
         self._newer: dict[str, Hello] = {}
-        # Node id -> the ticks until its link is closed. A removed member releases its leases meanwhile. This counts
-        # down, because ``_ticks`` is stale in a quiet cluster.
+        # Maps each removed member to the ticks left until its link is closed, which gives it time to release its
+        # leases. This is a countdown because ``_ticks`` is stale while the cluster is quiesced.
         self._leaving: dict[str, int] = {}
-        # Node id -> its last known address, while this peer joins again.
+        # The last known address of each node, used while this peer rejoins.
         self._last_known: dict[str, str] = {}
         self._log = get_logger("addresses", node=identity.node_id)
 
     def follow(self, membership: Membership) -> None:
-        """Follow a membership that was applied. A changed address in it replaces the address of an earlier hello."""
+        """Update the connections for a newly applied membership. A changed address overrides any earlier hello."""
         for node_id, record in membership.members.items():
             if node_id != self._identity.node_id and self._recorded.get(node_id) != record.address:
                 self._recorded[node_id] = record.address
                 if self._leaving.pop(node_id, None) is not None:
-                    self._disconnect(node_id)  # the connection belongs to the removed member of that id
+                    self._disconnect(node_id)  # the connection belongs to the removed member that had this id
                 self._dial(node_id, record.address)
         for node_id in sorted(filter(self._admission.is_superseded, self._recorded)):
-            self._disconnect(node_id)  # it was replaced, and learns that from the refusal of its next dial
+            self._disconnect(node_id)  # the peer was replaced, and finds out when its next dial is refused
         for node_id in sorted(self._recorded.keys() - membership.ids):
             del self._recorded[node_id]
             self._leaving[node_id] = 2 * self._settings.election_ticks
         self._dial_needed()
 
     def admitted(self, hello: Hello, *, replaces: bool) -> None:
-        """Note the address of a peer that was admitted.
+        """Record the address of an admitted peer.
 
-        When the peer ``replaces`` an earlier incarnation, the connections of that one are closed: it may still run, and
-        its frames must not be taken for those of the new incarnation.
+        If the peer ``replaces`` an earlier incarnation, that incarnation's connections are closed. It may still be
+        running, and its frames must not be mistaken for those of the new incarnation.
         """
         node_id = hello.node_id
         if replaces:
@@ -107,8 +107,9 @@ class AddressBook:
             self._dial(node_id, address)
 
     def _dial_newer(self, hello: Hello) -> None:
-        """Dial a node that, by its hello, became a member after the end of our log. It may be the leader, and the
-        members that this peer knows may all be gone.
+        """Dial a node whose hello shows that it became a member after the end of our log.
+
+        That node may be the leader, and all the members that this peer knows about may be gone.
         """
         newer = hello.bound_index > self._admission.applied_index
         if newer and hello.address and (hello.node_id in self._newer or len(self._newer) < NEWER_MAX):
@@ -116,8 +117,9 @@ class AddressBook:
             self._dial(hello.node_id, hello.address)
 
     def moved(self, moved: Moved) -> None:
-        """Dial a member at the new address that another member has forwarded, unless it is connected. The handshake
-        shows whether the member is there.
+        """Dial a disconnected member at a new address that another member forwarded.
+
+        The handshake verifies that the member really is at that address.
         """
         if (
             moved.node_id in self._recorded
@@ -127,13 +129,13 @@ class AddressBook:
             self._dial(moved.node_id, moved.address)
 
     def dial_discovered(self, hello: Hello) -> None:
-        """Dial a member that has answered at one of this peer's given addresses, or has dialed and refused it."""
+        """Dial a member that responded at a configured address, or that dialed this peer and then refused it."""
         self._dial_newer(hello)
         if hello.address:
             self.moved(Moved(hello.node_id, hello.incarnation, hello.address))
 
     def disconnect_all(self) -> None:
-        """Close all connections: this peer rejoins under another incarnation, and admits the others again."""
+        """Close all connections before rejoining with a new incarnation, so that every peer is admitted afresh."""
         self._last_known.update(self._addresses)
         for node_id in sorted({*self._recorded, *self._newer, *self._leaving}):
             self._disconnect(node_id)
@@ -142,7 +144,7 @@ class AddressBook:
         self._leaving.clear()
 
     def called_by(self, hello: Hello) -> None:
-        """A peer has dialed this one while it joins again. All members may have moved since its last entry."""
+        """Record the address of a peer that dials in during a rejoin, since every member may have moved by now."""
         has_room = (
             hello.node_id in self._last_known or len(self._last_known) < len(self._admission.membership.ids) + NEWER_MAX
         )
@@ -150,7 +152,7 @@ class AddressBook:
             self._last_known[hello.node_id] = hello.address
 
     def tick(self, ticks: int, leader: str, silent_ticks: int) -> None:
-        """Act on the passing of a heartbeat interval. The last ``leader`` has been silent for ``silent_ticks``."""
+        """Update the connections once per tick. ``silent_ticks`` is how long the last ``leader`` has been silent."""
         self._ticks = ticks
         for node_id in list(self._leaving):
             self._leaving[node_id] -= 1
@@ -168,16 +170,17 @@ class AddressBook:
             self._update_dial_rates()
 
     def dial_senders(self, last_contact: Mapping[str, int]) -> None:
-        """Dial members at the address of their hello, if their frames arrive and the dialed address does not answer.
+        """Switch to the address in a member's hello if its frames arrive but the dialed address does not respond.
 
-        A peer that catches up applies addresses of the past. ``last_contact`` has the tick of each member's last frame.
+        A peer that is catching up applies outdated addresses. ``last_contact`` maps each member to the tick of its last
+        frame.
         """
         for hello in self._admission.moved():
             if last_contact.get(hello.node_id, -math.inf) >= self._ticks - 1 and not self.connected(hello.node_id):
                 self._dial(hello.node_id, hello.address)
 
     def _drop_known_newer(self) -> None:
-        """Forget the newer nodes that our log has reached by now, and disconnect those that are not members."""
+        """Stop tracking newer nodes once our log has caught up with them, and disconnect any that are not members."""
         ids, applied_index = self._admission.membership.ids, self._admission.applied_index
         for node_id, hello in list(self._newer.items()):
             if hello.bound_index > applied_index and node_id not in ids:
@@ -194,13 +197,13 @@ class AddressBook:
                     self._transport.send(node_id, frame)
 
     def addresses(self) -> list[str]:
-        """The addresses to ask after :meth:`disconnect_all`: those from hellos first, then those of the membership."""
+        """Return the addresses to try after :meth:`disconnect_all`, listing those from hellos before recorded ones."""
         recorded = (record.address for record in self._admission.membership.members.values())
         others = [*self._last_known.values(), *recorded]
         return list(dict.fromkeys(address for address in others if address not in ("", self._identity.address)))
 
     def connected(self, node_id: str) -> bool:
-        """Whether the connection on which this peer sends to the node is up."""
+        """Return whether the outgoing connection to the node is up."""
         return self._transport.is_connected(node_id)
 
     def _update_dial_rates(self) -> None:
@@ -232,7 +235,7 @@ class AddressBook:
         self._transport.set_peer(node_id, None)
 
     def _dial(self, node_id: str, address: str) -> None:
-        """Keep a connection to the node, if one is needed. An invalid address is logged, and affects only this node."""
+        """Keep a connection to the node if one is needed. An invalid address is logged and affects only that node."""
         self._addresses[node_id] = address
         if not self._needed(node_id):
             return

@@ -1,15 +1,15 @@
-"""Decides which peers may connect, by cluster id, origin and incarnation, and builds the hello of this peer.
+"""Decides which peers may connect, based on cluster id, origin and incarnation, and builds this peer's hello.
 
-The cluster id follows from the arguments, so two clusters from one manifest have the same. Their *origins* differ. A
-leader derives the origin from a random incarnation, and records it in the attributes of the members. Peers announce it
-only once it is committed, so a cluster has one. A leader of a version without origins would overwrite these attributes,
-so the origin is recorded when all voters know the attribute.
+The cluster id is derived from the configuration, so two clusters deployed from one manifest share it. Their *origins*
+differ, however. A leader derives the origin from a random incarnation and records it in the member attributes. Peers
+announce the origin only after it is committed, so each cluster has exactly one. A leader running a release without
+origins would overwrite these attributes, so the origin is recorded only once all voters support it.
 
-A new data directory gets a random incarnation, and the membership binds it to the node id. A peer whose incarnation is
-not the bound one has lost its disk. It may have forgotten votes and acknowledged entries, so it must not vote again
-under that id. Of two incarnations, the one bound at the higher log index is newer. So a peer that lags behind does not
-reject a member that was removed and has joined again. A binding that is not applied yet may never be committed, so it
-bars only peers that have no binding of their own.
+Each new data directory gets a random incarnation, which the membership binds to the node id. A peer whose incarnation
+differs from the bound one has lost its disk. It may have forgotten votes and acknowledged entries, so it must not vote
+under that id again. Of two incarnations, the one bound at the higher log index is newer, which keeps a lagging peer
+from rejecting a member that was removed and has rejoined. A binding that has not been applied yet may never be
+committed, so it only excludes peers that have no binding of their own.
 """
 
 from __future__ import annotations
@@ -64,74 +64,79 @@ __all__ = [
 
 
 LEARNER: Final = "learner"
-"""The attribute of a member that must not be promoted: a permanent learner, unless the value starts with LEAVING."""
+"""The attribute that blocks promotion. The member is a permanent learner unless the value starts with ``LEAVING``."""
 LEAVING: Final = "leaving:"
-"""Followed by the member's RUN, marks a member that is shutting down. The mark is dropped when another run connects."""
+"""The ``LEARNER`` value prefix for a member that is shutting down, followed by its ``RUN``. The marker is dropped when
+a different run connects."""
 RUN: Final = "run"
-"""The attribute that tells apart the processes that use one ephemeral directory in turn. Not recorded."""
+"""The attribute that distinguishes successive processes using one ephemeral directory. Not stored in the membership."""
 EPHEMERAL: Final = "ephemeral"
-"""The attribute of a member that will not come back once its host is gone, whether or not it has a disk."""
+"""The attribute that marks a member as gone permanently once its host is gone, whether or not it has a disk."""
 RECOVERS: Final = "recovers"
-"""The attribute with the seconds without a leader after which a member takes part in ``quorum_recovery.py``."""
+"""The attribute that holds how many seconds a member waits without a leader before taking part in quorum recovery."""
 STRANDED: Final = "stranded"
-"""The attribute with the log position of a member that has been without a leader for that long. Not recorded."""
+"""The attribute that holds the log position of a member that is ready for quorum recovery. Sent in hellos only."""
 RECOVERED: Final = "recovered"
-"""The attribute of a survivor of quorum recovery: the index at which the log restarted, and the Unix time."""
+"""The attribute that marks a quorum recovery survivor. It holds the index where the log restarted and the Unix time."""
 BACKUP: Final = "backup"
-"""The attribute of a member that has a backup location."""
+"""The attribute that marks a member as having a backup location."""
 CATCHING_UP: Final = "catching-up"
-"""The attribute of a peer that may lack acknowledged writes. Its workers ask for it. Not recorded."""
+"""The attribute that marks a peer that may lack acknowledged writes. Its workers poll it. Sent in hellos only."""
 STORAGE: Final = "storage"
-"""The attribute with the kind of a member's storage: ``VOLATILE``; missing for a disk."""
+"""The attribute that holds a member's storage type: ``VOLATILE`` for memory, and absent for a disk."""
 VOLATILE: Final = "memory"
 ZONE: Final = "zone"
-"""The attribute with the zone of a member (``settings.zone``)."""
+"""The attribute that holds a member's zone (``settings.zone``)."""
 LEASE: Final = "lease"
-"""With ``settings.lease_reads``, the attribute that says how long a member grants no vote after it answers a leader:
-its election timeout in ticks, and the length of a tick. Both matter, because the promise may be one tick short."""
+"""With ``settings.lease_reads``, the attribute that holds how long a member withholds its vote after responding to a
+leader. It gives both the election timeout in ticks and the tick length, because the promise may fall one tick short."""
 ANNOUNCEMENT_PREFIX: Final = "says:"
-"""What the names of the attributes begin with that a running member adds (``announcements.py``)."""
+"""The name prefix of attributes that a member adds at run time (see ``announcements.py``)."""
 VERSION: Final = "version"
-"""The attribute with the replikv version of a member."""
+"""The attribute that holds a member's replikv version."""
 COMMANDS: Final = "commands"
-"""The attribute with the highest version of replikv's commands that a member knows, in decimal."""
+"""The attribute that holds the highest replikv command version that a member supports, in decimal."""
 MACHINE: Final = "machine"
-"""The attribute with the version of a member's StateMachine, in decimal; missing without one."""
+"""The attribute that holds a member's StateMachine version in decimal. Absent if the member has no StateMachine."""
 EMPTY: Final = "empty"
-"""The attribute of a peer that has never voted and has no log. It is not recorded, as the first election ends it."""
+"""The attribute that marks a peer that has never voted and has no log. It is not stored in the membership, because it
+stops being true at the first election."""
 REPLACES: Final = "replaces"
-"""The attribute of a joining peer that may replace the member with its node id, whose disk is lost. Not recorded."""
+"""The attribute that lets a joining peer replace a member that has the same node id and lost its disk. Not stored in
+the membership."""
 REJOINS: Final = "rejoins"
-"""The attribute of a peer that is joining again, and still answers under its former incarnation. Not recorded.
-Its value is the index and the term of the last entry that it knows as committed, or another word."""
+"""The attribute that marks a rejoining peer that still responds under its previous incarnation. Sent in hellos only.
+Its value is the index and term of the last entry that the peer knows to be committed, or a placeholder."""
 PREVIOUS_INCARNATION: Final = "former"
-"""The attribute of a request to join only a cluster that binds this earlier incarnation of the peer. Not recorded."""
+"""The attribute that restricts a join request to a cluster that binds the given earlier incarnation of the peer. Not
+stored in the membership."""
 NAME: Final = "cluster"
-"""The attribute with ``settings.cluster_name``, if that is set. A start without a name keeps the recorded one."""
+"""The attribute that holds ``settings.cluster_name``, if set. Restarting without a name keeps the recorded name."""
 ORIGIN: Final = "origin"
-"""The attribute with the origin of the cluster: empty until the peer knows it, and missing in earlier versions."""
+"""The attribute that holds the cluster's origin. Empty until the peer learns it, and absent in earlier releases."""
 PARTNER: Final = "partner"
-"""The attribute of one of exactly two voters: the incarnation of the other (``disk_rollback.py``). Not recorded."""
+"""The attribute in which each of exactly two voters reports the other's incarnation (see ``disk_rollback.py``). Sent in
+hellos only."""
 INITIAL_MEMBERS: Final = "founders"
-"""The attribute that tells processes with ``expect=`` that they are founders (``initial_members.py``). Not recorded."""
+"""The attribute that lists the initial members for ``expect=`` (see ``initial_members.py``). Sent in hellos only."""
 SILENT: Final = "silent"
-"""The attribute of a removal that the leader has made because the member was silent."""
+"""The attribute that marks a removal as made by the leader because the member was unreachable."""
 UNRECORDED: Final = frozenset(
     {CATCHING_UP, EMPTY, PREVIOUS_INCARNATION, INITIAL_MEMBERS, PARTNER, REJOINS, REPLACES, RUN, STRANDED}
 )
-"""The attributes that are not recorded."""
+"""The attributes that are never stored in the membership."""
 GRANTED: Final = frozenset({LEARNER, RECOVERED})
-"""The attributes that the cluster sets, not the member."""
+"""The attributes that are set by the cluster rather than by the member."""
 
 REMOVED_MAX: Final = 1024
-"""The number of removals whose cause is remembered. An earlier member knows by its own clock that it was away."""
+"""The number of removals whose cause is remembered. A member removed before those infers the cause from its clock."""
 
 OTHERS_MAX: Final = 64
-"""The number of hellos kept of nodes that our log does not contain yet. It is larger than the number of members."""
+"""The maximum number of hellos kept for nodes that are not in our log yet. This exceeds the number of members."""
 
 
 def cluster_id_of(node_ids: Iterable[str], cluster_name: str) -> str:
-    """The cluster id, which all founding members compute alike without communication."""
+    """Return the cluster id, which every initial member computes independently with the same result."""
     digest = hashlib.sha256()
     for part in ("replikv cluster", cluster_name, *sorted(node_ids)):
         data = part.encode()
@@ -140,7 +145,7 @@ def cluster_id_of(node_ids: Iterable[str], cluster_name: str) -> str:
 
 
 def name_mismatch_reason(node_id: str, name: str, theirs: str) -> str:
-    """Why a peer with this ``cluster_name`` must not join a cluster with another."""
+    """Return the refusal for a peer whose ``cluster_name`` differs from that of the cluster it is trying to join."""
     return (
         f"{Refused.CLUSTER}: {node_id!r} has cluster_name={name!r}, but the cluster that it asks has"
         f" cluster_name={theirs!r}: check join= and Settings.cluster_name"
@@ -152,7 +157,7 @@ def _origin_in(membership: Membership) -> str:
 
 
 class RecoveryMark(NamedTuple):
-    """The value of ``RECOVERED``."""
+    """The parsed value of the ``RECOVERED`` attribute."""
 
     log_index: int = 0
     unix_time: int = 0
@@ -165,22 +170,22 @@ def _recovery_in(membership: Membership) -> RecoveryMark:
 
 
 def is_durable(attributes: Mapping[str, str]) -> bool:
-    """Whether a member with these attributes is expected to come back with its data after it stops."""
+    """Return whether a member with these attributes is expected to come back with its data after it stops."""
     return EPHEMERAL not in attributes and attributes.get(STORAGE) != VOLATILE
 
 
 def is_permanent_learner(attributes: Mapping[str, str]) -> bool:
-    """Whether a member with these attributes stays a learner in its later runs, too."""
+    """Return whether a member with these attributes remains a learner across restarts."""
     return not attributes.get(LEARNER, LEAVING).startswith(LEAVING)
 
 
 def recorded_attributes(attributes: Mapping[str, str]) -> dict[str, str]:
-    """The attributes that the membership records."""
+    """Return the subset of the attributes that is stored in the membership."""
     return {name: value for name, value in attributes.items() if name not in UNRECORDED}
 
 
 class Admission:
-    """The hello of this peer, and the decision about the hellos of others."""
+    """Builds this peer's hello, and admits or refuses other peers based on theirs."""
 
     def __init__(
         self,
@@ -191,51 +196,51 @@ class Admission:
         *,
         waits_for_all: bool = False,
     ) -> None:
-        """``waits_for_all``: an empty peer of this cluster casts no vote before that is safe (``bootstrap.py``)."""
+        """``waits_for_all`` means that empty peers in this cluster do not vote until it is safe (``static.py``)."""
         self._waits_for_all = waits_for_all
         self._identity = identity
         self._attributes = dict(attributes or {})
         self._membership = membership
         self.origin = _origin_in(membership)
-        """The origin of the cluster; empty while this peer does not know it."""
+        """The cluster's origin, or an empty string until this peer learns it."""
         self.recovery = _recovery_in(membership)
-        """The last quorum recovery that a current member has survived; zeros if there is none."""
+        """The last quorum recovery that a current member survived, or zeros if there was none."""
         self.changes = 0
-        """Grows whenever the members or their attributes may have changed."""
+        """A counter that is incremented whenever the members or their attributes may have changed."""
         self.vote_leases_match = True
-        """Whether all admitted peers have the vote lease of this peer (``LEASE``). Every acknowledgement follows a
-        hello, so a peer that counts for a lease is among them."""
+        """Whether every admitted peer has the same vote lease (``LEASE``) as this peer. Every acknowledgement is
+        preceded by a hello, so this covers all peers that count toward a read lease."""
         self.is_empty: Callable[[], bool] = lambda: False
         """Whether this peer has never voted and has no log."""
         self.applied_index = applied_index
         """The log index up to which the membership is known."""
-        # The same at the start, if this node was a member then. A node that was added by name is a member before its
-        # incarnation is bound.
+        # The applied index at startup, if this node was a member at that point. A node that was added by name is a
+        # member before its incarnation is bound.
         self._member_as_of = applied_index if identity.node_id in membership.members else 0
-        # Node id -> its last hello. A member with a new address is dialed there at once, and the leader records it.
+        # Each node's last hello. A member with a new address is dialed there immediately, and the leader records it.
         self._hellos: dict[str, Hello] = {}
-        # Node id -> (log index at which the incarnation is bound, incarnation), from its last hello since this peer
-        # started. The index is 0 for an incarnation that is not bound yet. It counts as well: a peer that loses its
-        # disk before that must not return with another incarnation.
+        # Maps each node id to (binding index, incarnation), as claimed in its last hello since this peer started. The
+        # index is 0 if the incarnation is not bound yet. Such a claim still counts, because a peer that loses its disk
+        # before it is bound must not come back with a different incarnation.
         self._claimed: dict[str, tuple[int, str]] = {identity.node_id: (0, identity.incarnation)}
-        # Node id -> (log index, incarnation) of the last binding in the log, committed or not. After a restart,
-        # elections take place before the log is applied, and a peer that has lost its disk must not vote in them.
-        # Applied bindings count in the membership only, because the member may have been removed since.
+        # Maps each node id to the (index, incarnation) of its last binding in the log, committed or not. After a
+        # restart, elections happen before the log is applied, and a peer that lost its disk must not vote in them.
+        # Once a binding is applied, only the membership counts, because the member may have been removed since.
         self._logged: dict[str, tuple[int, str]] = {}
         # The index of the last entry in the log that may change the voters.
         self._voters_change_at = 0
-        # Node id -> whether it was removed for silence, if its last change in the log is a removal; the oldest first.
+        # For each node whose last change in the log is a removal, whether it was removed as unreachable. Oldest first.
         self._removed: dict[str, bool] = {}
 
     @property
     def membership(self) -> Membership:
-        """The membership that was applied last."""
+        """The most recently applied membership."""
         return self._membership
 
     @membership.setter
     def membership(self, membership: Membership) -> None:
         for node_id in self._membership.ids - membership.ids - {self._identity.node_id}:
-            # The hello of the removed member says nothing about the next peer with that id.
+            # A removed member's hello does not apply to the next peer that uses the same id.
             self._claimed.pop(node_id, None)
             self._hellos.pop(node_id, None)
         self._membership = membership
@@ -247,7 +252,7 @@ class Admission:
                 del self._logged[node_id]
 
     def record_entry(self, entry: Entry) -> None:
-        """Take the bindings and removals of a MEMBERSHIP entry in the log."""
+        """Record the bindings and removals in a MEMBERSHIP log entry."""
         for change in MembershipChange.decode(entry.data).changes:
             if change.incarnation is not None:
                 self._logged[change.node_id] = (entry.index, change.incarnation)
@@ -261,14 +266,14 @@ class Admission:
                     del self._removed[next(iter(self._removed))]
 
     def removed_for_silence(self, node_id: str) -> bool:
-        """Whether this peer remembers that a leader has removed the node, and no operator."""
+        """Return whether the node is known to have been removed for being unreachable, rather than by an operator."""
         return self._removed.get(node_id, False)
 
     def accepts_data_from(self, node_id: str) -> bool:
-        """Whether to take data from a peer that was admitted: it would still be admitted.
+        """Return whether a previously admitted peer would still be admitted, so that its data can be accepted.
 
-        A peer without an origin takes that of the first sender. So it never has data of two clusters, even if both
-        have admitted it.
+        A peer without an origin adopts the first sender's origin. It therefore never mixes data from two clusters, even
+        if both have admitted it.
         """
         hello = self._hellos.get(node_id)
         if self.is_superseded(node_id):
@@ -279,23 +284,23 @@ class Admission:
         return theirs == self.origin
 
     def is_superseded(self, node_id: str) -> bool:
-        """Whether a peer that was admitted would be rejected now, as the log binds another incarnation."""
+        """Return whether an admitted peer would now be refused because the log binds a different incarnation."""
         if (claimed := self._claimed.get(node_id)) is None:
             return False
         bound = self._binding_against(node_id, claimed[0])
         return bound is not None and claimed[1] != bound[1] and claimed[0] <= bound[0]
 
     def _applied(self, node_id: str) -> tuple[int, str] | None:
-        """(log index, incarnation) of a node's binding in the applied membership."""
+        """Return the (log index, incarnation) of the node's binding in the applied membership, or None."""
         record = self.membership.members.get(node_id)
         return (record.bound_index, record.incarnation) if record is not None and record.incarnation else None
 
     def _binding_against(self, node_id: str, bound_index: int) -> tuple[int, str] | None:
-        """The binding that a peer is checked against, if it claims to be bound at this index."""
+        """Return the binding to validate a peer against, given that it claims to be bound at ``bound_index``."""
         return self._applied(node_id) or (None if bound_index else self._bound(node_id))
 
     def _bound(self, node_id: str) -> tuple[int, str] | None:
-        """(log index, incarnation) of the newest known binding of a node, committed or not."""
+        """Return the (log index, incarnation) of the node's newest known binding, committed or not."""
         applied = self._applied(node_id)
         logged = self._logged.get(node_id)
         if logged is not None and logged[0] <= self.applied_index:
@@ -303,7 +308,7 @@ class Admission:
         return max(applied, logged) if applied and logged else applied or logged
 
     def hello(self) -> Hello:
-        """The hello of this peer."""
+        """Return this peer's hello."""
         record = self.membership.members.get(self._identity.node_id)
         bound = record is not None and record.incarnation == self._identity.incarnation
         attributes = dict(self._attributes)
@@ -333,21 +338,21 @@ class Admission:
         return membership.members[min(others)].incarnation
 
     def hello_of(self, node_id: str) -> Hello | None:
-        """The hello with which the node was admitted last."""
+        """Return the hello with which the node was most recently admitted, or None."""
         return self._hellos.get(node_id)
 
     def names(self) -> set[str]:
-        """The ``cluster_name`` of the members: none, one, or several while it is being changed."""
+        """Return the members' ``cluster_name`` values. There may be several while the cluster is being renamed."""
         recorded = [record.attributes for record in self.membership.members.values()]
         return {attributes[NAME] for attributes in (self._attributes, *recorded) if NAME in attributes}
 
     def replaces(self, hello: Hello) -> bool:
-        """Whether the incarnation differs from the one that was admitted last under this node id."""
+        """Return whether the hello's incarnation differs from the one last admitted under the same node id."""
         claimed = self._claimed.get(hello.node_id)
         return claimed is not None and claimed[1] != hello.incarnation
 
     def admit(self, hello: Hello) -> str | None:
-        """Admit the peer and remember its hello: None. Or reject it: the reason."""
+        """Admit the peer, remember its hello and return None, or return the reason for refusing it."""
         reason = self._refusal(hello)
         if reason is None:
             self._claimed[hello.node_id] = (hello.bound_index, hello.incarnation)
@@ -359,14 +364,14 @@ class Admission:
         return reason
 
     def _forget_others(self) -> None:
-        """Keep a bounded number of hellos of nodes that are not members: anybody can invent node ids."""
+        """Limit the number of hellos kept for non-members, since anyone can make up node ids."""
         others = [node_id for node_id in self._hellos if node_id not in self.membership.ids]
         for node_id in others[: max(0, len(others) - OTHERS_MAX)]:
             del self._hellos[node_id]
             del self._claimed[node_id]
 
     def attributes_of(self, node_id: str) -> Mapping[str, str]:
-        """The attributes of a member: from its last hello, or else from the membership."""
+        """Return a member's attributes from its last hello, falling back to the membership."""
         hello = self._hellos.get(node_id)
         if hello is not None:
             return hello.attributes
@@ -374,7 +379,7 @@ class Admission:
         return record.attributes if record is not None else {}
 
     def set_announcements(self, announcements: Iterable[str]) -> None:
-        """Have these words, and no others, in each hello from now on."""
+        """Replace the announcements that are included in future hellos."""
         fixed = {name: value for name, value in self._attributes.items() if not name.startswith(ANNOUNCEMENT_PREFIX)}
         self._attributes = fixed | {ANNOUNCEMENT_PREFIX + announcement: "yes" for announcement in announcements}
 
@@ -384,33 +389,33 @@ class Admission:
         self.changes += 1
 
     def is_promotable(self, node_id: str) -> bool:
-        """Whether the member may be given a vote: it is neither a permanent learner nor shutting down."""
+        """Return whether the member may be promoted, meaning it is neither a permanent learner nor shutting down."""
         claimed = self._attributes if node_id == self._identity.node_id else self.attributes_of(node_id)
         record = self.membership.members.get(node_id)
         return record is not None and LEARNER not in record.attributes and LEARNER not in claimed
 
     def durable_members(self) -> list[str]:
-        """The members that are known to be durable. A founder that has never connected has no attributes yet."""
+        """Return the members known to be durable. An initial member that has never connected has no attributes yet."""
         members = self.membership.members.items()
         return [
             name for name, record in members if record.attributes.keys() - GRANTED and is_durable(record.attributes)
         ]
 
     def recovers_after_s(self) -> float:
-        """The shortest time without a leader after which this cluster may recover its quorum; infinite if never."""
+        """Return the minimum time without a leader before quorum recovery may run, or infinity if it never does."""
         known = (self._attributes, *(record.attributes for record in self.membership.members.values()))
         times_s = [float(text) for each in known if re.fullmatch(r"[0-9]+\.[0-9]+", text := each.get(RECOVERS, ""))]
         return min(times_s) if times_s and not self.durable_members() else math.inf
 
     def known_incarnation(self, node_id: str) -> str:
-        """The incarnation of the node: the bound one, or else that of its last hello; empty if neither is known."""
+        """Return the node's bound incarnation, falling back to the one in its last hello, then to an empty string."""
         bound = self._bound(node_id)
         return bound[1] if bound is not None else self._claimed.get(node_id, (0, ""))[1]
 
     def recognizes(self, hello: Hello) -> bool:
-        """Whether the peer surely belongs to this cluster: it has our origin.
+        """Return whether the peer definitely belongs to this cluster, meaning that it has the same origin.
 
-        While one of the two does not know its origin, an incarnation that our log binds is proof enough.
+        If either peer does not know its origin yet, an incarnation that is bound in our log is sufficient proof.
         """
         if hello.cluster_id != self._identity.cluster_id:
             return False
@@ -420,7 +425,7 @@ class Admission:
         return any(incarnation == hello.incarnation for _, incarnation in bindings)
 
     def other_cluster(self, hello: Hello) -> str | None:
-        """Why the peer counts as one of another cluster; None if it belongs to this one, or may."""
+        """Return why the peer is considered part of a different cluster, or None if it may belong to this one."""
         node_id, own = hello.node_id, self._identity
         if not hello.cluster_id and EMPTY in hello.attributes:
             return f"{Refused.REJOINING}: {node_id!r} has no cluster yet"
@@ -446,19 +451,19 @@ class Admission:
         return None
 
     def _has_foreign_binding(self, hello: Hello) -> bool:
-        """Whether a peer that is not recognized claims a binding that seems to be from the log of another cluster.
+        """Return whether an unrecognized peer claims a binding that appears to come from another cluster's log.
 
-        Even without origins, two bound peers of two clusters never admit each other: each would have to be bound after
-        all that the other has applied, which includes its own binding.
+        Even without origins, bound peers from two different clusters never admit each other. Each would have to be
+        bound later than everything the other has applied, which includes the other's own binding.
         """
         bound = self._bound(hello.node_id)
         if bound is None and hello.node_id in self.membership.ids:
-            return False  # a member that comes for the first time
+            return False  # a member that is connecting for the first time
         if hello.bound_index > self.applied_index:
             return bool(self.origin)  # a later member would have received the origin with its first snapshot
         if bound is None or not hello.bound_index:
             return False
-        # An earlier version would end at any other refusal, also in another cluster.
+        # An earlier release would stop on any other refusal, even if it belongs to a different cluster.
         would_end = hello.attributes.keys().isdisjoint((ORIGIN, REJOINS))
         return hello.bound_index > bound[0] or (bool(self.origin) and would_end)
 
@@ -476,7 +481,7 @@ class Admission:
         if node_id not in self.membership.ids and hello.bound_index <= self.applied_index:
             return self._non_member_reason(hello)
         # The incarnation that is bound at the higher index is the newer one.
-        # Before the bootstrap, a member that comes back empty has lost nothing, and must not be locked out.
+        # Before bootstrap, a member that restarts empty has lost nothing, and must not be locked out.
         claimed = None if self._waits_for_all and self.is_empty() else self._claimed.get(node_id)
         index, known = self._binding_against(node_id, hello.bound_index) or claimed or (0, hello.incarnation)
         if hello.bound_index > index:
@@ -492,12 +497,12 @@ class Admission:
     def _non_member_reason(self, hello: Hello) -> str:
         fact = f"{hello.node_id!r} is no member of this cluster as of entry {self.applied_index}"
         volatile = hello.attributes.get(STORAGE) == VOLATILE
-        # If the cause is forgotten, a new process in memory may join: it has no clock that tells how long it was away.
-        # So may a member that a quorum recovery has left out.
+        # If the cause of the removal is no longer known, a new in-memory process may join, because it cannot know how
+        # long it was away. The same goes for a member that was dropped by quorum recovery.
         left_out = hello.bound_index < self.recovery.log_index
         silent = self._removed.get(hello.node_id, left_out or (volatile and not hello.bound_index))
         if silent and volatile and ORIGIN not in hello.attributes:
-            # A peer in memory of an earlier version joins again only after this refusal.
+            # In earlier releases, this is the only refusal that makes an in-memory peer rejoin.
             refused = not_incarnation(hello.incarnation)
             return f"{Refused.INCARNATION}: {fact}: it may join with a new incarnation, {refused}"
         if silent:
@@ -507,7 +512,7 @@ class Admission:
         return f"{Refused.REMOVED}: {fact}: it may join again, with an empty data_dir and join="
 
     def moved(self) -> list[Hello]:
-        """The hellos of the members whose address differs from the one in the membership."""
+        """Return the hellos of members whose address differs from the one in the membership."""
         members = self.membership.members
         return [
             hello
@@ -516,8 +521,9 @@ class Admission:
         ]
 
     def unrecorded(self) -> MembershipChange | None:
-        """The change that records the hellos of the members: incarnations that are not bound yet, new addresses and new
-        attributes. None when everything is recorded.
+        """Return a change that records new information from the members' hellos, or None if there is none.
+
+        This covers incarnations that are not bound yet, new addresses and new attributes.
         """
         changes = []
         origin = self.origin or self._first_origin()
@@ -533,13 +539,13 @@ class Admission:
                 continue
             granted = {name: value for name, value in record.attributes.items() if name in GRANTED}
             if not is_permanent_learner(granted) and granted.get(LEARNER) != LEAVING + hello.attributes.get(RUN, ""):
-                granted.pop(LEARNER, None)  # the mark of an earlier run
+                granted.pop(LEARNER, None)  # the shutdown marker was left by an earlier run
             attributes = {**recorded_attributes(hello.attributes), **granted}
             if ORIGIN in attributes:
                 attributes[ORIGIN] = origin
             if NAME in record.attributes:
                 attributes.setdefault(NAME, record.attributes[NAME])
-            # Until its first record, each peer has the address that its own arguments gave this member.
+            # Until a member is first recorded, each peer uses the address for it from its own configuration.
             unrecorded = hello.address != record.address or bool(attributes and not record.attributes)
             change = MemberChange(
                 ChangeKind.UPDATE,
@@ -553,9 +559,9 @@ class Admission:
         return MembershipChange(tuple(changes)) if changes else None
 
     def _first_origin(self) -> str:
-        """The origin for a cluster without one; empty while a voter runs an earlier version.
+        """Return the origin to assign to a cluster without one, or an empty string if a voter runs an earlier release.
 
-        It follows from the oldest incarnation, so all leaders of an existing cluster propose the same.
+        The origin is derived from the oldest incarnation, so every leader of an existing cluster proposes the same one.
         """
         for node_id in self.membership.voters - {self._identity.node_id}:
             attributes = self.attributes_of(node_id)

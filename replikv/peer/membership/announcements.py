@@ -1,10 +1,10 @@
-"""Words that a running member tells the cluster about itself, such as the URL of its gateway for etcd's clients.
+"""Short strings that a running member publishes about itself, such as the URL of its etcd gateway.
 
-Each word is an attribute of the member, so it takes no revision of the map, and no lease. Attributes travel in hellos,
-and the leader records them in the membership. Every channel opens with a hello. So a member whose record is outdated
-opens a channel to each voter, and closes it again. This also works with leaders of earlier versions.
+Each announcement is a member attribute, so it uses neither a map revision nor a lease. Attributes are sent in hellos,
+and the leader records them in the membership. Since every channel opens with a hello, a member whose record is out of
+date simply opens and closes a channel to each voter. This also works with leaders that run earlier releases.
 
-The words of a member that has stopped stay in its record until it starts again.
+A stopped member's announcements remain in its record until it restarts.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from replikv.peer.runtime import Runtime
 __all__ = ["BACKUP_FAILED", "Announcements", "backup_failures"]
 
 BACKUP_FAILED: Final = "backup-failed "
-"""Followed by the reason, the word of a member whose continuous backup is failing."""
+"""The announcement prefix for a member whose continuous backup is failing. The reason follows the prefix."""
 
 FIRST_COMMANDS: Final = 3
-"""Members that know this version of the commands read announcements."""
+"""The lowest command version whose members read announcements."""
 
 
 def backup_failures(runtime: Runtime) -> dict[str, str]:
-    """Node id -> why its backups fail, for this peer and the members that it has not lost contact with."""
+    """Map node ids to the reason their backups are failing, for this peer and the members it is in contact with."""
     admission, address_book, prefix = runtime.admission, runtime.address_book, ANNOUNCEMENT_PREFIX + BACKUP_FAILED
     attributes = {
         node_id: record.attributes
@@ -46,7 +46,7 @@ def backup_failures(runtime: Runtime) -> dict[str, str]:
 
 
 class Announcements:
-    """The words of this peer, and those of the other members."""
+    """Publishes this peer's announcements and looks up those of other members."""
 
     def __init__(
         self,
@@ -57,11 +57,14 @@ class Announcements:
         self._start_soon = start_soon
         self._active: list[str] = []
         self._changed: trio.Event | None = None
-        """None until the first word."""
+        """Set when the announcements change. None until the first announcement is made."""
 
     @contextlib.contextmanager
     def announcing(self, announcement: str) -> Iterator[None]:
-        """Announce a word during a block. The others learn of it soon after. Raises ClusterClosedError."""
+        """Publish an announcement for the duration of a ``with`` block.
+
+        Other members see it shortly afterwards. Raise ClusterClosedError if the peer has been closed.
+        """
         if self._changed is None:
             self._start_soon(self._publish, "announcements")
             self._changed = trio.Event()
@@ -74,11 +77,11 @@ class Announcements:
             self._changed.set()
 
     def of(self, node_id: str) -> set[str]:
-        """The words of a member."""
+        """Return a member's announcements."""
         return set(self._active) if node_id == self._runtime().identity.node_id else self._recorded(node_id)
 
     def supported_by_all(self) -> bool:
-        """False while a member is known to run a version without announcements."""
+        """Return False if any member is known to run a release that does not support announcements."""
         runtime = self._runtime()
         others = runtime.admission.membership.ids - {runtime.identity.node_id}
         known = (versions_in(runtime.admission.attributes_of(node_id)) for node_id in others)
@@ -93,7 +96,7 @@ class Announcements:
         }
 
     async def _publish(self) -> None:
-        """Keep the record up to date: a new leader may have an old hello, and a peer may join again."""
+        """Keep this peer's record current. It can go stale if a new leader has an old hello or the peer rejoins."""
         while True:
             self._changed = trio.Event()
             runtime = self._runtime()
@@ -102,7 +105,7 @@ class Announcements:
             with trio.move_on_after(runtime.settings.connect_timeout_s):
                 async with trio.open_nursery() as nursery:
                     if runtime.running and self._recorded(own) != set(self._active):
-                        runtime.admission.changes += 1  # if this peer leads, it looks at its own hello again
+                        runtime.admission.changes += 1  # if this peer is the leader, make it recheck its own hello
                         for node_id in runtime.admission.membership.voters - {own}:
                             if runtime.address_book.connected(node_id):
                                 nursery.start_soon(runtime.greet, node_id)

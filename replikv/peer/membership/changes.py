@@ -1,12 +1,11 @@
-"""Changes of the membership on request. Any member may request one, and the leader makes it (thesis 4; the rules are in
-raft/changer.py).
+"""Requested membership changes. Any member may request one, and the leader makes it (thesis 4; see raft/changer.py).
 
-A request names the configuration to reach, not a step. So it may be repeated, which also tells the result of a request
-whose answer was lost. The leader makes one change at a time. It rejects a change that would cost the quorum, unless it
-is forced. It rejects a change of an operator while another one is under way. Joining peers wait for their turn.
+A request describes the target configuration rather than a step, so it is idempotent. Retrying also reveals the outcome
+of a request whose response was lost. The leader makes one change at a time, and rejects a change that would lose the
+quorum unless it is forced. An operator's change is rejected while another is in progress, whereas joins are queued.
 
-A voter whose disk hangs still answers heartbeats, and a change cannot be taken back once it is in the log. So before it
-changes the voters, the leader appends an empty entry, and counts only the voters that have stored it.
+A voter with a hung disk still responds to heartbeats, and a change cannot be undone once it is in the log. Before
+changing the voters, the leader therefore appends an empty entry and counts only the voters that have persisted it.
 """
 
 from __future__ import annotations
@@ -71,35 +70,36 @@ __all__ = ["MembershipChanges"]
 T = TypeVar("T", JoinRequest, ChangeRequest)
 
 GRACE_TIMEOUTS: Final = 2
-"""Election timeouts for which the leader delays a change that would cost the quorum, before it rejects it. Meanwhile a
-new member may catch up, or a restarted one return."""
+"""The number of election timeouts that the leader waits before rejecting a change that would lose the quorum. In that
+time, a new member may catch up or a restarted member may come back."""
 
 
 class MembershipChanges:
-    """Requests changes from the leader, and makes them while this peer leads."""
+    """Sends membership change requests to the leader, and carries them out when this peer is the leader."""
 
     def __init__(self, identity: Identity, driver: Driver, transport: Transport, settings: Settings) -> None:
         self._identity = identity
         self._driver = driver
         self._transport = transport
         self._settings = settings
-        # Held while a change is made. The next ones wait for it.
+        # Held while a change is in progress. Later changes queue on it.
         self._change_lock = trio.Lock()
-        # Whether an operator has requested one of them. A second operator gets an error, and does not wait.
+        # Whether an operator's change is pending. A second operator request fails instead of waiting.
         self._change_requested = False
         self._log = get_logger("membership", node=identity.node_id)
 
-    # -- asking --------------------------------------------------------------------------------------------------------
+    # -- requesting changes --------------------------------------------------------------------------------------------
 
     async def change(self, changes: Sequence[MemberChange], *, forced: bool) -> None:
-        """Change the membership; return when this peer has applied the final configuration.
+        """Change the membership, and return once this peer has applied the final configuration.
 
-        After a cancellation the change may still happen.
+        If the call is cancelled, the change may still take effect.
 
         Raises:
             ConfigurationError: the change is invalid for this cluster.
-            UnavailableError: nothing was changed: the quorum would be lost, another change is under way, or no leader.
-            OutcomeUnknownError: proposed, but not known to be applied within ``settings.request_timeout_s``.
+            UnavailableError: nothing was changed, because the quorum would be lost, another change is in progress, or
+                there is no leader.
+            OutcomeUnknownError: the change was proposed but not confirmed within ``settings.request_timeout_s``.
         """
         deadline = self._driver.deadline()
         answer = await self.submit(ChangeRequest(tuple(changes), forced), deadline)
@@ -134,7 +134,7 @@ class MembershipChanges:
             ) from exc
 
     async def submit(self, request: Request, deadline: float) -> Answer:
-        """The answer of the leader, also after a change of leadership; ``deadline`` is on trio's clock."""
+        """Return the leader's response, retrying across leader changes. ``deadline`` is on trio's clock."""
         if isinstance(request, JoinRequest) and (non_member := self._check_previous_incarnation(request)):
             return non_member
         unknown = False
@@ -149,7 +149,7 @@ class MembershipChanges:
                 unknown = True
                 if isinstance(request, ChangeRequest):
                     request = dataclasses.replace(request, repeated=True)
-            # A change that was proposed may still be committed, whatever the answer to a later attempt is.
+            # A proposed change may still be committed, regardless of the response to a later attempt.
             elif answer.denial is not Denial.ELSEWHERE and not (unknown and isinstance(request, ChangeRequest)):
                 return answer
             if trio.current_time() + pause_s >= deadline:
@@ -164,7 +164,7 @@ class MembershipChanges:
         return Denied(Denial.LATER, f"{reason}; nothing was changed, so it is safe to try again")
 
     async def _submit_once(self, request: Request, deadline: float) -> Answer:
-        # The member that is asked compares the names, too: the leader may run a version that does not.
+        # The contacted member also compares cluster names, because the leader may run a release that does not.
         if (
             isinstance(request, JoinRequest)
             and self._driver.admission.names()
@@ -193,21 +193,21 @@ class MembershipChanges:
                 await channel.aclose()
         return answer
 
-    # -- making --------------------------------------------------------------------------------------------------------
+    # -- making changes on the leader ----------------------------------------------------------------------------------
 
     async def serve(self, node_id: str, channel: Channel, frame: bytes) -> None:
-        """Serve the request of another member. Raises trio's resource errors."""
+        """Serve a request from another member. May raise trio's resource errors."""
         try:
             request = decode_request(frame)
         except MalformedFrameError as exc:
             self._log.warning("malformed frame", sender=node_id, reason=str(exc))
             return
-        # A little before the deadline of the requesting peer, so that it receives the answer.
+        # Finish slightly before the requester's deadline, so that the response reaches it in time.
         deadline = self._driver.deadline() - self._settings.heartbeat_interval_s
         await channel.send(encode_answer(await self._handle(request, deadline)))
 
     async def _handle(self, request: Request, deadline: float) -> Answer:
-        """Serve the request, if this peer leads; return when the final configuration is applied here."""
+        """Serve the request if this peer is the leader, and return once the final configuration is applied locally."""
         if isinstance(request, CompareRequest):
             return self._check_cluster_id(request.cluster_id, "it") or self._accepted()
         if isinstance(request, JoinRequest):
@@ -237,8 +237,9 @@ class MembershipChanges:
             self._change_lock.release()
 
     async def _wait_current(self, deadline: float) -> bool:
-        """Wait until all membership changes in the log are applied: a new leader has entries that it has not applied
-        yet, and would decide by an old membership.
+        """Wait until every membership change in the log has been applied.
+
+        A new leader may have unapplied entries, and would otherwise base its decision on a stale membership.
         """
         raft = self._driver.node.raft
         with trio.move_on_at(deadline):
@@ -267,31 +268,31 @@ class MembershipChanges:
         return await self._make_change(ChangeRequest((change,)), deadline, request)
 
     def _check_node_id(self, request: JoinRequest) -> Denied | None:
-        """Why the peer cannot get its node id now. That may change while its request waits: the member may return."""
+        """Return a denial if the node id is unavailable. Its owner may come back while the request is waiting."""
         if (reason := self._node_id_conflict(request)) is not None:
             return Denied(Denial.IDENTITY, reason)
         voters = self._driver.node.raft.tracker.membership.voters
         present = [each for each in voters if each == self._identity.node_id or self._transport.is_connected(each)]
         if request.node_id in voters and 2 * len(present) <= len(voters):
-            # The change would take the vote from the former disk, which may yet restore the majority.
+            # The change would revoke the old incarnation's vote, which could still restore the quorum.
             return Denied(Denial.LATER, f"no majority of the voters is there to replace {request.node_id!r}")
         return None
 
     def _check_cluster_name(self, request: JoinRequest) -> Denied | None:
-        """The refusal of a new peer with another ``cluster_name``. A peer without a name may join any cluster."""
+        """Return a denial if a new peer has a different ``cluster_name``. A peer with no name may join any cluster."""
         admission = self._driver.admission
         name, names = request.attributes.get(NAME), admission.names()
         if not name or name in names or request.cluster_id:
             return None
         record = admission.membership.members.get(request.node_id)
         if not names and record is not None and record.address == request.address:
-            return None  # it is expected, as after a recovery, whose survivor may run without settings
+            return None  # an expected member, e.g. after a recovery whose survivor may be running without settings
         reason = name_mismatch_reason(request.node_id, name, min(names, default=""))
         self._log.warning("peer refused", peer=request.node_id, reason=reason)
         return Denied(Denial.IDENTITY, reason)
 
     def _check_previous_incarnation(self, request: JoinRequest) -> Denied | None:
-        """The refusal of a peer that looks for its own cluster, unless this one binds its old or new incarnation."""
+        """Return a denial if a rejoining peer names a previous incarnation and we bind neither it nor the new one."""
         previous = request.attributes.get(PREVIOUS_INCARNATION)
         record = self._driver.admission.membership.members.get(request.node_id)
         if not previous or (record is not None and record.incarnation in (previous, request.incarnation)):
@@ -313,13 +314,13 @@ class MembershipChanges:
         )
 
     def _is_known(self, record: MemberRecord, request: JoinRequest) -> bool:
-        """Whether the joining peer is this member already: it has asked before, or was added by name."""
+        """Return whether the joining peer already is this member, because it is retrying or was added by name."""
         if record.incarnation:
             return record.incarnation == request.incarnation
         return self._driver.admission.known_incarnation(request.node_id) in ("", request.incarnation)
 
     def _node_id_conflict(self, request: JoinRequest) -> str | None:
-        """Why the joining peer must not use its node id; None if it may."""
+        """Return why the joining peer must not use its node id, or None if it may."""
         node_id, own = request.node_id, self._identity
         record = self._driver.admission.membership.members.get(node_id)
         if record is None:
@@ -327,8 +328,8 @@ class MembershipChanges:
         if node_id == own.node_id or self._transport.is_connected(node_id):
             return f"{Refused.NODE_ID}: another process runs as {node_id!r} in this cluster: give each its own node id"
         if not is_durable(record.attributes) or REPLACES in request.attributes:
-            # The state of the member is lost. The change removes the vote of the old incarnation, and the new one,
-            # which has never voted, becomes a learner.
+            # The member's state is lost. The change removes the old incarnation's vote, and the new incarnation, which
+            # has never voted, becomes a learner.
             return None
         return (
             f"{Refused.INCARNATION}: {node_id!r} is a member with another data directory than the one it comes with:"
@@ -343,7 +344,7 @@ class MembershipChanges:
         return Denied(Denial.ELSEWHERE, f"{self._identity.node_id} does not lead; {why_unavailable(self._driver)}")
 
     def _accepted(self) -> Accepted:
-        # The first members have no entry in the log, and no snapshot can be taken before entry 1.
+        # The initial members have no log entry, and no snapshot can be taken before entry 1.
         return Accepted(max(1, self._driver.node.raft.membership_index), self._identity.cluster_id)
 
     async def _make_change(self, request: ChangeRequest, deadline: float, join: JoinRequest | None = None) -> Answer:
@@ -364,7 +365,10 @@ class MembershipChanges:
     async def _propose(
         self, request: ChangeRequest, deadline: float, join: JoinRequest | None
     ) -> Answer | tuple[int, int]:
-        """Propose the change as soon as it is allowed, and return its index and term. Or return the rejection."""
+        """Propose the change as soon as it is allowed. Return its index and term.
+
+        If nothing is proposed, return a denial, or an acceptance if the membership already matches the request.
+        """
         driver = self._driver
         grace_until = min(
             trio.current_time() + GRACE_TIMEOUTS * self._settings.election_timeout_s,
@@ -413,16 +417,16 @@ class MembershipChanges:
                 if rejection is not None and not in_grace and probed:
                     return Denied(Denial.LATER, rejection)
             except InvalidChangeError as exc:
-                # The only voter may go as soon as a newcomer votes.
+                # The only voter can be removed as soon as a new member has been promoted.
                 if not membership.joint and not (in_grace and driver.voter_manager.newcomers()):
                     return Denied(Denial.INVALID, str(exc))
             except ProposalDroppedError:
-                pass  # temporary: a change of the leader itself, a transfer, or too many entries
+                pass  # temporary: the leader's own change is pending, a transfer is running, or the log is backed up
             await trio.sleep(self._settings.heartbeat_interval_s)
         return denied
 
     def _previous_address_owners(self, membership: Membership, request: JoinRequest) -> list[str]:
-        """The members to remove because their address has been given to another host: pods, and workers anywhere."""
+        """Return the pods and workers to remove because their address has been reassigned to the joining peer."""
         among_pods = EPHEMERAL in self._driver.admission.attributes_of(self._identity.node_id)
         return [
             node_id
@@ -457,9 +461,9 @@ class MembershipChanges:
         return None
 
     def _transfer_before_removal(self, membership: Membership, after: Membership) -> bool:
-        """Whether this leader is to be removed, and transfers leadership to a remaining voter, which then removes it.
+        """If the change removes this leader, transfer leadership to a remaining voter. Return whether that started.
 
-        So this peer knows the leader when it is removed, and can revoke its leases.
+        The new leader then performs the removal, so this peer still knows a leader and can revoke its leases.
         """
         if self._identity.node_id in after.voters | after.learners | after.learners_next:
             return False
@@ -467,12 +471,12 @@ class MembershipChanges:
         return self._driver.node.transfer_leadership(self._driver.successor(membership.voters & after.voters))
 
     def _lacks_voter(self, membership: Membership, after: Membership) -> bool:
-        """Whether the change removes a vote that a new member could take over when it has caught up."""
+        """Return whether the change removes a vote that a new member could take over once it has caught up."""
         wanted = min(len(membership.voters), self._settings.voters_max)
         return len(after.voters) < wanted and not after.ids.isdisjoint(self._driver.voter_manager.newcomers())
 
     def _probe(self) -> int:
-        """The index of an entry that no majority has stored yet. Raises ProposalDroppedError."""
+        """Return the index of an uncommitted entry, appending one if necessary. May raise ProposalDroppedError."""
         node = self._driver.node
         if node.raft.log.committed == node.raft.log.last_index():
             node.propose(b"")
@@ -480,7 +484,7 @@ class MembershipChanges:
         return node.raft.log.last_index()
 
     def _rejection_reason(self, after: Membership, probe: int) -> str | None:
-        """Why a change of the voters has to wait, or is rejected; None if it may be proposed."""
+        """Return why a voter change must wait or be rejected, or None if it may be proposed."""
         voter_manager = self._driver.voter_manager
         if not voter_manager.settled:
             return f"{self._identity.node_id} is a new leader, and does not know yet which members are alive: try again"
@@ -488,7 +492,7 @@ class MembershipChanges:
 
 
 def fulfilled(membership: Membership, changes: Iterable[MemberChange]) -> bool:
-    """Whether the membership is already the result of the changes."""
+    """Return whether the membership already reflects the changes."""
     if membership.joint:
         return False
     for change in changes:
@@ -512,7 +516,7 @@ def fulfilled(membership: Membership, changes: Iterable[MemberChange]) -> bool:
 def validation_error(
     membership: Membership, changes: Iterable[MemberChange], evicted: Collection[str] = ()
 ) -> str | None:
-    """Why the changes are invalid; None if they may be proposed. The addresses of ``evicted`` members are free."""
+    """Return why the changes are invalid, or None if they are valid. Addresses of ``evicted`` members may be reused."""
     addresses = {record.address: node_id for node_id, record in membership.members.items() if node_id not in evicted}
     for change in changes:
         node_id = change.node_id
@@ -536,8 +540,10 @@ def validation_error(
 
 
 def with_final_attributes(membership: Membership, changes: Iterable[MemberChange]) -> tuple[MemberChange, ...]:
-    """The changes with their final attributes. A member that is promoted by name is not a permanent learner any more. A
-    member that becomes a permanent learner keeps its other attributes.
+    """Return the changes with their final attributes filled in.
+
+    An explicitly promoted member stops being a permanent learner. A member that becomes a permanent learner keeps its
+    other attributes.
     """
     proposed = []
     for change in changes:

@@ -1,21 +1,22 @@
-"""Gives up the vote of an ephemeral or in-memory member before its process exits.
+"""Demotes an ephemeral or in-memory voter to a learner before its process exits.
 
-Such a member may never come back, but its vote would still count toward the size of a majority. If three of them stop
-one after the other, the quorum is lost with the second one. A process cannot tell whether its pod is being deleted or
+Such a member may never come back, but its vote would still count toward the quorum size. If three such voters stop one
+after another, the quorum is lost when the second one stops. A process cannot tell whether its pod is being deleted or
 only a worker is being replaced, so it always assumes the former.
 
-1.  The member marks itself as leaving, and a learner keeps running until the membership has recorded that mark. No
-    leader promotes it after that, and if one promoted it before, it sees that first and continues as a voter.
-2.  A voter asks to be made a learner. That is a normal membership change (thesis 4), committed by majorities of the
-    configurations before and after it. The voter runs until it has applied the final configuration and, if it leads,
-    until there is another leader. So the remaining members need neither its vote nor its log.
-3.  The change cannot cost the quorum. A majority of n - 1 voters is never larger than a majority of n, and this voter
-    stops in any case. So the change is forced.
-4.  Learners that have caught up replace the voter in the same change (``VoterManager.successors``). If at most
-    ``VOTERS_ENOUGH`` voters are left and a learner is about to become one, this peer waits for that, for a part of the
-    shutdown timeout.
+1.  The member marks itself as leaving. A learner keeps running until that marker is recorded in the membership. No
+    leader promotes it after that point. If it was promoted earlier, it sees the promotion first and proceeds as a
+    voter.
+2.  A voter requests its own demotion. This is a normal membership change (thesis 4), committed by majorities of both
+    the old and the new configuration. The voter keeps running until it has applied the final configuration and, if it
+    is the leader, until another leader is elected. The remaining members then need neither its vote nor its log.
+3.  The change cannot lose the quorum: a majority of n - 1 voters is never larger than a majority of n, and this voter
+    is stopping anyway. The change is therefore forced.
+4.  Caught-up learners replace the voter in the same change (``VoterManager.replacements``). If at most
+    ``VOTERS_ENOUGH`` voters remain and a learner is about to be promoted, this peer spends part of the shutdown timeout
+    waiting for that promotion.
 
-The last voter keeps its vote, and so does a durable one: its next process has all its data.
+The last voter is not demoted. Neither is a durable voter, because its next process will have all of its data.
 """
 
 from __future__ import annotations
@@ -39,14 +40,14 @@ from replikv.raft.membership import ChangeKind, MemberChange
 __all__ = ["demote_self", "is_last_copy", "reclaim_vote"]
 
 VOTERS_ENOUGH: Final = 3
-"""The number of voters that tolerates the loss of one."""
+"""The number of voters needed to tolerate one failure."""
 
 
 @trio.lowlevel.enable_ki_protection
 async def demote_self(runtime: Runtime, grace_until: float, deadline: float) -> None:
-    """Return when the others no longer need this peer, when no quorum is connected, or at the deadline.
+    """Give up this peer's vote. Return once it is no longer needed, no quorum is reachable, or the deadline passes.
 
-    With few voters, this waits until ``grace_until`` for a learner to become a voter.
+    If there are few voters, wait until ``grace_until`` for a learner to be promoted.
     """
     node_id, raft, admission = runtime.identity.node_id, runtime.driver.node.raft, runtime.admission
     pause_s = runtime.settings.heartbeat_interval_s / 2
@@ -55,7 +56,7 @@ async def demote_self(runtime: Runtime, grace_until: float, deadline: float) -> 
     with trio.CancelScope(deadline=deadline):
         while runtime.running and _needed(runtime):
             led = led or raft.leader == node_id
-            # Each attempt is short: if another member stops meanwhile, there may be nothing left to wait for.
+            # Keep each attempt short: if another member stops in the meantime, there may be nothing left to wait for.
             until = min(deadline, trio.current_time() + runtime.settings.election_timeout_s / 2)
             changed = runtime.driver.membership_changed
             if node_id in admission.membership.learners:
@@ -85,7 +86,7 @@ def _demotion(runtime: Runtime) -> ChangeRequest:
 
 
 def _others(runtime: Runtime) -> set[str]:
-    """The other voters that are connected."""
+    """Return the other voters that are connected."""
     voters = runtime.admission.membership.voters - {runtime.identity.node_id}
     return {node_id for node_id in voters if runtime.address_book.connected(node_id)}
 
@@ -95,13 +96,16 @@ def _awaits_new_leader(runtime: Runtime) -> bool:
 
 
 def _reaches_quorum(runtime: Runtime) -> bool:
-    """A leader stands for its quorum: just after a promotion, the connections to new voters are not up yet."""
+    """Return whether a quorum is reachable.
+
+    Reaching the leader is enough, because connections to newly promoted voters may not be up yet.
+    """
     node_id, voters, others = runtime.identity.node_id, runtime.admission.membership.voters, _others(runtime)
     return runtime.driver.node.raft.leader in others or len(others) + (node_id in voters) > len(voters) // 2
 
 
 def _needed(runtime: Runtime) -> bool:
-    """Whether this peer votes or may yet be promoted, and reaches a quorum that could change that."""
+    """Return whether this peer is or may become a voter, and can reach a quorum that could change that."""
     node_id, membership = runtime.identity.node_id, runtime.admission.membership
     if runtime.driver.bootstrapping or node_id not in membership.members or not _reaches_quorum(runtime):
         return False
@@ -111,7 +115,7 @@ def _needed(runtime: Runtime) -> bool:
 
 
 def _about_to_vote(runtime: Runtime) -> bool:
-    """Whether there are few voters, and a connected learner may become one."""
+    """Return whether there are few voters and a connected learner could be promoted."""
     admission = runtime.admission
     return len(admission.membership.voters) <= VOTERS_ENOUGH and any(
         admission.is_promotable(node_id) and runtime.address_book.connected(node_id)
@@ -120,7 +124,7 @@ def _about_to_vote(runtime: Runtime) -> bool:
 
 
 def is_last_copy(runtime: Runtime) -> bool:
-    """Whether no member that stays behind is known to have the data, after :func:`demote_self`."""
+    """Return whether, after :func:`demote_self`, no remaining member is known to have the data."""
     node_id, admission = runtime.identity.node_id, runtime.admission
     if not admission.membership.is_voter(node_id) and _others(runtime):
         return False
@@ -130,9 +134,9 @@ def is_last_copy(runtime: Runtime) -> bool:
 
 @trio.lowlevel.enable_ki_protection
 async def reclaim_vote(runtime: Runtime) -> None:
-    """Ask for a vote while the mark of an earlier run is recorded: leaders of earlier versions never drop it."""
+    """Request promotion while an earlier run's shutdown marker remains. Leaders on earlier releases never clear it."""
     node_id, admission, settings = runtime.identity.node_id, runtime.admission, runtime.settings
-    with contextlib.suppress(KeyError):  # removed meanwhile
+    with contextlib.suppress(KeyError):  # this peer may be removed in the meantime
         while True:
             await trio.sleep(2 * settings.election_timeout_s)
             attributes = admission.membership.members[node_id].attributes

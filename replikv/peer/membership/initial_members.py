@@ -1,6 +1,6 @@
-"""The first members of a cluster that was founded with ``expect=``, and how a hello names them.
+"""The initial members of a cluster bootstrapped with ``expect=``, and their encoding in a hello.
 
-Their incarnations are bound from the beginning, at index 0, and the cluster id is a hash of these.
+Their incarnations are bound from the start, at index 0, and the cluster id is a hash of those bindings.
 """
 
 from __future__ import annotations
@@ -15,19 +15,19 @@ __all__ = ["decode_initial_members", "encode_initial_members", "initial_cluster_
 
 
 def initial_membership(initial_members: Iterable[tuple[str, str, str]]) -> Membership:
-    """The first membership, from the node id, address and incarnation of each founder."""
+    """Build the initial membership from each initial member's node id, address and incarnation."""
     records = {node_id: MemberRecord(address, incarnation) for node_id, address, incarnation in sorted(initial_members)}
     return Membership(voters=frozenset(records), members=records)
 
 
 def initial_cluster_id(first: Membership) -> str:
-    """The cluster id."""
+    """Return the cluster id derived from the initial membership."""
     bound = sorted((node_id, record.incarnation) for node_id, record in first.members.items())
     return hashlib.sha256(json.dumps(bound).encode()).hexdigest()[:32]
 
 
 def encode_initial_members(membership: Membership) -> str:
-    """The founders among the members, while the hello of one is not recorded; otherwise empty."""
+    """Encode the initial members, or return an empty string once all of their hellos have been recorded."""
     initial_members = {name: one for name, one in membership.members.items() if one.incarnation and not one.bound_index}
     if all(record.attributes for record in initial_members.values()):
         return ""
@@ -35,6 +35,6 @@ def encode_initial_members(membership: Membership) -> str:
 
 
 def decode_initial_members(text: str) -> Membership:
-    """The reverse of :func:`encode_initial_members`. Invalid lines are left out, so compare the cluster id."""
+    """Decode the output of :func:`encode_initial_members`. Invalid lines are skipped, so verify the cluster id."""
     lines = (line.split("\t") for line in text.split("\n"))
     return initial_membership((words[0], words[1], words[2]) for words in lines if len(words) == 3)

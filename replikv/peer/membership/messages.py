@@ -1,8 +1,8 @@
-"""Requests and answers about the membership. A channel carries one request and one answer, each of them a byte for its
-kind and canonical JSON.
+"""Membership requests and responses.
 
-Changes of the membership are rare, so their encoding need not be fast. On a channel of its own, a lost answer differs
-from a late one. Invalid bytes raise ``MalformedFrameError``.
+A channel carries one request and one response, each encoded as a kind byte followed by canonical JSON. Membership
+changes are rare, so the encoding does not need to be fast. Using a dedicated channel makes it possible to distinguish a
+lost response from a late one. Invalid input raises ``MalformedFrameError``.
 """
 
 from __future__ import annotations
@@ -35,34 +35,34 @@ __all__ = [
 ]
 
 REQUEST_BYTES_MAX: Final = 64 * 1024
-"""The size of a request or an answer. The largest ones name a few hundred members."""
+"""The maximum size of a request or response. The largest ones list a few hundred members."""
 
 NODE_ID_BYTES_MAX: Final = 128
-"""The size of a node id in UTF-8. Every handshake and the membership contain it."""
+"""The maximum size of a node id in UTF-8. Node ids appear in every handshake and in the membership."""
 FIELD_BYTES_MAX: Final = 512
-"""The size of an address or an attribute of a joining peer. A host name has at most 253 bytes."""
+"""The maximum size of a joining peer's address or of one attribute. A host name is at most 253 bytes long."""
 ATTRIBUTES_MAX: Final = 32
-"""The number of attributes. This version has ten; later ones may have more."""
+"""The maximum number of attributes of a joining peer. This leaves room for attributes added by later releases."""
 
 REQUEST: Final = 65
 ANSWER: Final = 66
-"""The first byte of the frame; :class:`FrameKind` has other values. They are on the wire: never change one."""
+"""The first byte of the frame, distinct from every :class:`FrameKind`. These are wire values and must never change."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ChangeRequest:
-    """Asks the leader to change the membership."""
+    """A request for the leader to change the membership."""
 
     changes: tuple[MemberChange, ...]
     forced: bool = False
-    """Whether to make the change even if it costs the quorum."""
+    """Whether to make the change even if it would lose the quorum."""
     repeated: bool = False
-    """Whether an earlier attempt got no answer: then a change that is already made is not an error."""
+    """Whether an earlier attempt went unanswered. If so, it is not an error if the change has already been made."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class JoinRequest:
-    """Asks to add a joining peer as a learner, or to recognize it. Sent to any member, which asks the leader."""
+    """A request to add a joining peer as a learner, or confirm its membership. Any member relays it to the leader."""
 
     node_id: str
     incarnation: str
@@ -74,31 +74,31 @@ class JoinRequest:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class CompareRequest:
-    """Asks a member whether it belongs to this cluster."""
+    """A request for a member to confirm that it belongs to the given cluster."""
 
     cluster_id: str
 
 
 class Denial(enum.StrEnum):
-    """The kind of a rejection: it tells what the requesting peer can do."""
+    """The category of a rejection, which determines what the requester can do next."""
 
     ELSEWHERE = "elsewhere"
-    """This peer cannot answer now, because it does not lead or is not a member: ask again, or ask another member."""
+    """The contacted peer is not the leader or not a member. Retry, or try another member."""
     LATER = "later"
-    """The present state of the cluster does not allow it: try again later. Nothing was changed."""
+    """The cluster's current state does not allow the change. Nothing was changed; retry later."""
     UNKNOWN = "unknown"
-    """The change was proposed, and its result is not known: ask again, as ``repeated``."""
+    """The change was proposed, but its outcome is unknown. Retry with ``repeated`` set."""
     INVALID = "mistake"
     """The request is invalid for this cluster."""
     IDENTITY = "identity"
-    """The joining peer must not use its identity: a node id in use, a lost disk, or another cluster."""
+    """The joining peer's identity is unusable: its node id is taken, its disk was lost, or it is in another cluster."""
     VERSION = "version"
-    """The program of the joining peer does not know all commands that the cluster uses."""
+    """The joining peer does not support all the commands that the cluster uses."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Accepted:
-    """The requested configuration is final at ``index``."""
+    """A successful response. The requested configuration is final as of log index ``index``."""
 
     index: int
     cluster_id: str
@@ -106,7 +106,7 @@ class Accepted:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Denied:
-    """The request was rejected, with the reason as a sentence."""
+    """A rejection, with a human-readable reason."""
 
     denial: Denial
     reason: str
@@ -124,22 +124,22 @@ _ANSWERS: Final[dict[str, type[Answer]]] = {"accepted": Accepted, "denied": Deni
 
 
 def is_request(frame: bytes) -> bool:
-    """Whether the first frame of a channel is a request."""
+    """Return whether the first frame on a channel is a membership request."""
     return frame[:1] == bytes([REQUEST])
 
 
 def encode_request(request: Request) -> bytes:
-    """The frame of a request."""
+    """Encode a request as a frame."""
     return _encode(REQUEST, _REQUESTS, request)
 
 
 def encode_answer(answer: Answer) -> bytes:
-    """The frame of an answer."""
+    """Encode a response as a frame."""
     return _encode(ANSWER, _ANSWERS, answer)
 
 
 def decode_request(frame: bytes) -> Request:
-    """The reverse of :func:`encode_request`. Raises MalformedFrameError."""
+    """Decode a request frame. Raise MalformedFrameError if it is invalid."""
     name, fields = _decode(REQUEST, frame)
     try:
         if name == "join":
@@ -159,7 +159,7 @@ def decode_request(frame: bytes) -> Request:
 
 
 def decode_answer(frame: bytes) -> Answer:
-    """The reverse of :func:`encode_answer`. Raises MalformedFrameError."""
+    """Decode a response frame. Raise MalformedFrameError if it is invalid."""
     name, fields = _decode(ANSWER, frame)
     try:
         if name == "accepted":
@@ -189,7 +189,7 @@ def _decode(kind: int, frame: bytes) -> tuple[str, dict[str, Any]]:
         raise MalformedFrameError(f"a frame of {len(frame)} bytes where a request or an answer was expected")
     try:
         fields = json.loads(frame[1:])
-        # JSON can escape half of a surrogate pair. It can be decoded, but not be encoded to the log again.
+        # JSON can escape a lone surrogate, which decodes fine but could not be encoded again for the log.
         json.dumps(fields, ensure_ascii=False).encode()
         name = fields.pop("kind")
     except (ValueError, KeyError, AttributeError, TypeError, RecursionError) as exc:
@@ -200,7 +200,7 @@ def _decode(kind: int, frame: bytes) -> tuple[str, dict[str, Any]]:
 
 
 def _check_sizes(request: JoinRequest) -> JoinRequest:
-    """The request, if its strings are small enough for the membership. Raises ValueError."""
+    """Return the request, or raise ValueError if its fields are missing or too large for the membership."""
     if not request.node_id or not request.incarnation or not request.address:
         raise ValueError("a newcomer without a node id, an incarnation or an address")
     texts = (request.incarnation, request.address, *request.attributes, *request.attributes.values())
@@ -215,7 +215,7 @@ T = TypeVar("T")
 
 
 def _checked(content: T, **types: type) -> T:
-    """The content, if these fields are of these types and ``attributes`` are strings. Raises TypeError."""
+    """Return ``content``, or raise TypeError if a field has the wrong type or an attribute is not a string."""
     for name, expected in types.items():
         if type(getattr(content, name)) is not expected:
             raise TypeError(f"{name} is no {expected.__name__}")

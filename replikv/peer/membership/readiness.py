@@ -1,4 +1,4 @@
-"""Whether a peer that was started has its final role, so that the next one may be stopped."""
+"""Checks whether a newly started peer has reached its final role, so that a rolling restart can stop the next one."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ if TYPE_CHECKING:
 __all__ = ["HostPeer", "unready_reason"]
 
 RECHECK_TIMEOUTS: Final = 5
-"""Election timeouts between two checks of a host's peer that has caught up. A lost connection triggers one at once."""
+"""Election timeouts between checks on a host's peer once it has caught up. A lost connection triggers a check early."""
 
 
 def unready_reason(node_id: str, membership: Membership, missing: Sequence[str], settings: Settings) -> str:
-    """What this peer waits for, as a sentence. Empty if it has its final role in the membership that it has applied,
-    and enough voters can be reached.
+    """Return why this peer is not ready, or an empty string if it has its final role and enough voters are reachable.
 
-    A learner that will become a voter is not ready: stopping a voter now could cost the quorum. A learner is ready when
-    all places of voters are taken. Enough voters are a majority and one more, so that any voter may be stopped; with
-    one or two voters, all of them. ``missing`` are the voters that cannot be reached.
+    The role is taken from the applied membership. A learner that is due to be promoted is not ready, because stopping a
+    voter at that point could lose the quorum. A learner is ready once the cluster has its maximum number of voters.
+    Enough voters means a majority plus one, so that any one of them can be stopped. With one or two voters, it means
+    all of them. ``missing`` lists the unreachable voters.
     """
     if membership.joint:
         return "a membership change is under way"
@@ -49,18 +49,18 @@ def unready_reason(node_id: str, membership: Membership, missing: Sequence[str],
 
 
 class HostPeer:
-    """What a worker knows about the peer that has its host's data and vote, which may run in another process."""
+    """A worker's view of the host's peer, which holds the host's data and vote and may run in another process."""
 
     def __init__(self, node_id: str, address: str) -> None:
         self.node_id = node_id
         self._address = address
-        # The incarnation that has reported being caught up; None until then, and after its connection is lost.
+        # The incarnation that reported being caught up. None before that report, and after the connection is lost.
         self._caught_up: str | None = None
 
     def unready_reason(self, membership: Membership, settings: Settings) -> str:
-        """As :func:`unready_reason`, for the host's peer. Works in any thread.
+        """Return :func:`unready_reason` for the host's peer. This is safe to call from any thread.
 
-        After a disk was replaced, the membership still has the vote of the old incarnation, which does not count.
+        After a disk replacement, the membership still lists the old incarnation as a voter, which does not count.
         """
         if not self._is_confirmed(membership):
             return f"{self.node_id}, the peer of this host, has not joined and caught up yet"
@@ -87,7 +87,7 @@ class HostPeer:
             with contextlib.suppress(OSError, ConfigurationError):
                 channel = await transport.call(self._address, runtime.admission.hello(), settings)
                 await channel.aclose()
-                if channel.hello is None:  # this transport does not pass on the other side's hello
+                if channel.hello is None:  # this transport does not expose the remote peer's hello
                     self._caught_up = runtime.admission.known_incarnation(self.node_id)
                 elif channel.hello.node_id == self.node_id and CATCHING_UP not in channel.hello.attributes:
                     self._caught_up = channel.hello.incarnation

@@ -1,28 +1,29 @@
-"""Appoints voters, removes members that are gone, and finds out which changes would cost the quorum.
+"""Chooses the voters, removes dead members, and determines which changes would lose the quorum.
 
-An application has many processes, and each contains a peer, but only a few peers vote. The leader chooses them: it
-gives the vote of a lost voter to a learner that has caught up, as the roles of dqlite do (canonical/go-dqlite,
+An application has many processes, each with its own peer, but only a few of them vote. The leader chooses the voters,
+and replaces a lost voter with a caught-up learner, similar to dqlite's role management (canonical/go-dqlite,
 ``app/roles.go``). Three rules make this safe:
 
-1.  A voter is lost only after a long silence (``replace_after_s``), which is longer than a restart. A new voter must
-    have been heard recently (``alive_within_s``) and have the log (thesis 4.2.1). A voter that returns too late becomes
-    a learner, so an unstable member moves a vote only once.
-2.  An odd number of voters never decreases. Without a replacement, a lost voter keeps its vote: it may return, and
-    fewer voters tolerate fewer failures. With an even number it is better to remove the vote: four voters with one down
-    tolerate no further failure, while the remaining three tolerate one. So of an even number, a voter that is silent
-    for ``SILENT_TIMEOUTS`` becomes a learner. It becomes a voter again when it returns. An ephemeral voter is the
-    exception: it is unlikely to return, so it is lost within seconds, and is demoted while ``VOTERS_MIN`` remain.
-3.  Without a quorum nothing is proposed. Every new voter is alive. So if a majority was alive before the change, a
-    majority is alive after it.
+1.  A voter counts as lost only after a long silence (``replace_after_s``), longer than a restart takes. A new voter
+    must have been heard from recently (``alive_within_s``) and be caught up (thesis 4.2.1). A voter that comes back too
+    late finds itself a learner, so a flapping member causes only one replacement.
+2.  An odd number of voters is never reduced. A lost voter keeps its vote until there is a replacement, because it may
+    come back and fewer voters tolerate fewer failures. With an even number, it is better to drop the vote: four voters
+    with one down tolerate no further failure, whereas the remaining three would tolerate one. In that case, a voter
+    that is silent for ``SILENT_TIMEOUTS`` is demoted, and promoted again when it comes back. Ephemeral voters are an
+    exception. They are unlikely to come back, so they count as lost within seconds, and are demoted as long as
+    ``VOTERS_MIN`` voters remain.
+3.  Nothing is proposed without a quorum, and every new voter is alive. If a majority was alive before the change, a
+    majority is therefore alive after it.
 
-A member that stays silent is removed (``plan_removals``). That never costs the quorum: the live voters are a
-majority before, and they all remain.
+A member that stays silent is removed (``plan_removals``). This never loses the quorum, because the live voters formed a
+majority before the removal and all of them remain.
 
-These rules and ``quorum_risk`` are pure functions. They expect a configuration that is not joint, because a joint
-one cannot be changed (thesis 4.3).
+These rules and ``quorum_risk`` are pure functions. They expect a non-joint configuration, because a joint configuration
+cannot be changed (thesis 4.3).
 
-:class:`VoterManager` runs on the leader, once per tick. It also records the hellos of members. A proposal that is lost
-is repeated by the next tick or the next leader.
+:class:`VoterManager` runs on the leader once per tick. It also records the members' hellos in the membership. A lost
+proposal is retried on the next tick or by the next leader.
 """
 
 from __future__ import annotations
@@ -47,51 +48,52 @@ from replikv.transport.refusals import FORCE
 __all__ = ["MemberState", "VoterManager", "plan_removals", "plan_role_changes", "quorum_risk", "removal_after_s"]
 
 SILENT_TIMEOUTS: Final = 3
-"""Election timeouts after which a silent voter of an even number loses its vote. A busy process pauses for less."""
+"""The number of election timeouts after which a silent voter is demoted if the number of voters is even. This is longer
+than a busy process is likely to pause."""
 
 REMOVAL_TIMEOUTS: Final = 5
-"""Election timeouts for which a member is silent at least before it is removed, whatever the settings say."""
+"""The minimum silence before a member is removed, in election timeouts, regardless of the settings."""
 
 VOTERS_MIN: Final = 3
-"""A silent voter with a disk is removed only if so many remain: it may return with its data, and restore a majority."""
+"""The minimum number of voters left after removing a silent durable voter, which might return and restore a quorum."""
 
 REMOVALS_MAX: Final = 64
-"""Members that one change removes, so that its entry is small."""
+"""The maximum number of members removed in one change, which keeps the log entry small."""
 
 JOINING_BYTES_PER_S: Final = 256 * 1024
-"""A new member is silent while it receives and reads its first snapshot. It has time for that at this low rate."""
+"""The conservative transfer rate assumed for a new member, which is silent while it receives and loads its snapshot."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemberState:
-    """The state of one member, as the leader knows it."""
+    """The leader's view of one member."""
 
     node_id: str
     voter: bool
     zone: str = ""
-    """The zone of the member; members of one zone fail together. Empty: the member is alone in its zone."""
+    """The member's failure zone. If empty, the member is treated as being in a zone of its own."""
     promotable: bool = True
-    """Whether it may become a voter; False for a permanent learner, and for a member that is shutting down."""
+    """Whether the member may become a voter. False for permanent learners and members that are shutting down."""
     silent_s: float = 0.0
-    """The time since its last frame: 0 for the leader itself, infinite without any frame."""
+    """The time since the member's last frame. This is 0 for the leader, and infinite if no frame has arrived."""
     caught_up: bool = True
-    """Whether it has all entries that the leader had an election timeout ago."""
+    """Whether the member has every entry that the leader had one election timeout ago."""
     volatile: bool = False
-    """Whether its data does not outlast it: it is ephemeral, or has no disk."""
+    """Whether the member's data is lost when it stops, because it is ephemeral or has no disk."""
     ephemeral: bool = False
-    """Whether its silence is more likely a deleted pod than a restart."""
+    """Whether silence from this member is more likely to mean a deleted pod than a restart."""
     gone: bool = False
-    """Whether it has been silent for so long that it is to be removed."""
+    """Whether the member has been silent long enough to be removed."""
 
 
 def removal_after_s(settings: Settings, *, volatile: bool) -> float:
-    """The silence after which a member is removed; infinite if it never is."""
+    """Return how long a member must be silent before it is removed, or infinity if it is never removed."""
     after_s = settings.memory_member_remove_after_s if volatile else settings.member_remove_after_s
     return max(after_s or math.inf, REMOVAL_TIMEOUTS * settings.election_timeout_s)
 
 
 def plan_removals(states: Sequence[MemberState], *, alive_within_s: float) -> tuple[MemberChange, ...]:
-    """The removals of members that are gone: of one voter at most, and of learners."""
+    """Return the changes that remove dead members. At most one of them removes a voter."""
     voters = [state.node_id for state in states if state.voter]
     alive = {state.node_id for state in states if state.silent_s < alive_within_s}
     if not _is_majority(alive, voters):
@@ -110,14 +112,14 @@ def plan_role_changes(
     alive_within_s: float,
     ephemeral_after_s: float = math.inf,
 ) -> tuple[MemberChange, ...]:
-    """The changes of roles that the leader should propose now, in one membership change; empty if there are none.
+    """Return the role changes that the leader should now propose as a single membership change, if any.
 
-    ADD_VOTER for the new voters, in the order of choice, then ADD_LEARNER for the voters that they replace. Lost voters
-    are replaced first, beginning with the longest silence. Then the number of voters grows up to ``voters_max``. If
-    there are more voters already, none is demoted. Each choice falls on the zone with the fewest voters, and in it on
-    the smallest node id, so the order of ``states`` does not matter. If the result is an even number of voters and
-    no candidate is left, the voter with the longest silence is demoted as well. Ephemeral voters are lost after
-    ``ephemeral_after_s`` already.
+    The result lists ADD_VOTER for each new voter in the order chosen, then ADD_LEARNER for the voters being replaced.
+    Lost voters are replaced first, longest silence first. The number of voters then grows up to ``voters_max``, but
+    excess voters are not demoted. Each promotion picks the zone with the fewest voters and the lowest node id within
+    it, so the order of ``states`` does not matter. If this results in an even number of voters and no candidates
+    remain, the voter that has been silent longest is demoted as well. Ephemeral voters count as lost after only
+    ``ephemeral_after_s``.
     """
     voters = [state for state in states if state.voter]
     alive = {state.node_id for state in states if state.silent_s < alive_within_s}
@@ -161,10 +163,10 @@ def plan_role_changes(
 
 
 def quorum_risk(states: Sequence[MemberState], voters_after: Collection[str], *, alive_within_s: float) -> str | None:
-    """Why a change to ``voters_after`` would cost the quorum, and what to do; None if it would not.
+    """Return why changing to ``voters_after`` would lose the quorum and what to do about it, or None if it is safe.
 
-    A node in ``voters_after`` without a standing was never heard. Voters that are down may be removed while enough of
-    the other voters are alive.
+    A node in ``voters_after`` with no entry in ``states`` is treated as never heard from. Voters that are down may be
+    removed as long as enough other voters are alive.
     """
     silent_s = {state.node_id: state.silent_s for state in states}
     voters_before = {state.node_id for state in states if state.voter}
@@ -211,7 +213,7 @@ def quorum_risk(states: Sequence[MemberState], voters_after: Collection[str], *,
 
 
 def _zone(state: MemberState) -> tuple[str, str]:
-    """The key of the zone. The key of a member without a zone differs from that of every named zone."""
+    """Return a key for the member's zone. A member without a zone gets a key that matches no named zone."""
     return (state.zone, "") if state.zone else ("", state.node_id)
 
 
@@ -224,7 +226,7 @@ def _is_majority(alive: Collection[str], voters: Collection[str]) -> bool:
 
 
 def _count(alive: Collection[str], voters: Iterable[str]) -> str:
-    """How many voters are alive, and how many must be, in words."""
+    """Describe how many voters are alive and how many are required."""
     ids = set(voters)
     return f"{len(ids & set(alive))} of {len(ids)} voters are alive where {_majority(ids)} must be,"
 
@@ -236,34 +238,34 @@ def _silence(who: str, seconds: float) -> str:
 
 
 class VoterManager:
-    """Observes the members while this peer leads, and proposes the changes of the membership that need no request."""
+    """Monitors the members while this peer is the leader, and proposes automatic membership changes."""
 
     def __init__(
         self, node: RawNode, admission: Admission, settings: Settings, state_bytes: Callable[[], int] = lambda: 0
     ) -> None:
         self._node = node
         self._state_bytes = state_bytes
-        # Node id -> its incarnation, and the tick at which this leader first saw it among the members.
+        # Maps each node id to its incarnation and the tick at which this leader first saw it as a member.
         self._seen: dict[str, tuple[str, int]] = {}
-        # The tick at which to look for members that are gone.
+        # The tick of the next check for dead members.
         self._removals_at = 0
-        # ``Admission.changes`` when all hellos were last found recorded.
+        # The value of ``Admission.changes`` at the last check that found every hello already recorded.
         self._recorded_as_of = -1
         self._admission = admission
         self._settings = settings
-        # Node id -> the tick of its last frame. A connection may be up although the process behind it is gone.
+        # Maps each node id to the tick of its last frame. A connection can stay up after the remote process has died.
         self.last_contact: dict[str, int] = {}
         self._ticks = 0
-        # The tick of the election, and its term. A follower receives frames from its leader only, so for a new leader
-        # the silence of the members begins with its election.
+        # The tick and term in which this peer was elected. A follower only receives frames from its leader, so a new
+        # leader measures each member's silence from the time of its election.
         self._since = 0
         self._term = 0
-        # The last index of the log at each tick of the last election timeout.
+        # The last log index at each tick during the most recent election timeout.
         self._last_indexes: deque[int] = deque(maxlen=settings.election_ticks)
         self._log = get_logger("voters")
 
     def tick(self, ticks: int) -> None:
-        """Propose what is needed. Called once per tick while this peer leads."""
+        """Propose any membership change that is due. Called once per tick while this peer is the leader."""
         raft = self._node.raft
         self._ticks = ticks
         if raft.term != self._term:
@@ -290,7 +292,7 @@ class VoterManager:
 
     @property
     def settled(self) -> bool:
-        """Whether this leader knows which members are alive: it has heard all, or has led for an election timeout."""
+        """Whether member liveness is known, because every member has responded or an election timeout has passed."""
         raft = self._node.raft
         if raft.term != self._term:
             return False
@@ -300,18 +302,18 @@ class VoterManager:
         )
 
     def member_states(self, *, silent_learners: bool = True, stored: int = 0) -> list[MemberState]:
-        """The state of each member. Silent learners may be many, and cannot become voters.
+        """Return the state of each member. Silent learners can be omitted, as they may be many and cannot be promoted.
 
-        With ``stored``, a member counts as caught up if it has the entry at that index on its disk.
+        If ``stored`` is given, a member counts as caught up once it has persisted the entry at that index.
         """
         raft = self._node.raft
         membership = raft.tracker.membership
         settings = self._settings
-        # A member that keeps up has this index: the end of the log one election timeout ago, or at the election. Thesis
-        # 4.2.1 requires that the last round of catching up was shorter than an election timeout.
+        # A member that is keeping up has reached the index at which the log ended one election timeout ago (or at the
+        # election). Thesis 4.2.1 requires the last catch-up round to be shorter than an election timeout.
         enough = stored or (self._last_indexes[0] if self._last_indexes else raft.log.last_index())
-        # Pods of earlier versions keep their data in memory, and do not say that they are ephemeral. Neither has a
-        # founder said so that was deleted before its first connection.
+        # Pods on earlier releases keep their data in memory and do not report being ephemeral. Nor does an initial
+        # member that was deleted before it first connected.
         among_pods = EPHEMERAL in self._admission.attributes_of(raft.id)
         states = []
         for node_id, progress in raft.tracker.progress.items():
@@ -335,16 +337,16 @@ class VoterManager:
         return states
 
     def quorum_risk(self, voters_after: Collection[str], *, stored: int = 0) -> str | None:
-        """Why a change to these voters would cost the quorum; None when it does not."""
+        """Return why changing to these voters would lose the quorum, or None if it is safe."""
         return quorum_risk(
             self.member_states(stored=stored), voters_after, alive_within_s=self._settings.election_timeout_s
         )
 
     def replacements(self, after: Membership) -> tuple[MemberChange, ...]:
-        """The changes that promote learners in place of the voters that ``after`` lacks.
+        """Return the changes that promote learners to replace the voters missing from ``after``.
 
-        They are part of the same membership change, so the number of voters does not decrease in between. They are
-        needed most if a remaining voter is down, so that does not prevent them.
+        The promotions are part of the same membership change, so the number of voters never dips. A remaining voter
+        that is down does not prevent them, since that is when they are needed most.
         """
         before = self._node.raft.tracker.membership
         states = [
@@ -365,9 +367,9 @@ class VoterManager:
         )
 
     def silent_voter_demotions(self, after: Membership) -> tuple[MemberChange, ...]:
-        """The demotions of silent ephemeral voters, if the live voters of ``after`` would not be a majority.
+        """Return changes that demote silent ephemeral voters if the live voters in ``after`` would lack a majority.
 
-        This keeps the quorum when one pod shuts down gracefully soon after another was killed.
+        This preserves the quorum when one pod shuts down gracefully soon after another was killed.
         """
         voters = [state for state in self.member_states() if state.node_id in after.voters]
         alive = {voter.node_id for voter in voters if voter.silent_s < self._settings.election_timeout_s}
@@ -377,7 +379,7 @@ class VoterManager:
         return tuple(MemberChange(ChangeKind.ADD_LEARNER, node_id) for node_id in silent)
 
     def newcomers(self) -> list[str]:
-        """The live learners that become voters when they have the log and there is a place."""
+        """Return the live learners that will be promoted once they have caught up and there is a vacancy."""
         return [
             state.node_id
             for state in self.member_states()

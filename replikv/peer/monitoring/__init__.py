@@ -1,1 +1,1 @@
-"""What a peer reports about itself: status, metrics, health and the findings of ``doctor()``."""
+"""Peer monitoring: status, metrics, health tracking and ``doctor()`` findings."""

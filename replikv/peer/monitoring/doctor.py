@@ -1,7 +1,8 @@
-"""The diagnosis of a peer: a pure function from what it observes to sentences for the operator.
+"""Diagnoses a peer with a pure function that turns its observations into findings for the operator.
 
-Each sentence says what happened, to which member, for how long, and what to do. The most important comes first: what
-stops the cluster (no leader, no quorum) or may cause wrong answers, then what stops a member, then what soon will.
+Each finding states what happened, to which member, for how long, and what to do. Findings are ordered by severity:
+first problems that stop the cluster (no leader, no quorum) or may cause incorrect results, then problems that stop a
+member, then those that are about to.
 """
 
 from __future__ import annotations
@@ -28,52 +29,52 @@ __all__ = [
 ]
 
 ANSWER_TIMEOUTS: Final = 1
-"""Election timeouts within which a leader's heartbeats arrive and are answered: CheckQuorum counts a follower as silent
-after one without an answer (thesis 6.2)."""
+"""The number of election timeouts within which a heartbeat should be delivered and acknowledged. CheckQuorum treats a
+follower as inactive after one election timeout without a response (thesis 6.2)."""
 
 CAMPAIGN_TIMEOUTS: Final = 2
-"""Election timeouts within which, without a leader, every running voter campaigns, so that all others receive its
-requests (paper, section 5.2: after a random time between one and two of them)."""
+"""The number of election timeouts within which every running voter campaigns when there is no leader, so that all other
+voters hear from it. The randomized timeout is between one and two election timeouts (paper, section 5.2)."""
 
 START_TIMEOUTS: Final = 3
-"""Election timeouts for which voters may be missing while there is no leader: processes that start together take as
-long."""
+"""The number of election timeouts before missing voters are reported when there is no leader. Processes that start
+together need about this long."""
 
 ELECTION_TIMEOUTS: Final = 5
-"""Election timeouts after which an election among voters that reach each other should be over: split votes are rare
-enough for two or three rounds (paper, section 9.3)."""
+"""The number of election timeouts within which connected voters should have elected a leader. Split votes are rare, so
+two or three rounds are enough (paper, section 9.3)."""
 
 PROGRESS_TIMEOUTS: Final = 5
-"""Election timeouts without progress after which a follower that lacks entries, a membership change, or the applying of
-entries counts as stuck. Much longer than the slowest sync of a busy disk."""
+"""The number of election timeouts without progress after which a lagging follower, a membership change or the applier
+counts as stuck. This is much longer than the slowest fsync on a busy disk."""
 
 BEHIND_ENTRIES: Final = 5_000
-"""A follower that lacks more entries is far behind, even while it catches up. The default of
-``Settings.trailing_entries``: older entries may be compacted, so that a snapshot has to be sent."""
+"""The lag, in entries, above which a follower is reported even if it is catching up. This matches the default of
+``Settings.trailing_entries``, beyond which entries may be compacted and a snapshot must be sent instead."""
 
 SNAPSHOT_STALLED_S: Final = 10.0
-"""A snapshot of which no byte was sent for so long is stuck. Receivers give a silent sender up after the same time."""
+"""The time without progress after which a snapshot transfer counts as stuck. Receivers use the same timeout."""
 
 STALL_TIMEOUTS: Final = 0.5
-"""A stall of half an election timeout is reported: one twice as long costs a leader its leadership."""
+"""The shortest stall that is reported, in election timeouts. A stall twice this long costs a leader its leadership."""
 
 CLOCK_JUMP_S: Final = 1.0
-"""Larger jumps of the wall clock are reported also without lease reads. NTP steps the clock by more than 0.128 s."""
+"""The smallest wall clock jump that is reported without lease reads. NTP steps the clock for offsets above 0.128 s."""
 
 LEASE_JUMP_TIMEOUTS: Final = CLOCK_DRIFT_MAX
-"""With lease reads, larger jumps are reported: the drift that they allow, as a part of the election timeout."""
+"""The smallest clock jump reported with lease reads: their drift allowance, as a fraction of the election timeout."""
 
 BREAKS_MIN: Final = 2
-"""So many lost connections without progress are no restart."""
+"""The number of disconnects without progress that can no longer be explained by a restart."""
 
 NAMED_MAX: Final = 5
-"""More learners that cannot be reached share one sentence."""
+"""The number of unreachable learners above which they are summarized in a single finding."""
 
 QUOTA_SHARE: Final = 0.9
-"""A fuller map is reported: a part of its limits."""
+"""The fraction of its size or key limit at which the map is reported as nearly full."""
 
 RECENT_S: Final = 600.0
-"""For how long a past stall or clock jump is reported: an operator who got an alarm still finds its reason."""
+"""How long a past stall or clock jump is reported, so that an operator responding to an alert can find the cause."""
 
 RECOVERY_NOTICE: Final = (
     "a majority of the voters was gone for good, and the cluster continues from the newest surviving replica: recent"
@@ -83,19 +84,19 @@ RECOVERY_NOTICE: Final = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Contact:
-    """The connection to another member, as this peer observes it."""
+    """This peer's view of its connection to another member."""
 
     node_id: str
     silent_s: float = 0.0
-    """The time since its last frame, or since it connected; infinite if it did neither since this peer started."""
+    """The time since the member last sent a frame or connected. Infinite if it has not since this peer started."""
     connected: bool = True
-    """Whether the connection that this peer sends on is up."""
+    """Whether the outgoing connection to the member is up."""
     away_s: float = math.inf
     """The time since the connection was lost."""
     volatile: bool = False
-    """Whether its data does not outlast it, so that the leader removes it once it stays silent."""
+    """Whether the member's data is lost when it stops, in which case the leader removes it if it stays silent."""
     ephemeral: bool = False
-    """Whether it is a pod that is replaced rather than restarted."""
+    """Whether the member is a pod that is replaced rather than restarted."""
     address: str = ""
 
 
@@ -106,23 +107,23 @@ class SnapshotSending:
     since_s: float
     bytes_sent: int
     stalled_s: float
-    """The time since its last byte was sent, or since it began."""
+    """The time since data was last sent, or since the transfer started."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FollowerLag:
-    """A follower's log, as the leader knows it."""
+    """The leader's view of a follower's replication progress."""
 
     node_id: str
     lag_entries: int = 0
     """The leader's last index minus the follower's match index."""
     stalled_s: float = 0.0
-    """The time since the match index grew last, or since the follower lacks entries."""
+    """The time since the match index last advanced, or since the follower fell behind."""
     snapshot: SnapshotSending | None = None
     snapshot_failure: str = ""
-    """Why snapshots for it fail again and again; else empty."""
+    """Why snapshot transfers to the follower keep failing, or an empty string."""
     breaks: int = 0
-    """How often its connection has ended since the match index grew last."""
+    """The number of times the follower has disconnected since its match index last advanced."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -135,101 +136,101 @@ class Divergence:
     other: str
     """The digests at that position."""
     outvoted: bool
-    """Whether a majority of the voters agrees with this peer."""
+    """Whether a majority of the voters agrees with this peer's digest."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Observations:
-    """What a peer knows about itself, at one moment. The defaults are those of a healthy peer."""
+    """A point-in-time view of a peer's health. The defaults describe a healthy peer."""
 
     node_id: str
     role: str
-    """As in :class:`~replikv.peer.monitoring.status.Status`."""
+    """The Raft role, as in :class:`~replikv.peer.monitoring.status.Status`."""
     election_timeout_s: float
     leader: str | None
     leader_since_s: float
-    """For how long ``leader`` has not changed; if it is None, for how long there has been no leader."""
+    """The time since ``leader`` last changed. If ``leader`` is None, this is how long there has been no leader."""
 
     address: str = ""
     has_directory: bool = True
 
     bootstrap_diagnosis: str | None = None
-    """Before the cluster is founded: a sentence about the members that this peer waits for; may be empty."""
+    """Before bootstrap, a message about the members that this peer is waiting for. The message may be empty."""
 
     # -- the membership ------------------------------------------------------------------------------------------------
     voters: Collection[str]
     outgoing: Collection[str] = ()
-    """The voters of the old configuration, while the configuration is joint."""
+    """The voters of the old configuration during joint consensus."""
     membership_change_s: float = 0.0
-    """For how long a membership change is under way, the joint configuration included; 0 if none is."""
+    """How long the current membership change has been in progress, including joint consensus, or 0 if there is none."""
     recovers_after_s: float = math.inf
-    """The time without a leader after which the cluster recovers from the loss of its quorum; infinite if never."""
+    """The time without a leader after which quorum recovery starts, or infinity if it never does."""
     recovery_obstacle: str = ""
     recovered_ago_s: float = math.inf
 
-    # -- the others ----------------------------------------------------------------------------------------------------
+    # -- other members -------------------------------------------------------------------------------------------------
     contacts: Collection[Contact] = ()
-    """Each other member."""
+    """The connection state of every other member."""
     restart_s: float = 0.0
-    """For how long a disconnected member is not reported: a planned restart takes as long."""
+    """How long a member may be disconnected before it is reported, to allow for a planned restart."""
     followers: Collection[FollowerLag] = ()
-    """On the leader, each other member."""
+    """The replication progress of every other member. Only set on the leader."""
     refused_by: Mapping[str, Rejection] = field(default_factory=dict)
     """Members that reject this peer, by node id."""
     refused: Mapping[str, Rejection] = field(default_factory=dict)
     """Members that this peer rejects, by node id."""
 
     backup_failures: Mapping[str, str] = field(default_factory=dict)
-    """Members whose continuous backup is failing, this one included: node id -> the reason."""
+    """Maps each member whose continuous backup is failing, including this peer, to the reason."""
 
     divergences: Collection[Divergence] = ()
     blocked_by: Mapping[str, str] = field(default_factory=dict)
-    """Members that block a version of the commands that this peer knows: node id -> the reason."""
+    """The members that prevent the use of a newer command version that this peer supports, each with the reason."""
     smaller_limits: Mapping[str, str] = field(default_factory=dict)
-    """Members with smaller limits than others: node id -> what they refuse."""
+    """Maps each member with lower size limits than the others to a description of what it refuses."""
 
     # -- the map -------------------------------------------------------------------------------------------------------
     state_bytes: int = 0
     state_bytes_max: int = 1 << 62
     keys: int = 0
     keys_max: int = 1 << 62
-    """The limits are those that all replicas enforce."""
+    """The key limit. Like ``state_bytes_max``, this is the cluster-wide value that all replicas enforce."""
 
     # -- this process --------------------------------------------------------------------------------------------------
     unapplied_entries: int = 0
-    """Committed and not applied here."""
+    """The number of committed entries that this peer has not applied yet."""
     unapplied_s: float = 0.0
-    """For how long there have always been entries to apply."""
+    """How long there has continuously been a backlog of unapplied entries."""
     stall_s: float = 0.0
-    """The longest recent time for which the event loop was blocked."""
+    """The duration of the longest recent event loop stall."""
     stall_ago_s: float = math.inf
     clock_jump_s: float = 0.0
-    """By how much the wall clock moved more than the monotonic clock; negative when it was set back."""
+    """How far the wall clock jumped relative to the monotonic clock. Negative if it was set back."""
     clock_jump_ago_s: float = math.inf
     lease_reads: bool = False
     proposals_in_flight: int = 0
     proposals_max: int = 0
-    """As in the settings; 0 if not known."""
+    """The value of ``Settings.proposals_max``, or 0 if unknown."""
 
-    # -- its disk ------------------------------------------------------------------------------------------------------
+    # -- the local disk ------------------------------------------------------------------------------------------------
     disk_full: bool = False
-    """Whether a write waits for space on the disk."""
+    """Whether a write is blocked waiting for disk space."""
     no_descriptor: str = ""
-    """The error of a write that waits for a file descriptor instead; else empty."""
+    """The error message if the write is blocked waiting for a file descriptor instead, or an empty string."""
     disk_waits_s: float = 0.0
-    """For how long a write has been under way, without any being finished."""
+    """How long writes have been pending without any of them completing."""
     disk_free_bytes: int | None = None
-    """None if not known, and for a peer without a disk."""
+    """The free disk space, or None if it is unknown or the peer has no disk."""
     disk_needed_bytes: int = 0
-    """What the next segment of the log and the next snapshot will take."""
+    """The disk space needed for the next log segment and the next snapshot."""
     snapshot_failure: str = ""
-    """Why this peer's last snapshot failed; empty once one was taken."""
+    """Why this peer's last snapshot failed. Cleared once a snapshot succeeds."""
     receiving_failure: str = ""
-    """Why this peer could not store the snapshot that it needs; else empty."""
+    """Why this peer could not store the snapshot that it needs, or an empty string."""
 
 
 def diagnose(observations: Observations) -> list[str]:
-    """One sentence for each problem, the most important first; empty when there is none."""
+    """Return one finding per problem, most important first. The list is empty if the peer is healthy."""
     return [reason for rule in _RULES for reason in rule(observations)]
 
 
@@ -243,7 +244,7 @@ def _no_leader(seen: Observations) -> Iterator[str]:
     if lost and seen.leader_since_s < START_TIMEOUTS * seen.election_timeout_s:
         return
     if lost and seen.bootstrap_diagnosis:
-        yield seen.bootstrap_diagnosis  # what is missing is not a majority but the first start of a member
+        yield seen.bootstrap_diagnosis  # the real cause is that a member has never started
     for half, ids, missing in lost:
         yield (
             f"no leader: {len(missing)} of {len(ids)} {half} unreachable for {_silence(seen, missing)}:"
@@ -291,7 +292,7 @@ def _backup_failed(seen: Observations) -> Iterator[str]:
 
 
 def _misconfigured(seen: Observations) -> Iterator[str]:
-    """First of all: if this peer is configured wrongly, its other problems follow from that."""
+    """Report that this peer is misconfigured. This rule runs first, because the other problems follow from it."""
     if _is_misconfigured(seen):
         mismatches = _mismatches(seen)
         for cause in dict.fromkeys(rejection.cause for rejection in mismatches.values()):
@@ -354,7 +355,7 @@ def _diverged(seen: Observations) -> Iterator[str]:
             )
 
 
-# -- the others --------------------------------------------------------------------------------------------------------
+# -- other members -----------------------------------------------------------------------------------------------------
 
 
 def _unreachable_members(seen: Observations) -> Iterator[str]:
@@ -385,7 +386,7 @@ def _unreachable_members(seen: Observations) -> Iterator[str]:
                 f" stopped or busy, or the network loses its messages; look at {node_id}"
             )
         elif contact.away_s < seen.restart_s:
-            continue  # it may be restarted, or about to be removed
+            continue  # the member may be restarting, or about to be removed
         elif contact.silent_s < ANSWER_TIMEOUTS * seen.election_timeout_s:
             yield (
                 f"{us} cannot reach {node_id}, which reaches {us} (its last message came {contact.silent_s:.1f} s ago):"
@@ -405,7 +406,7 @@ def _unreachable_members(seen: Observations) -> Iterator[str]:
 
 
 def _breaking(seen: Observations) -> set[str]:
-    """Followers that connect again and again, and get no entry."""
+    """Return the followers that keep reconnecting without receiving any entries."""
     there = {each.node_id for each in seen.contacts if each.connected or each.away_s < 2 * seen.election_timeout_s}
     return there & {each.node_id for each in seen.followers if each.lag_entries and each.breaks >= BREAKS_MIN}
 
@@ -421,7 +422,7 @@ def _lagging(seen: Observations) -> Iterator[str]:
                 " large ones: check the MTU, proxies and firewalls between them"
             )
         elif node_id in silent:
-            continue  # reported by another rule, and the reason why it lags
+            continue  # it lags because it is unreachable, which another rule reports
         elif follower.snapshot_failure:
             yield f"{node_id} needs a snapshot, and sending it fails: {follower.snapshot_failure}; it is tried again"
         elif snapshot is not None:
@@ -511,7 +512,7 @@ def _quota(seen: Observations) -> Iterator[str]:
         )
 
 
-# -- its disk ----------------------------------------------------------------------------------------------------------
+# -- the local disk ----------------------------------------------------------------------------------------------------
 
 
 def _disk_full(seen: Observations) -> Iterator[str]:
@@ -578,7 +579,7 @@ _RULES: Final[tuple[Callable[[Observations], Iterable[str]], ...]] = (
     _blocked_versions,
     _smaller_limits,
 )
-"""Most important first. Lease reads on a clock that jumps come early: an answer may have been wrong, not only late."""
+"""The rules, most important first. A clock jump with lease reads ranks high because a read may have been incorrect."""
 
 
 # -- members that are configured differently ---------------------------------------------------------------------------
@@ -595,34 +596,34 @@ _REMEDIES: Final = {
 
 
 def _mismatches(seen: Observations) -> dict[str, Rejection]:
-    """The members that cannot connect to this peer because one of the two is misconfigured."""
+    """Return the members that cannot connect to this peer because either side is misconfigured."""
     rejections = {**seen.refused, **seen.refused_by}
     return {node_id: rejections[node_id] for node_id in sorted(rejections) if rejections[node_id].cause in _REMEDIES}
 
 
 def _misdialed(seen: Observations) -> list[str]:
-    """Members whose configured address leads to another member."""
+    """Return the members whose configured address leads to a different member."""
     return [node_id for node_id, rejection in seen.refused.items() if rejection.cause is Cause.WRONG_ADDRESS]
 
 
 def _without_disk(seen: Observations) -> set[str]:
-    """Voters that have lost their disks, if that costs the quorum: without one, they cannot join again."""
+    """Return the voters that lost their disks, if that has cost the quorum. They cannot rejoin without a quorum."""
     emptied = {node_id for node_id, rejection in seen.refused.items() if rejection.cause is Cause.WRONG_INCARNATION}
     return {node_id for _, _, missing in _lost_majorities(seen) if missing <= emptied for node_id in missing}
 
 
 def _is_misconfigured(seen: Observations) -> bool:
-    """Whether at least two others differ from this peer, and none matches it: then this peer is the wrong one."""
+    """Return whether this peer is the misconfigured one, meaning at least two others differ and none matches it."""
     mismatches = _mismatches(seen)
     matching = {contact.node_id for contact in seen.contacts if contact.connected} - mismatches.keys()
     return bool(mismatches) and len(mismatches) + len(_misdialed(seen)) > 1 and not matching
 
 
-# -- what can be reached -----------------------------------------------------------------------------------------------
+# -- reachability ------------------------------------------------------------------------------------------------------
 
 
 def _contacts(seen: Observations) -> dict[str, Contact]:
-    """All other members. A voter without observations has never sent anything."""
+    """Return a Contact for every other member. A voter with no observations is treated as never heard from."""
     known = {contact.node_id: contact for contact in seen.contacts}
     unknown = {*seen.voters, *seen.outgoing} - known.keys() - {seen.node_id}
     return known | {
@@ -631,11 +632,11 @@ def _contacts(seen: Observations) -> dict[str, Contact]:
 
 
 def _unreachable(seen: Observations) -> set[str]:
-    """Members that should be connected and are not, or that should have sent something and have not.
+    """Return the members that are unexpectedly disconnected or silent.
 
-    A leader and its followers send to each other, and so do voters without a leader. Followers of a leader send each
-    other nothing, and learners receive no vote requests: there, silence is normal. So is silence from before the last
-    change of the leader. Two learners need no connection.
+    A leader and its followers exchange messages, as do voters while there is no leader. Followers do not send to each
+    other and learners receive no vote requests, so silence is normal in those cases. Silence from before the last
+    leader change is ignored as well. Learners do not need to be connected to each other.
     """
     everybody_voting = {*seen.voters, *seen.outgoing}
     voting = seen.node_id in everybody_voting
@@ -655,7 +656,7 @@ def _unreachable(seen: Observations) -> set[str]:
 
 
 def _lost_majorities(seen: Observations) -> list[tuple[str, Collection[str], set[str]]]:
-    """The sets of voters without a reachable majority: (name of the set, its voters, the unreachable ones)."""
+    """Return a (label, voters, unreachable voters) tuple for each voter set that has no reachable majority."""
     unreachable = _unreachable(seen)
     halves = (("voters", seen.voters), ("outgoing voters", seen.outgoing))
     return [
@@ -666,12 +667,12 @@ def _lost_majorities(seen: Observations) -> list[tuple[str, Collection[str], set
 
 
 def _needs_quorum(seen: Observations) -> bool:
-    """Whether this peer reports a lost quorum: while it leads, or while there is no leader."""
+    """Return whether this peer should report quorum loss, which it does as the leader or when there is no leader."""
     return seen.leader is None or seen.role == Role.LEADER
 
 
 def _silence(seen: Observations, node_ids: Iterable[str]) -> str:
-    """For how long all of these members have been silent, counted from the last change of the leader."""
+    """Format how long all of these members have been silent, counting from the last leader change at the earliest."""
     contacts = _contacts(seen)
     return f"{min(seen.leader_since_s, *(contacts[node_id].silent_s for node_id in node_ids)):.1f} s"
 

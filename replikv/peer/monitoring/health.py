@@ -1,4 +1,4 @@
-"""Observes a peer over time, for the doctor: since when it has no leader, lacks entries, or is disconnected."""
+"""Tracks a peer's health over time for ``doctor()``: how long it has been leaderless, lagging or disconnected."""
 
 from __future__ import annotations
 
@@ -30,15 +30,15 @@ from replikv.transport.refusals import Rejection
 __all__ = ["HealthTracker"]
 
 AWAY_S = 10.0
-"""A member that is away for longer is looked at once per election timeout: there may be hundreds."""
+"""Members disconnected for longer than this are checked only once per election timeout, as there may be hundreds."""
 
 FORGET_S = 600.0
-"""After this time a smaller stall or clock jump replaces a larger one."""
+"""The age at which a recorded stall or clock jump may be replaced by a smaller one."""
 
 
 @dataclass(slots=True)
 class Peak:
-    """The largest recent value, and its time."""
+    """The largest recent value and the time at which it was recorded."""
 
     size: float = 0.0
     at: float = -math.inf
@@ -49,12 +49,12 @@ class Peak:
 
 
 class HealthTracker:
-    """Observes one runtime of a peer, once per tick."""
+    """Samples the health of a peer's runtime once per tick."""
 
     def __init__(self, runtime: Runtime, doctor: Callable[[], list[str]], recovery: QuorumRecovery | None) -> None:
         self._runtime = runtime
         self._recovery = recovery
-        # The index of the last quorum recovery that was seen, and its time.
+        # The index and time of the last observed quorum recovery.
         self._recovered = 0, -math.inf
         self._doctor = doctor
         now = trio.current_time()
@@ -62,26 +62,26 @@ class HealthTracker:
         self._leader_since = now
         self._settled_at = now
         self._applied_at = now
-        # Follower -> (match index, the last time at which it grew, or was complete, or the follower was disconnected).
+        # Maps each follower to its match index and the last time that it advanced, was caught up or was disconnected.
         self._matches: dict[str, tuple[int, float]] = {}
-        # Member -> (whether it is connected or needs no connection, since when).
+        # Maps each member to whether its link is up (or not needed), and the time at which that last changed.
         self._links: dict[str, tuple[bool, float]] = {}
         self._stall = Peak()
         self._jump = Peak()
         self._offset_s = wall_offset_s()
-        # Since when there is no leader; None until that is logged.
+        # When the leader was lost. None until the missing leader has been logged.
         self._leaderless_since: float | None = None
         self._log = get_logger("peer", node=runtime.identity.node_id)
 
     @property
     def leader_for_s(self) -> float:
-        """For how long there has been this leader, or none."""
+        """How long the current leader has been known, or how long there has been no leader."""
         runtime = self._runtime
-        known = runtime.driver.node.raft.leader == self._leader  # else it has changed since the last tick
+        known = runtime.driver.node.raft.leader == self._leader  # false if the leader changed since the last tick
         return trio.current_time() - self._leader_since if known else 0.0
 
     def tick(self) -> None:
-        """About a heartbeat interval has passed."""
+        """Take a sample. Called about once per heartbeat interval."""
         now = trio.current_time()
         runtime, driver = self._runtime, self._runtime.driver
         raft = driver.node.raft
@@ -91,7 +91,7 @@ class HealthTracker:
         self._offset_s = offset_s
         if raft.leader != self._leader:
             self._leader, self._leader_since = raft.leader, now
-            if not raft.leader and raft.id in raft.membership.learners:  # it has waited longer than an election
+            if not raft.leader and raft.id in raft.membership.learners:  # a learner notices the loss late, so backdate
                 self._leader_since -= raft.leader_contact_elapsed * runtime.settings.heartbeat_interval_s
         self._log_leader(now)
         self._record_recovery(now)
@@ -108,7 +108,7 @@ class HealthTracker:
             runtime.sender.failures.clear()
 
     def _log_leader(self, now: float) -> None:
-        """Log a missing leader, with the reason, when it takes longer than an election; then log the new leader."""
+        """Log a warning with the cause if there is no leader for longer than an election, and again once one exists."""
         since = self._leaderless_since
         grace_s = ELECTION_TIMEOUTS * self._runtime.settings.election_timeout_s
         if not self._leader and since is None and now - self._leader_since >= grace_s:
@@ -160,14 +160,14 @@ class HealthTracker:
                 self._matches[node_id] = progress.match, now
 
     def observations(self) -> Observations:
-        """The observations at this moment."""
+        """Return the current observations."""
         runtime, driver = self._runtime, self._runtime.driver
         raft, settings, now = driver.node.raft, runtime.settings, trio.current_time()
         membership = raft.tracker.membership
         own = runtime.identity.node_id
         # The disk needs room for two log segments and the next snapshot.
         free, needed = runtime.storage.free_bytes(), 2 * settings.wal_segment_bytes + driver.snapshots.taker.last_bytes
-        self._stall.record(max(0.0, now - runtime.tick_due), now)  # the tick after a stall may come later
+        self._stall.record(max(0.0, now - runtime.tick_due), now)  # the first tick after a stall may not have run yet
         self._record_recovery(now)
         return Observations(
             node_id=own,
@@ -225,7 +225,7 @@ class HealthTracker:
         connected = runtime.address_book.connected(node_id)
         now = trio.current_time()
         known, since = self._links.get(node_id, (connected, now))
-        link_s = now - since if known is connected else 0.0  # else the connection has changed since the last tick
+        link_s = now - since if known is connected else 0.0  # 0 if the link state changed since the last tick
         silent_s = (
             math.inf
             if last_contact is None
@@ -272,5 +272,5 @@ class HealthTracker:
 
 
 def wall_offset_s() -> float:
-    """The wall clock minus the monotonic clock: constant, except when the wall clock is set."""
+    """Return the wall clock time minus the monotonic time. This is constant unless the wall clock is adjusted."""
     return time.time() - time.monotonic()

@@ -1,4 +1,4 @@
-"""Distributions of measured times."""
+"""Latency histograms."""
 
 from __future__ import annotations
 
@@ -9,28 +9,28 @@ from typing import Final
 __all__ = ["Distribution", "Histogram"]
 
 BOUNDS_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
-"""From the sync of a fast disk to the usual ``request_timeout_s``."""
+"""The bucket bounds, ranging from an fsync on a fast disk to a typical ``request_timeout_s``."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Histogram:
-    """How many measured values were in each range."""
+    """The number of measured values in each bucket."""
 
     bounds: tuple[float, ...]
-    """The upper bound of each range. A value equal to a bound belongs to its range."""
+    """The inclusive upper bound of each bucket."""
     counts: tuple[int, ...]
-    """The number of values in each range, and last the number of those above all bounds."""
+    """The number of values in each bucket, followed by the number of values above the highest bound."""
     sum: float
     """The sum of all values."""
 
     @property
     def count(self) -> int:
-        """The number of all values."""
+        """The total number of values."""
         return sum(self.counts)
 
 
 class Distribution:
-    """Collects values for a histogram. One thread adds them, and any may read."""
+    """Collects values for a histogram. Only one thread may add values, but any thread may read them."""
 
     __slots__ = ("_counts", "_sum")
 
@@ -44,5 +44,5 @@ class Distribution:
         self._sum += seconds
 
     def histogram(self) -> Histogram:
-        """The values so far."""
+        """Return a histogram of the values added so far."""
         return Histogram(BOUNDS_S, tuple(self._counts), self._sum)

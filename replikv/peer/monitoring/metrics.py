@@ -1,6 +1,6 @@
-"""What a peer counts and measures, as plain data.
+"""A peer's metrics as plain data.
 
-Each part of the peer has its own counters, and changes them once per batch or sync, not per command.
+Each component keeps its own counters, and updates them once per batch or fsync rather than once per command.
 """
 
 from __future__ import annotations
@@ -20,65 +20,65 @@ __all__ = ["Histogram", "Metrics", "metrics_of"]
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Metrics:
-    """What a peer has counted and measured since it was started. Sizes and indexes are those of this moment."""
+    """A peer's metrics. Counters and histograms accumulate from startup, while sizes and indexes are current values."""
 
     node_id: str
-    """The name of this peer."""
+    """This peer's node id."""
     leader: str | None
-    """The leader that this peer knows."""
+    """The current leader as far as this peer knows, or None."""
     term: int
-    """The term of Raft."""
+    """The current Raft term."""
     commit_latency_s: Histogram
-    """The time from a call on this peer, such as a put, until it had its result. Measured for the oldest command of a
-    batch, and for one batch at a time."""
+    """The latency of calls on this peer, such as a put, from the call to its result. One batch is sampled at a time,
+    using its oldest command."""
     sync_s: Histogram
-    """The time of a write to the log on disk, with its sync. Empty for a peer in memory."""
+    """The latency of log writes, including fsync. Empty for an in-memory peer."""
     proposals: int
-    """The commands of this peer's callers that were handed to the leader."""
+    """The number of commands from this peer's callers that were submitted to the leader."""
     failed_proposals: int
-    """Those and other commands whose callers got UnavailableError or OutcomeUnknownError."""
+    """The number of commands that failed with UnavailableError or OutcomeUnknownError, whether submitted or not."""
     applied_commands: int
-    """The commands of all peers that this replica has applied, without those that came with a snapshot."""
+    """The number of commands from all peers that this replica has applied, excluding those covered by a snapshot."""
     leader_changes: int
-    """The terms in which this peer has seen a leader."""
+    """The number of terms in which this peer has seen a leader."""
     commit_index: int
-    """The last entry of the log that this peer knows to be committed."""
+    """The index of the last log entry that this peer knows to be committed."""
     applied_index: int
-    """The last entry that its replica has applied."""
+    """The index of the last entry applied to this peer's replica."""
     log_entries: int
-    """The entries that are kept in the log."""
+    """The number of entries retained in the log."""
     log_bytes: int
-    """Their size. The files are larger, because they are allocated in advance."""
+    """The total size of the retained log entries. The files are larger, because they are preallocated."""
     snapshot_bytes: int
-    """The size of the newest snapshot; 0 without one."""
+    """The size of the newest snapshot, or 0 if there is none."""
     state_bytes: int
-    """The size of the map, as ``Settings.state_bytes_max`` limits it."""
+    """The size of the map, as counted against ``Settings.state_bytes_max``."""
     history_bytes: int
-    """The size of the kept history of the map."""
+    """The size of the map's retained history."""
     disk_free_bytes: int | None
-    """The free space on the disk of ``data_dir``; None without one."""
+    """The free space on the disk that holds ``data_dir``, or None without a data directory."""
     keys: int
-    """The keys of the map."""
+    """The number of keys in the map."""
     sessions: int
-    """The sessions in the replicated state: one for each start of a peer, until the oldest are dropped."""
+    """The number of sessions in the replicated state. Each peer start adds one, until the oldest are evicted."""
     leases: int
-    """The leases that are granted."""
+    """The number of active leases."""
     watches: int
-    """The open watches and subscriptions of this process."""
+    """The number of open watches and subscriptions in this process."""
     voters: int
-    """The members that vote."""
+    """The number of voting members."""
     learners: int
-    """The members that do not vote."""
+    """The number of non-voting members."""
     unreachable_voters: int
-    """The voters that this peer cannot reach."""
+    """The number of voters that this peer cannot reach."""
     lags: Mapping[str, int]
-    """On the leader, how many entries of the log each other member lacks; empty on all other peers."""
+    """The number of log entries by which each other member is behind. Empty unless this peer is the leader."""
     failing_backups: int = 0
-    """The members whose last attempt at a continuous backup failed."""
+    """The number of members whose last continuous backup attempt failed."""
 
 
 def metrics_of(storage: Storage, driver: Driver, *, watches: int, failing_backups: int) -> Metrics:
-    """The metrics of a peer at this moment. O(members)."""
+    """Return a peer's current metrics. This takes O(members) time."""
     raft, replica, proposals = driver.node.raft, driver.replica, driver.proposals
     image, membership = storage.image, driver.admission.membership
     last_index = raft.log.last_index()

@@ -1,4 +1,4 @@
-"""Answers the application's questions about a peer: its status, metrics, readiness and problems."""
+"""Reports a peer's status, metrics, readiness and problems to the application."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Reports the progress of a peer that restores its state from its disk, if that takes long."""
+"""Reports progress when a peer is slow to restore its state from disk."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from replikv.process.logs import get_logger
 __all__ = ["RestoreProgress"]
 
 REPORT_AFTER_S: Final = 1.0
-"""The time until the first line is logged."""
+"""The delay before the first progress line is logged."""
 PAUSE_S: Final = 10.0
-"""The time between two later lines."""
+"""The interval between subsequent progress lines."""
 
 
 class RestoreProgress:
-    """The progress of one start. A quick start logs nothing."""
+    """Tracks restore progress during startup. Nothing is logged if the restore is quick."""
 
     def __init__(self, node_id: str) -> None:
         self._node_id = node_id
@@ -28,7 +28,7 @@ class RestoreProgress:
         self._log = get_logger("peer", node=node_id)
 
     def report(self, progress: str) -> None:
-        """Note the progress, and log it if a line is due."""
+        """Record the progress, and log it if the next line is due."""
         self._progress = progress
         now = trio.current_time()
         self._took_s = now - self._began
@@ -38,9 +38,9 @@ class RestoreProgress:
 
     @property
     def is_slow(self) -> bool:
-        """Whether the start takes long enough to be reported."""
+        """Whether the restore has taken long enough to be reported."""
         return self._took_s >= REPORT_AFTER_S
 
     def diagnosis(self) -> str:
-        """The doctor's sentence, from any thread."""
+        """Return the ``doctor()`` finding. This is safe to call from any thread."""
         return f"{self._node_id} has been restoring its state from its disk for {self._took_s:.1f} s: {self._progress}"

@@ -1,4 +1,4 @@
-"""The status of a peer and of its cluster, as plain data."""
+"""The status of a peer and its cluster, as plain data."""
 
 from __future__ import annotations
 
@@ -23,26 +23,26 @@ class Member:
     role: str
     """``"voter"`` or ``"learner"``."""
     zone: str = ""
-    """Its ``Settings.zone``."""
+    """The member's ``Settings.zone``."""
     reachable: bool = True
-    """False if this peer should hear from it, and does not. A follower knows this of voters only."""
+    """False if this peer expects to hear from the member but does not. Followers only track this for voters."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Progress:
-    """What the leader knows about one follower."""
+    """The leader's view of one follower's replication progress."""
 
     match_index: int
     next_index: int
     state: str
     """``"probe"``, ``"replicate"`` or ``"snapshot"``."""
     active: bool
-    """Whether the leader has received a message from it within the last election timeout."""
+    """Whether the leader has received a message from the follower within the last election timeout."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Status:
-    """What a peer knows about itself and the cluster, at one moment."""
+    """A point-in-time view of a peer and its cluster."""
 
     node_id: str
     cluster_id: str
@@ -56,27 +56,27 @@ class Status:
     last_index: int
     members: Mapping[str, Member]
     progress: Mapping[str, Progress]
-    """On the leader, the progress of each other member; empty on all other peers."""
+    """The replication progress of every other member. Empty unless this peer is the leader."""
     commands_version: int
-    """The version of replikv's commands that is in use: every member knows it."""
+    """The replikv command version in use, which every member supports."""
     machine_version: int
-    """The version of the application's StateMachine that is in use; 0 without one."""
+    """The version of the application's StateMachine that is in use, or 0 if there is no StateMachine."""
     leader_for_s: float = 0.0
-    """For how long this peer has known the present leader, or has known of none."""
+    """How long this peer has known the current leader, or how long it has been without one."""
     origin: str = ""
-    """The random identity of the cluster, which differs between two clusters with the same ``cluster_id``. Empty until
-    the first leader has recorded it."""
+    """A random identifier that distinguishes clusters with the same ``cluster_id``. Empty until the first leader has
+    recorded it."""
 
 
 def status_of(identity: Identity, driver: Driver, *, leader_for_s: float) -> Status:
-    """What the peer knows at this moment."""
+    """Return the peer's current status."""
     raft = driver.node.raft
     membership = driver.admission.membership
     leading = raft.role is Role.LEADER
     progress = {
         node_id: each for node_id, each in raft.tracker.progress.items() if leading and node_id != driver.node_id
     }
-    # ``recent_active`` alone is cleared at each check of the quorum, until the next answer.
+    # ``recent_active`` is not enough, because every quorum check clears it until the follower's next response.
     last_contact, lately = driver.voter_manager.last_contact, driver.ticks - driver.settings.election_ticks
     active = {
         node_id

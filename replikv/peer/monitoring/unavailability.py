@@ -1,4 +1,4 @@
-"""Explains why requests are not completing, for the messages of timeout errors."""
+"""Explains why requests are not completing, for use in timeout error messages."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def unreachable_voters(driver: Driver) -> list[str]:
     """Return the voters that are disconnected from this peer, or are silent when they should be sending messages.
 
     While there is no leader, every voter answers a vote request at least every two election timeouts, and a leader gets
-    responses to its heartbeats. A follower only hears from its leader, so it goes by the connection alone.
+    responses to its heartbeats. A follower only hears from its leader, so it checks only the connection state.
     """
     statistics = driver.transport.statistics()
     following = driver.node.raft.leader not in (NO_NODE, driver.node_id)

@@ -1,1 +1,1 @@
-"""What peers send each other over the transport: messages, fragments, size limits and connection handling."""
+"""Peer-to-peer communication on top of the transport: messages, fragments, size limits and connection handling."""

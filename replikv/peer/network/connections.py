@@ -1,4 +1,4 @@
-"""What the transport calls: a peer's answers to connections, frames and channels."""
+"""The callbacks through which the transport delivers connections, frames and channels to a peer."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ __all__ = ["Connections"]
 
 
 class Connections:
-    """Implements the transport's Receiver. Passes each call to the runtime that the peer has at that time."""
+    """Implements the transport's Receiver by delegating each call to the peer's current runtime."""
 
     def __init__(
         self,
@@ -36,7 +36,7 @@ class Connections:
         runtime: Callable[[], Runtime],
         progress: Callable[[], Mapping[str, str]],
     ) -> None:
-        """``runtime`` returns the current one, and ``progress`` the attributes that tell callers how far it is."""
+        """``runtime`` returns the current runtime. ``progress`` returns hello attributes that report its progress."""
         self._progress = progress
         self._node_id = node_id
         self._transport = transport
@@ -45,7 +45,7 @@ class Connections:
         self._log = get_logger("peer", node=node_id)
 
     def hello(self) -> Hello:
-        """As :meth:`Receiver.hello`."""
+        """Implement :meth:`Receiver.hello`."""
         runtime = self._runtime()
         hello = runtime.admission.hello()
         attributes = {**hello.attributes, **self._progress()}
@@ -54,7 +54,7 @@ class Connections:
         return dataclasses.replace(hello, attributes=attributes)
 
     def admit(self, hello: Hello) -> str | None:
-        """As :meth:`Receiver.admit`."""
+        """Implement :meth:`Receiver.admit`."""
         runtime = self._runtime()
         if runtime.driver.ended or runtime.driver.outdated:
             runtime.address_book.called_by(hello)
@@ -79,7 +79,7 @@ class Connections:
                     f" replace the other one, bring the disk back, or remove {hello.node_id!r} and let this process"
                     " join again"
                 )
-            # A peer without data whose node id is known with another directory rejoins, or ends, and logs that itself.
+            # An empty peer whose node id is bound to another data directory will rejoin or stop, and logs that itself.
             settles = reason.startswith(Refused.INCARNATION) and not hello.attributes.keys().isdisjoint(
                 (EMPTY, REJOINS)
             )
@@ -97,13 +97,13 @@ class Connections:
         return None
 
     def receive(self, node_id: str, frame: bytes) -> None:
-        """As :meth:`Receiver.receive`. Drops frames of peers whose admission the log has contradicted since."""
+        """Implement :meth:`Receiver.receive`. Drop frames from peers that would no longer be admitted."""
         runtime = self._runtime()
         if runtime.running and runtime.admission.accepts_data_from(node_id):
             runtime.driver.receive(node_id, frame)
 
     def connected(self, node_id: str) -> None:
-        """As :meth:`Receiver.connected`."""
+        """Implement :meth:`Receiver.connected`."""
         runtime = self._runtime()
         runtime.refusals.pop(node_id, None)
         if (
@@ -111,29 +111,29 @@ class Connections:
             and not runtime.bootstrap.waits_for_all
             and EMPTY not in runtime.admission.attributes_of(node_id)
         ):
-            runtime.driver.bootstrapping = False  # a member with data has admitted this peer: the cluster exists
+            runtime.driver.bootstrapping = False  # a member with data admitted this peer, so the cluster exists
         runtime.driver.connected(node_id)
 
     def disconnected(self, node_id: str) -> None:
-        """As :meth:`Receiver.disconnected`."""
+        """Implement :meth:`Receiver.disconnected`."""
         runtime = self._runtime()
         runtime.disconnects[node_id] += 1
         runtime.driver.disconnected(node_id)
 
     def unreachable(self, node_id: str) -> None:
-        """As :meth:`Receiver.unreachable`."""
+        """Implement :meth:`Receiver.unreachable`."""
         self._runtime().driver.unreachable(node_id)
 
     def refused(self, node_id: str, reason: str) -> None:
-        """As :meth:`Receiver.refused`."""
+        """Implement :meth:`Receiver.refused`."""
         self._runtime().decisions.refused(node_id, reason)
 
     def turned_away(self, hello: Hello, reason: str) -> None:
-        """As :meth:`Receiver.turned_away`."""
+        """Implement :meth:`Receiver.turned_away`."""
         self._runtime().decisions.turned_away(hello, reason)
 
     async def serve_channel(self, node_id: str, channel: Channel) -> None:
-        """As :meth:`Receiver.serve_channel`: receives a snapshot, or answers a request."""
+        """Implement :meth:`Receiver.serve_channel` by receiving a snapshot or serving a membership request."""
         runtime = self._runtime()
         with trio.move_on_after(self._settings.connect_timeout_s) as silence:
             frame = await channel.receive()
@@ -150,7 +150,7 @@ class Connections:
             await runtime.receiver.receive(node_id, channel, header)
 
     async def serve_stranger(self, hello: Hello, channel: Channel) -> None:
-        """As :meth:`Receiver.serve_stranger`: answers a request to join."""
+        """Implement :meth:`Receiver.serve_stranger` by serving a join request."""
         runtime = self._runtime()
         if is_copy(hello, runtime.identity, runtime.admission):
             with trio.move_on_after(self._settings.connect_timeout_s):

@@ -1,7 +1,7 @@
-"""Splits messages that are larger than a frame of their receiver, and assembles them again.
+"""Splits messages that exceed the receiver's frame size into fragments, and reassembles them.
 
-On one connection, frames arrive in order or not at all. So a receiver keeps one incomplete message per sender, and
-drops it as soon as a part is missing: consensus sends lost messages again.
+On a single connection, frames arrive in order or not at all. A receiver therefore keeps one incomplete message per
+sender, and drops it as soon as a fragment is missing. Raft retransmits lost messages.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from replikv.transport.base import Transport
 __all__ = ["FragmentReceiver", "FragmentSender"]
 
 FRAGMENT_BYTES_MAX: Final = 1 << 20
-"""The largest part, also where frames may be larger: so that other messages do not wait long."""
+"""The maximum fragment size, even if larger frames are allowed, so that other messages are not held up for long."""
 
 
 class FragmentSender:
-    """Sends messages of any size, in frames that their receivers take."""
+    """Sends messages of any size, fragmenting them to fit the receiver's frame size limit."""
 
     def __init__(self, transport: Transport, settings: Settings, sizes: SizeLimits) -> None:
         self._transport = transport
@@ -31,7 +31,7 @@ class FragmentSender:
         self._number = 0
 
     def send(self, node_id: str, message: bytes) -> bool:
-        """As :meth:`Transport.send`. False also when a part was dropped: the receiver then drops the whole message."""
+        """Send like :meth:`Transport.send`. Return False if any fragment is dropped, which loses the whole message."""
         if len(message) <= SMALLEST_FRAME_BYTES:
             return self._transport.send(node_id, message)
         remote_bytes_max = self._sizes.frame_bytes_of(node_id)
@@ -39,7 +39,7 @@ class FragmentSender:
         if len(message) <= bytes_max:
             return self._transport.send(node_id, message)
         if remote_bytes_max is None:
-            return False  # this member does not know parts: the doctor names it
+            return False  # this member does not support fragments, which doctor() reports
         self._number += 1
         step = min(bytes_max, FRAGMENT_BYTES_MAX) - FRAGMENT_HEADER_BYTES
         return all(
@@ -52,7 +52,7 @@ class FragmentSender:
 
 @dataclasses.dataclass(slots=True)
 class _PartialMessage:
-    """A message of which some parts have arrived."""
+    """A message whose fragments have not all arrived yet."""
 
     number: int
     size: int
@@ -61,15 +61,15 @@ class _PartialMessage:
 
 
 class FragmentReceiver:
-    """Assembles messages from their parts."""
+    """Reassembles messages from their fragments."""
 
     def __init__(self, bytes_max: Callable[[str], int]) -> None:
         self._bytes_max = bytes_max
-        # Node id -> the incomplete message of that sender.
+        # Maps each sender's node id to its incomplete message.
         self._partial: dict[str, _PartialMessage] = {}
 
     def add(self, sender: str, fragment: Fragment, ticks: int) -> bytes | None:
-        """The whole message, if this is its last part. Raises MalformedFrameError."""
+        """Add a fragment, and return the message once it is complete. Raise MalformedFrameError if it is too large."""
         if fragment.offset == 0:
             if fragment.size > self._bytes_max(sender):
                 raise MalformedFrameError(
@@ -81,7 +81,7 @@ class FragmentReceiver:
             return None
         if fragment.offset != len(message.data):
             if fragment.offset > len(message.data):
-                del self._partial[sender]  # a part is missing
+                del self._partial[sender]  # a fragment is missing
             return None
         message.data += fragment.data
         message.since_ticks = ticks
@@ -91,6 +91,6 @@ class FragmentReceiver:
         return bytes(message.data)
 
     def expire(self, before_ticks: int) -> None:
-        """Drop messages without a new part since that tick: their senders have given up, or have stopped."""
+        """Drop messages with no new fragment since ``before_ticks``, because their senders gave up or stopped."""
         for sender in [sender for sender, one in self._partial.items() if one.since_ticks < before_ticks]:
             del self._partial[sender]

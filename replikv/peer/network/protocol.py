@@ -1,8 +1,8 @@
-"""The messages between peers: their frames, and the header of the snapshot channel (``docs/format.md``).
+"""The wire format of peer-to-peer frames and of the snapshot channel header (see ``docs/format.md``).
 
-Consensus messages are packed by struct, each with a fixed header. Entries and commands are sent as the bytes that were
-proposed; values of the application are not decoded here. A frame that does not parse raises ``MalformedFrameError``,
-and is dropped.
+Raft messages are packed with ``struct``, each with a fixed header. Entries and commands are sent exactly as they were
+proposed, and application values are not decoded here. A frame that cannot be parsed raises ``MalformedFrameError`` and
+is dropped.
 """
 
 from __future__ import annotations
@@ -60,11 +60,11 @@ __all__ = [
 
 
 class MalformedFrameError(Exception):
-    """Bytes that no peer of this protocol version sends."""
+    """Raised for a frame that is not valid in this protocol version."""
 
 
 class FrameKind(enum.IntEnum):
-    """The first byte of a frame. The numbers are on the wire: never change one."""
+    """The first byte of a frame. These are wire values and must never change."""
 
     APPEND_ENTRIES = 1
     APPEND_ENTRIES_RESPONSE = 2
@@ -88,21 +88,21 @@ class FrameKind(enum.IntEnum):
 
 
 class Forwarded(NamedTuple):
-    """Commands that a follower forwards to the leader, packed as in an entry; a refusal names their ``batch``."""
+    """Commands that a follower forwards to the leader, in log entry format. A refusal refers to them by ``batch``."""
 
     batch: int
     commands: bytes
 
 
 class Refusal(NamedTuple):
-    """The batch was not proposed, and will not be. ``leader`` is the leader that the sender knows, or empty."""
+    """Notice that a forwarded batch will not be proposed. ``leader`` is the sender's current leader, or empty."""
 
     batch: int
     leader: str
 
 
 class Moved(NamedTuple):
-    """The new address of another member, as that member has sent it."""
+    """Another member's new address, as reported by that member."""
 
     node_id: str
     incarnation: str
@@ -110,50 +110,50 @@ class Moved(NamedTuple):
 
 
 class LoadReport(NamedTuple):
-    """A word about where the leader of this term should run: see placement.py. Unknown words are ignored."""
+    """A message about leader placement in the given term (see placement.py). Unknown kinds are ignored."""
 
     kind: int
     term: int
     percent: int = 0
-    """Of a core, which the application of the sender uses."""
+    """The CPU usage of the sender's application, as a percentage of one core."""
 
 
 class Digest(NamedTuple):
-    """The digest of the sender's replica at a position: see machine/digests.py."""
+    """The digest of the sender's replica at a given position (see machine/digests.py)."""
 
     format: int
-    """The version of the digest's algorithm."""
+    """The version of the digest algorithm."""
     position: int
     digest: StateDigest
 
 
 class Fragment(NamedTuple):
-    """A part of a message that is too large for a frame of its receiver: see fragments.py."""
+    """A fragment of a message that exceeds the receiver's frame size (see fragments.py)."""
 
     number: int
-    """The sender's number for the whole message."""
+    """The number that the sender assigned to the message."""
     size: int
-    """Bytes of the whole message."""
+    """The size of the complete message in bytes."""
     offset: int
-    """Bytes of the message before this part."""
+    """The byte offset of this fragment within the message."""
     data: bytes
 
 
 class LeaseRequests(NamedTuple):
-    """Questions of a peer to the leader: to keep leases alive, or only how long they have left."""
+    """A batch of requests to the leader, each of which renews a lease or only queries its remaining time."""
 
     number: int
-    """The sender's number for these questions, repeated in the answers."""
+    """The number that the sender assigned to this batch. The response echoes it."""
     items: tuple[tuple[int, bool], ...]
-    """(lease, whether to keep it alive)"""
+    """Pairs of (lease id, whether to renew the lease)."""
 
 
 class LeaseResponses(NamedTuple):
-    """The leader's answers, valid at a moment after the questions arrived. A lease that is left out has none yet."""
+    """The leader's responses, valid as of some time after the requests arrived. Omitted leases are still unanswered."""
 
     number: int
     items: tuple[tuple[int, int, int], ...]
-    """(lease, its time to live, the time it has left), in milliseconds; 0 and 0 if the lease does not exist"""
+    """Tuples of (lease id, TTL, remaining time). Times are in milliseconds, and are 0 if the lease does not exist."""
 
 
 class SnapshotHeader(NamedTuple):
@@ -178,14 +178,14 @@ Content: TypeAlias = (
 """The content of a frame."""
 
 MOVED_BYTES_MAX: Final = 4096
-"""The same limit as that of a handshake, in which a node sends the same fields."""
+"""The maximum size of a MOVED frame. It matches the limit for a handshake, which carries the same fields."""
 
 NUMBER_MAX: Final = 1 << 62
-"""The highest term and index that is accepted: a million a second for 146,000 years. So the next number always exists,
-and fits eight bytes."""
+"""The highest accepted term or index, enough for a million increments per second for 146,000 years. The limit ensures
+that the next value always fits in eight bytes."""
 
 _APPEND: Final = struct.Struct(">BQQQQI")  # kind, term, previous index, previous term, commit, entries
-_LOAD: Final = struct.Struct(">BBQB")  # kind, word, term, percent
+_LOAD: Final = struct.Struct(">BBQB")  # kind, report kind, term, percent
 _ENTRY_KINDS: Final = frozenset(map(int, EntryKind))
 _ENTRY: Final = struct.Struct(">QBI")  # term, kind, bytes of data; the index follows from the position
 _APPEND_RESPONSE: Final = struct.Struct(">BQQ?QQ")  # kind, term, index, reject, hint index, hint term
@@ -193,21 +193,21 @@ _VOTE: Final = struct.Struct(">BQQQ??QQ")  # kind, term, last index, last term, 
 _VOTE_RESPONSE: Final = struct.Struct(">BQ??QQ")  # kind, term, reject, pre-vote, commit and its term
 _HEARTBEAT: Final = struct.Struct(">BQQQ")  # kind, term, commit, read position
 _HEARTBEAT_RESPONSE: Final = struct.Struct(">BQQ")  # kind, term, read position
-_READ_INDEX: Final = struct.Struct(">BQB")  # kind, context, hops; then the node id of the peer that asked
+_READ_INDEX: Final = struct.Struct(">BQB")  # kind, context, hops; then the requester's node id
 _READ_INDEX_RESPONSE: Final = struct.Struct(">BQQ")  # kind, context, index
 _TERM: Final = struct.Struct(">BQ")  # kind, term
 _BATCH: Final = struct.Struct(">BQ")  # kind, batch
 _DIGEST: Final = struct.Struct(f">BBQ{DIGEST_BYTES}s{DIGEST_BYTES}s")  # kind, format, position; state, machine
 _FRAGMENT: Final = struct.Struct(">BQQQ")  # kind, number and size of the message, offset; then the bytes
 FRAGMENT_HEADER_BYTES: Final = _FRAGMENT.size
-"""The size of the header of a part."""
+"""The size of a fragment header."""
 _LEASE_REQUEST: Final = struct.Struct(">QB")  # lease, 1 to keep it alive
 _LEASE_RESPONSE: Final = struct.Struct(">QII")  # lease, time to live, time left
 _SNAPSHOT: Final = struct.Struct(">BQQQ")  # kind, term, index, term of the index; then the membership
 
 
 def encode_message(message: Message) -> bytes:
-    """The frame of a consensus message. InstallSnapshot has none: snapshots are sent on a channel."""
+    """Encode a Raft message as a frame. InstallSnapshot is not supported, because snapshots are sent on a channel."""
     match message:
         case AppendEntries():
             parts = [
@@ -269,49 +269,49 @@ def encode_message(message: Message) -> bytes:
 
 
 def encode_forwarded(batch: int, commands: bytes) -> bytes:
-    """The frame of :class:`Forwarded`."""
+    """Encode a :class:`Forwarded` frame."""
     return _BATCH.pack(FrameKind.FORWARDED, batch) + commands
 
 
 def encode_refusal(batch: int, leader: str) -> bytes:
-    """The frame of :class:`Refusal`."""
+    """Encode a :class:`Refusal` frame."""
     return _BATCH.pack(FrameKind.REFUSAL, batch) + leader.encode()
 
 
 def encode_moved(moved: Moved) -> bytes:
-    """The frame of :class:`Moved`."""
+    """Encode a :class:`Moved` frame."""
     return bytes([FrameKind.MOVED]) + json.dumps(moved, separators=(",", ":"), ensure_ascii=False).encode()
 
 
 def encode_load(load: LoadReport) -> bytes:
-    """The frame of :class:`LoadReport`."""
+    """Encode a :class:`LoadReport` frame."""
     return _LOAD.pack(FrameKind.LOAD, load.kind, load.term, load.percent)
 
 
 def encode_digest(digest: Digest) -> bytes:
-    """The frame of :class:`Digest`."""
+    """Encode a :class:`Digest` frame."""
     return _DIGEST.pack(FrameKind.DIGEST, digest.format, digest.position, *digest.digest)
 
 
 def encode_fragment(fragment: Fragment) -> bytes:
-    """The frame of :class:`Fragment`."""
+    """Encode a :class:`Fragment` frame."""
     return _FRAGMENT.pack(FrameKind.FRAGMENT, fragment.number, fragment.size, fragment.offset) + fragment.data
 
 
 def encode_lease_requests(requests: LeaseRequests) -> bytes:
-    """The frame of :class:`LeaseRequests`."""
+    """Encode a :class:`LeaseRequests` frame."""
     head = _BATCH.pack(FrameKind.LEASE_REQUESTS, requests.number)
     return head + b"".join(_LEASE_REQUEST.pack(*item) for item in requests.items)
 
 
 def encode_lease_responses(responses: LeaseResponses) -> bytes:
-    """The frame of :class:`LeaseResponses`."""
+    """Encode a :class:`LeaseResponses` frame."""
     head = _BATCH.pack(FrameKind.LEASE_RESPONSES, responses.number)
     return head + b"".join(_LEASE_RESPONSE.pack(*item) for item in responses.items)
 
 
 def encode_snapshot_header(header: SnapshotHeader) -> bytes:
-    """The frame of :class:`SnapshotHeader`."""
+    """Encode a :class:`SnapshotHeader` frame."""
     snapshot = header.snapshot
     return (
         _SNAPSHOT.pack(FrameKind.SNAPSHOT_HEADER, header.term, snapshot.index, snapshot.term)
@@ -320,7 +320,7 @@ def encode_snapshot_header(header: SnapshotHeader) -> bytes:
 
 
 def decode(frame: bytes, sender: str, to: str) -> Content:
-    """The frame's content, as sent by ``sender`` to ``to``. Raises MalformedFrameError."""
+    """Decode a frame that ``sender`` sent to ``to``. Raise MalformedFrameError if it is invalid."""
     try:
         return _DECODERS[frame[0]](frame, sender, to)
     except (struct.error, KeyError, IndexError, ValueError, TypeError, RecursionError) as exc:
@@ -359,13 +359,13 @@ def _decode_append(frame: bytes, sender: str, to: str) -> AppendEntries:
 
 
 def _check_numbers(*numbers: int) -> None:
-    """Raise ValueError for terms and indexes that no log can have reached."""
+    """Raise ValueError if a term or index is larger than any log could have reached."""
     if max(numbers) > NUMBER_MAX:
         raise ValueError(f"a term or an index above {NUMBER_MAX}")
 
 
 def _check_change(data: bytes) -> None:
-    """Raise ValueError for a membership change that cannot be read: in the log, it would fail at every start."""
+    """Raise ValueError if a membership change cannot be decoded. Once in the log, it would break every startup."""
     try:
         change = MembershipChange.decode(data)
         for member in change.changes:
@@ -393,7 +393,7 @@ def _check_membership(membership: Membership) -> None:
 
 
 def _check_strings(*strings: object) -> None:
-    """Raise ValueError for a value that is not a string, or that has half a surrogate pair (by an escape of JSON)."""
+    """Raise ValueError if a value is not a string or contains a lone surrogate, which JSON escapes can produce."""
     for string in strings:
         if type(string) is not str:
             raise ValueError(f"a {type(string).__name__} instead of a string")

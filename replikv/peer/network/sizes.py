@@ -1,17 +1,17 @@
-"""The largest messages, entries and commands that every member accepts.
+"""Computes the message, entry and command size limits that every member accepts.
 
-Settings limit what a peer proposes, never what it accepts: an entry that a majority has must reach every member, or
-that member cannot apply any later entry. So each member sends its limits in its attributes, and the others observe
-them:
+Settings limit what a peer proposes, never what it accepts. An entry stored by a majority must reach every member,
+because a member that misses it cannot apply any later entry. Each member therefore announces its limits in its
+attributes, and the other members respect them:
 
-1. A message that is larger than a frame of its receiver is sent in parts (fragments.py). A leader that cannot queue an
-   entry sends a snapshot that covers it.
-2. No peer proposes an entry that is larger than the largest entry of any member: each member may become the leader, and
+1. A message that exceeds the receiver's frame size is fragmented (fragments.py). If the leader cannot queue an entry,
+   it sends a snapshot that covers the entry instead.
+2. No peer proposes an entry that exceeds any member's entry size limit, because every member may become the leader and
    must then be able to send it.
 
-A limit decides what is proposed from now on, and how a message is sent. No replica consults it when it appends,
-acknowledges, commits or applies an entry. So it is safe if a leader receives a smaller limit after it has proposed an
-entry, or never: the entry is the same in every log, and the member with the smaller limit still receives it.
+Limits only affect future proposals and how messages are sent. No replica consults them when it appends, acknowledges,
+commits or applies an entry. It is therefore safe for a leader to learn of a lower limit after proposing an entry, or
+not at all: the entry is identical in every log, and the member with the lower limit still receives it.
 """
 
 from __future__ import annotations
@@ -35,35 +35,35 @@ __all__ = [
 ]
 
 VALUE: Final = "value"
-"""The attribute with the largest value that a member puts. All three attributes are decimal numbers of bytes."""
+"""The attribute that holds the size of the largest value a member can put. All size attributes are decimal bytes."""
 ENTRY: Final = "entry"
-"""The attribute with the largest entry that a member can send as the leader."""
+"""The attribute that holds the size of the largest entry that a member can send as the leader."""
 FRAME: Final = "frame"
-"""The attribute with the largest frame that a member accepts. A member that has it also accepts messages in parts."""
+"""The attribute that holds a member's frame size limit. Its presence also means that the member accepts fragments."""
 
 LEGACY_FRAME_BYTES: Final = 16 << 20
-"""The largest frame of members without this attribute: the default of their versions."""
+"""The frame size limit assumed for members that do not announce one. This is the default in earlier releases."""
 LEGACY_ENTRY_BYTES: Final = LEGACY_FRAME_BYTES - (1 << 20) - (64 << 10)
-"""The largest entry of members without this attribute: it fits such a frame together with other entries."""
+"""The entry size limit assumed for members that do not announce one. It leaves room in a frame for other entries."""
 
 MESSAGE_BYTES_MAX: Final = 1 << 30
-"""The largest message that is assembled from parts, whatever its sender announces."""
+"""The maximum size of a reassembled message, regardless of the limits that its sender announces."""
 
 SMALLEST_FRAME_BYTES: Final = 64 << 10
-"""The smallest ``frame_bytes_max`` that Settings allow. A smaller attribute counts as this."""
+"""The smallest ``frame_bytes_max`` that Settings allows. Lower announced limits are raised to this value."""
 SMALLEST_ENTRY_BYTES: Final = SMALLEST_FRAME_BYTES // 2
-"""Half of the smallest outbox: Settings allow none that is smaller than a frame."""
+"""The lowest possible entry size limit: half the smallest outbox, which Settings requires to hold at least a frame."""
 ALWAYS_ACCEPTED_BYTES: Final = SMALLEST_ENTRY_BYTES // 2
-"""Every member accepts commands of this size."""
+"""The command size that every member accepts, regardless of its settings."""
 
 
 def entry_bytes_max(settings: Settings) -> int:
-    """The largest entry that a peer with these settings can send: half an outbox, so that other messages fit, too."""
+    """Return the largest entry size that these settings allow: half the outbox, leaving room for other messages."""
     return max(settings.outbox_bytes_max // 2, settings.entry_bytes_max)
 
 
 def announced(settings: Settings) -> dict[str, str]:
-    """The attributes with the limits of a peer with these settings."""
+    """Return the attributes that announce the size limits in these settings."""
     return {
         VALUE: str(settings.value_bytes_max),
         ENTRY: str(entry_bytes_max(settings)),
@@ -72,13 +72,13 @@ def announced(settings: Settings) -> dict[str, str]:
 
 
 def _number_in(attributes: Mapping[str, str], name: str, minimum: int = 0) -> int | None:
-    """The number in this attribute, at least ``minimum``; None if there is no number."""
+    """Parse a numeric attribute, raising it to at least ``minimum``. Return None if it is missing or invalid."""
     text = attributes.get(name, "")
     return max(int(text), minimum) if text.isascii() and text.isdigit() and len(text) < 20 else None
 
 
 class SizeLimits:
-    """The limits of all members, from the attributes that they sent last, or else from the recorded membership."""
+    """The size limits of all members, taken from their latest hellos or else from the recorded membership."""
 
     def __init__(self, settings: Settings, admission: Admission, node_id: str) -> None:
         self._settings = settings
@@ -90,7 +90,7 @@ class SizeLimits:
         self.find_smallest()
 
     def find_smallest(self) -> None:
-        """Find the member with the smallest limit. Called once per tick, and before a command is refused."""
+        """Find the member with the lowest limit. Called once per tick, and before rejecting a command."""
         if self._as_of == self._admission.changes:
             return
         self._as_of = self._admission.changes
@@ -98,14 +98,14 @@ class SizeLimits:
         for node_id in self._admission.membership.members:
             attributes = self._admission.attributes_of(node_id)
             if node_id == self._node_id or not attributes.keys() - GRANTED:
-                continue  # it has never sent attributes, and may run any version
+                continue  # a member that has never sent attributes could be running any release
             accepted = _number_in(attributes, ENTRY, SMALLEST_ENTRY_BYTES) or LEGACY_ENTRY_BYTES
             if accepted < self._accepted:
                 self._smallest, self._accepted = node_id, accepted
 
     @property
     def accepted_bytes_max(self) -> int:
-        """The largest entry that every member accepts; at least that of the own settings, if all have the same."""
+        """The largest entry size that every member accepts. If all settings match, at least the configured size."""
         return self._accepted
 
     @property
@@ -115,21 +115,21 @@ class SizeLimits:
 
     @property
     def batch_bytes_max(self) -> int:
-        """How many bytes of the own commands to take at once: they fit an entry, also with one more command."""
+        """The target size of a batch of local commands, chosen so that one more command still fits in the entry."""
         settings = self._settings
         room = (settings.entry_bytes_max - settings.command_bytes_max) // 2
         return room if self._accepted >= settings.entry_bytes_max else min(room, self._accepted // 8)
 
     @property
     def command_bytes_max(self) -> int:
-        """The largest command that may be proposed."""
+        """The size of the largest command that may be proposed."""
         settings = self._settings
         if self._accepted >= settings.entry_bytes_max:
             return settings.command_bytes_max
         return min(settings.command_bytes_max, self._accepted - self._accepted // 4)
 
     def check(self, size: int) -> None:
-        """Raise ValueTooLargeError for a command that a member does not accept, unless the own settings forbid it."""
+        """Raise ValueTooLargeError if the command exceeds another member's limit and that is stricter than ours."""
         self.find_smallest()
         limit = self.command_bytes_max
         if limit < size and limit < self._settings.command_bytes_max:
@@ -139,15 +139,15 @@ class SizeLimits:
             )
 
     def frame_bytes_of(self, node_id: str) -> int | None:
-        """The largest frame that a member accepts, if it accepts messages in parts; None if it does not."""
+        """Return a member's frame size limit, or None if the member does not support fragments."""
         return _number_in(self._admission.attributes_of(node_id), FRAME, SMALLEST_FRAME_BYTES)
 
     def message_bytes_of(self, node_id: str) -> int:
-        """The largest message that a member may send in parts: its outbox must hold it. 0 if it sends no parts."""
+        """Return the largest fragmented message that fits in a member's outbox, or 0 if it does not send fragments."""
         return min(2 * (_number_in(self._admission.attributes_of(node_id), ENTRY) or 0), MESSAGE_BYTES_MAX)
 
     def differing(self) -> dict[str, str]:
-        """Members with smaller limits than others: node id -> the consequence. For the doctor."""
+        """Map each member with lower limits than the others to a description of the effect, for ``doctor()``."""
         self.find_smallest()
         reasons = {}
         members = self._admission.membership.members

@@ -1,4 +1,4 @@
-"""The clock of read leases. raft/reads.py states what they assume of it."""
+"""The clock used for read leases. See raft/reads.py for the assumptions that they make about it."""
 
 from __future__ import annotations
 
@@ -10,25 +10,25 @@ __all__ = ["LeaseClock"]
 
 
 class LeaseClock:
-    """A clock in ticks that also runs while the process is stopped and while the machine sleeps.
+    """A clock, measured in ticks, that keeps running while the process is stopped or the host is suspended.
 
-    Trio's clock (CLOCK_MONOTONIC) stops while the machine sleeps. The difference to CLOCK_BOOTTIME, where the system
-    has one, is the time that it misses.
+    Trio's clock (CLOCK_MONOTONIC) stops while the host is suspended. Where CLOCK_BOOTTIME is available, the difference
+    between the two clocks gives the missing time.
     """
 
     def __init__(self, tick_s: float) -> None:
         self._tick_s = tick_s
-        # Never decreases. The two clocks are read one after the other, so their difference varies a little.
+        # Never allowed to decrease. The two clocks are not read atomically, so their difference jitters slightly.
         self._asleep_s = asleep_s()
 
     def now(self) -> float:
-        """The time in ticks. It never goes back."""
+        """Return the current time in ticks. The value never decreases."""
         self._asleep_s = max(self._asleep_s, asleep_s())
         return (trio.current_time() + self._asleep_s) / self._tick_s
 
 
 def asleep_s() -> float:
-    """For how long the machine has slept since its start; 0 where the system does not tell."""
+    """Return how long the host has been suspended since boot, or 0 if the platform does not report it."""
     try:
         return time.clock_gettime(time.CLOCK_BOOTTIME) - time.clock_gettime(time.CLOCK_MONOTONIC)
     except (AttributeError, OSError):

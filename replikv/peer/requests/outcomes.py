@@ -1,8 +1,8 @@
-"""The outcome of a command, settled by a SEAL: it returns the result, or prevents that the command is ever applied.
+"""Settles a command's outcome with a SEAL, which either returns its result or prevents it from ever being applied.
 
-A seal does not belong to a session and has no sequence number. So any peer that knows the token can send one, also a
-peer without a session, and a second seal changes nothing. A random number in the seal identifies its answer. So a seal
-that may have been lost is sent again, as proposals are, and replicas need not remember which seals they have answered.
+A seal belongs to no session and has no sequence number. Any peer that has the token can therefore send one, even
+without a session, and sealing is idempotent. A random nonce in the seal identifies its response. This allows a seal
+that may have been lost to be retried like a proposal, and replicas need not remember which seals they have answered.
 """
 
 from __future__ import annotations
@@ -21,33 +21,33 @@ from replikv.process.results import Raised, Returned, resume
 __all__ = ["Outcome", "Seals", "outcome_of"]
 
 SEALS_PER_BATCH: Final = 1024
-"""A batch of seals takes 45 kB, far less than the largest entry."""
+"""The maximum number of seals in a batch. A full batch is 45 kB, far below the entry size limit."""
 
 NONCE_BIT: Final = 1 << 62
-"""Set in the random number of every seal: no sequence number of a session grows so large."""
+"""A bit set in every seal's nonce. Session sequence numbers never grow this large, so the two cannot collide."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Outcome:
-    """The outcome of a command. True when the command was applied."""
+    """The outcome of a command. An instance is truthy if the command was applied."""
 
     applied: bool
-    """Whether it took effect. If not, it never will."""
+    """Whether the command took effect. If not, it never will."""
     result: bytes = b""
-    """If it was applied: what ``propose`` would have returned; for a command of the map, the bytes of its result, as
-    described in ``docs/format.md``."""
+    """The value that ``propose`` would have returned, if the command was applied. For a map command, this is the
+    encoded result described in ``docs/format.md``."""
     reason: str = ""
-    """If it was not applied: why."""
+    """The reason why the command was not applied, if it was not."""
 
     def __bool__(self) -> bool:
         return self.applied
 
 
 def outcome_of(token: tuple[int, int], answer: bytes) -> Outcome:
-    """The outcome in the answer to a seal.
+    """Decode the response to a seal into an Outcome.
 
     Raises:
-        OutcomeUnknownError: the outcome is not known any more.
+        OutcomeUnknownError: the outcome is no longer known.
         UnavailableError: the outcome is not known yet.
     """
     session, sequence = token
@@ -75,12 +75,12 @@ def outcome_of(token: tuple[int, int], answer: bytes) -> Outcome:
             f"command {sequence} is far ahead of the commands that its session {session} has sent, so its outcome"
             " cannot be settled yet: check the token, or ask again later"
         )
-    # Any other status is the answer to the command itself: all replicas have read and refused it.
+    # Any other status is the result of the command itself, which every replica rejected.
     return Outcome(False, reason=answer[1:].decode(errors="replace") or ResultStatus(status).name)
 
 
 class Seal:
-    """A task that waits for the outcome of one command."""
+    """A pending seal and the task that is waiting for the command's outcome."""
 
     __slots__ = ("deadline", "sent_ticks", "task", "token")
 
@@ -88,25 +88,25 @@ class Seal:
         self.token = token
         self.task = task
         self.deadline = deadline
-        # The tick of the last proposal; None while it waits to be proposed.
+        # The tick at which the seal was last proposed, or None while it is waiting to be proposed.
         self.sent_ticks: int | None = None
 
 
 class Seals:
-    """The seals of this peer that have no answer yet. A task waits for each."""
+    """This peer's unanswered seals, each with a waiting task."""
 
     def __init__(self, randomness: random.Random) -> None:
         self._random = randomness
-        # Random number -> seal. Removed when its task has the answer, or is cancelled.
+        # Pending seals by nonce. A seal is removed when its task receives the response or is cancelled.
         self._seals: dict[int, Seal] = {}
 
     def __len__(self) -> int:
         return len(self._seals)
 
     async def submit(self, token: tuple[int, int], deadline: float) -> bytes:
-        """Seal that command, and return the answer. The caller must wake the driver before.
+        """Seal the command identified by ``token`` and return the response. The caller must wake the driver first.
 
-        A cancelled call may settle the command all the same.
+        The command may be sealed even if this call is cancelled.
         """
         seal = Seal(token, trio.lowlevel.current_task(), deadline)
         nonce = NONCE_BIT | self._random.getrandbits(62)
@@ -121,11 +121,11 @@ class Seals:
 
     @property
     def waiting(self) -> bool:
-        """Whether some seals wait to be proposed. O(seals)."""
+        """Whether any seals are waiting to be proposed. This takes O(seals) time."""
         return any(seal.sent_ticks is None for seal in self._seals.values())
 
     def take(self, now_ticks: int, session: int, low: int) -> tuple[list[int], list[bytes]]:
-        """The seals to propose now: their numbers, and their commands. ``low`` is the mark of the own ``session``."""
+        """Return the nonces and commands of the seals to propose now. ``low`` is the low watermark of ``session``."""
         nonces: list[int] = []
         commands: list[bytes] = []
         for nonce, seal in self._seals.items():
@@ -140,23 +140,23 @@ class Seals:
         return nonces, commands
 
     def requeue(self, nonces: Iterable[int]) -> None:
-        """These seals were not proposed: propose them again."""
+        """Queue seals again after they failed to be proposed."""
         for nonce in nonces:
             if nonce in self._seals:
                 self._seals[nonce].sent_ticks = None
 
     def retry_all(self) -> None:
-        """All seals under way may be lost: propose them again."""
+        """Queue all in-flight seals again, because they may have been lost."""
         self.requeue(self._seals)
 
     def retry_overdue(self, before_ticks: int) -> None:
-        """Propose again the seals that were proposed before that tick and have no answer yet."""
+        """Requeue unanswered seals that were proposed before ``before_ticks``."""
         for seal in self._seals.values():
             if seal.sent_ticks is not None and seal.sent_ticks < before_ticks:
                 seal.sent_ticks = None
 
     def applied(self, commands: Sequence[bytes], results: Sequence[bytes]) -> None:
-        """The replica has applied these commands of the log."""
+        """Wake the tasks whose seals are among the commands that the replica just applied."""
         for command, result in zip(commands, results, strict=True):
             if len(command) >= HEADER.size and command[1] == CommandKind.SEAL:
                 seal = self._seals.pop(HEADER.unpack_from(command)[4], None)
@@ -164,6 +164,6 @@ class Seals:
                     resume(seal.task, Returned(result))
 
     def expire(self, now: float, error: Callable[[], Exception]) -> None:
-        """Raise this error in the tasks whose deadline has passed."""
+        """Raise ``error()`` in every task whose deadline has passed."""
         for nonce in [nonce for nonce, seal in self._seals.items() if seal.deadline <= now]:
             resume(self._seals.pop(nonce).task, Raised(error()))

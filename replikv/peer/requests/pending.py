@@ -1,4 +1,4 @@
-"""The tasks that wait for an answer of the cluster. They outlast a runtime, when the peer joins again."""
+"""The requests that are waiting for a response from the cluster. They survive when the peer rejoins."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ __all__ = ["PendingRequests"]
 
 
 class PendingRequests:
-    """The commands, linearizable reads and questions about leases of one peer."""
+    """A peer's pending commands, linearizable reads and lease requests."""
 
     def __init__(self, node_id: str, settings: Settings, randomness: random.Random) -> None:
         self.proposals = Proposals(node_id, settings.proposals_max, randomness, settings.request_budget_s)
@@ -24,7 +24,7 @@ class PendingRequests:
         self._limit_s = settings.request_timeout_s
 
     def expire(self, now: float, reason: Callable[[], str]) -> None:
-        """Raise an error in the callers whose deadline has passed. ``reason`` returns the cause."""
+        """Fail the requests whose deadline has passed. ``reason`` returns the cause for the error message."""
 
         def error(what: str, advice: str) -> Callable[[], Exception]:
             return lambda: UnavailableError(f"{what} within {self._limit_s} s: {reason()}; {advice}")
@@ -50,7 +50,7 @@ class PendingRequests:
         self.proposals.fail_all(lambda: UnavailableError(f"not applied: {reason}; nothing was changed"), reason)
 
     def fail_all(self, error: Callable[[], Exception]) -> None:
-        """The peer ends: raise the error in all callers."""
+        """Fail every pending request because the peer is stopping."""
         self.proposals.fail_all(error, "the cluster was closed before an answer came")
         self.barriers.fail_all(error)
         self.lease_client.fail_all(error)

@@ -1,17 +1,18 @@
-"""This peer's commands, from the call to the result: each is applied at most once, and each call gets an answer.
+"""Tracks this peer's commands from call to result. Each is applied at most once, and every call gets a response.
 
-A command has one of three states:
+A command is in one of three states:
 
-- *queued*, until it is handed over: proposed by this peer as the leader, or forwarded to the leader;
-- *handed*, until its result is known here;
-- *unsettled*, if its caller has ended before the result was known.
+- *queued*, until it is sent (proposed locally if this peer is the leader, or else forwarded to the leader);
+- *in flight*, until its result is known on this peer;
+- *unsettled*, if its caller stopped waiting before the result was known.
 
-The lowest sequence that is handed or unsettled is the session's mark. Every replica keeps the results from the mark on,
-because a caller may still ask for them (thesis 6.3). Unsettled commands hold the mark back by half a window at most.
+The lowest in-flight or unsettled sequence number is the session's low watermark. Every replica keeps the results from
+the watermark onward, because a caller may still ask for them (thesis 6.3). Unsettled commands hold the watermark back
+by at most half a window.
 
-A command may be handed over several times, because a replica applies each sequence once. So a command that may be lost
-is handed over again, until its deadline. A command may be lost when the leader changes, when a connection ends, when a
-batch is rejected, or when a result is overdue.
+Replicas apply each sequence number only once, so sending a command several times is safe. A command that may have been
+lost is therefore retried until its deadline. This happens when the leader changes, a connection drops, a batch is
+rejected, or a result is overdue.
 """
 
 from __future__ import annotations
@@ -36,15 +37,16 @@ __all__ = ["Proposal", "Proposals"]
 
 _session_and_sequence: Final = struct.Struct(">QQ").unpack_from
 _SESSION_AT: Final = 4  # the offset of session and sequence in the envelope
-_FAILED: Final = int(ResultStatus.FAILED)  # an IntEnum member costs an attribute look-up per command
+_FAILED: Final = int(ResultStatus.FAILED)  # a plain int avoids an attribute lookup per command
 _UNKNOWN_COMMAND: Final = int(ResultStatus.UNKNOWN_COMMAND)
 UNSETTLED_MAX: Final = WINDOW // 2
 
 
 class Proposal:
-    """A command, and the task that waits for its result.
+    """A command and the task that is waiting for its result.
 
-    It is also what the task is rescheduled with: trio unwraps it as a ``Returned``, which takes longer to make.
+    The task is rescheduled with the proposal itself, which trio unwraps like a ``Returned``. This avoids the cost of
+    creating a separate object.
     """
 
     __slots__ = ("attempts", "deadline", "kind", "owner", "payload", "result", "sent_ticks", "sequence", "task")
@@ -53,17 +55,17 @@ class Proposal:
         self.owner = owner
         self.kind = kind
         self.payload = payload
-        # None once the caller was cancelled, or has its result.
+        # None once the caller has been cancelled or has received its result.
         self.task: trio.lowlevel.Task | None = task
         self.deadline = deadline
-        # 0 until the command is handed over for the first time.
+        # 0 until the command is first sent.
         self.sequence = 0
-        # How often it was handed over, without the rejected attempts. 0 means that it was certainly not applied.
+        # The number of times the command was sent, excluding rejected attempts. If 0, it was definitely not applied.
         self.attempts = 0
         self.sent_ticks = 0
 
     def unwrap(self) -> bytes:
-        """The result, for the task."""
+        """Return the result. Trio calls this when it resumes the task."""
         return self.result
 
     def answer(self, result: bytes) -> None:
@@ -72,14 +74,14 @@ class Proposal:
         if (task := self.task) is not None:
             self.task = None
             self.result = result
-            trio.lowlevel.reschedule(task, self)  # type: ignore[arg-type]  # as the docstring of the class says
+            trio.lowlevel.reschedule(task, self)  # type: ignore[arg-type]  # see the class docstring
 
     def fail(self, task: trio.lowlevel.Task, error: Exception) -> None:
-        """Wake the task, which this proposal has had until now, with an error."""
+        """Wake ``task``, which has just been detached from this proposal, with an error."""
         resume(task, Raised(error))
 
     def abandon(self, _: object) -> trio.lowlevel.Abort:
-        """The task was cancelled."""
+        """Handle cancellation of the waiting task."""
         self.task = None
         self.payload = b""
         if self.sequence:
@@ -88,11 +90,12 @@ class Proposal:
 
 
 class Proposals:
-    """The session of this peer and the commands in it.
+    """This peer's client session and its pending commands.
 
-    Invariants: sequences begin at 1, and each is used once. ``low`` is the lowest sequence in ``in_flight`` or
-    ``unsettled``, or else the next one. ``next_sequence - low`` never exceeds the window. The deadlines in ``queue``
-    and in ``in_flight`` ascend, except for proposals in ``_early_deadlines``.
+    Invariants: sequence numbers start at 1, and each is used once. ``_low_watermark`` is the lowest sequence number in
+    ``_in_flight`` or ``_unsettled``, or the next one if both are empty. ``_next_sequence - _low_watermark`` never
+    exceeds the window. Deadlines in ``_queue`` and ``_in_flight`` are in ascending order, except for the proposals in
+    ``_early_deadlines``.
     """
 
     def __init__(self, node_id: str, in_flight_max: int, randomness: random.Random, timeout_s: float) -> None:
@@ -103,18 +106,18 @@ class Proposals:
         self._random = randomness
         self._queue: deque[Proposal] = deque()
         self._in_flight: dict[int, Proposal] = {}
-        # Proposals with an earlier deadline than the usual one -> when they were submitted.
+        # Maps each proposal with an earlier deadline than usual to the time at which it was submitted.
         self._early_deadlines: dict[Proposal, float] = {}
-        # Commands to hand over again, before new ones.
+        # Commands to resend. They take priority over new commands.
         self._retries: deque[Proposal] = deque()
-        # Sequence -> until when it holds the mark back. Without end, if the caller has its token and may ask for the
-        # outcome. A cancelled caller never asks. Its command is here until it is applied, so that the mark does not
-        # pass an attempt under way, or until its deadline, because the attempt may be lost. Every replica rejects a
-        # command that arrives below the mark.
+        # Maps each unsettled sequence number to the time until which it holds back the low watermark. This is infinite
+        # if the caller has the token and may query the outcome. A cancelled caller never does. Its command stays here
+        # until it is applied, so that the watermark does not overtake an attempt in flight, or until its deadline, in
+        # case the attempt was lost. Every replica rejects a command that arrives below the watermark.
         self._unsettled: dict[int, float] = {}
         self.window_full = False
-        """Whether a replica keeps too many results of this session to accept a command: wait a little."""
-        # The position at which the session was registered; 0 without a session.
+        """Whether the replicas hold too many results for this session to accept a command, so sending should pause."""
+        # The position at which the session was registered, or 0 if there is no session.
         self.session = 0
         self._nonce = randomness.getrandbits(63)
         self._registration_sent_ticks: int | None = None
@@ -122,21 +125,21 @@ class Proposals:
         self._low_watermark = 1
         self._seals = Seals(randomness)
         self.sent = 0
-        """How many commands were handed over, each counted once."""
+        """The number of commands sent, not counting retries."""
         self.failed = 0
-        """How many callers got an error."""
+        """The number of calls that failed with an error."""
         self.latency = Distribution()
-        """The time from a call to its result, for the oldest command of a batch, and for one batch at a time."""
-        # That command, while it is handed over and has no result.
+        """The latency from call to result. One batch is sampled at a time, using its oldest command."""
+        # The command whose latency is being measured, while it is in flight.
         self._timed: Proposal | None = None
 
     # -- called by tasks -----------------------------------------------------------------------------------------------
 
     @trio.lowlevel.enable_ki_protection
     async def submit(self, kind: int, payload: bytes, deadline: float) -> bytes:
-        """Queue a command and wait for its result. The caller wakes the driver first.
+        """Queue a command and wait for its result. The caller must wake the driver first.
 
-        A command that is cancelled before it is handed over is never applied. After that it may be applied, once.
+        If the call is cancelled before the command is sent, it is never applied. After that, it may be applied once.
         """
         proposal = Proposal(self, kind, payload, trio.lowlevel.current_task(), deadline)
         self._queue.append(proposal)
@@ -145,7 +148,7 @@ class Proposals:
 
     @trio.lowlevel.enable_ki_protection
     async def submit_with_early_deadline(self, kind: int, payload: bytes, deadline: float) -> bytes:
-        """As :meth:`submit`, with any deadline: the deadlines of :meth:`submit` must ascend from call to call."""
+        """Submit a command with an arbitrary deadline. :meth:`submit` requires deadlines in ascending order."""
         proposal = Proposal(self, kind, payload, trio.lowlevel.current_task(), deadline)
         self._early_deadlines[proposal] = trio.current_time()
         self._queue.append(proposal)
@@ -157,9 +160,9 @@ class Proposals:
 
     @trio.lowlevel.enable_ki_protection
     async def settle(self, token: tuple[int, int], deadline: float) -> bytes:
-        """The answer of a seal: see outcomes.py. The caller wakes the driver first.
+        """Seal a command and return the response (see outcomes.py). The caller must wake the driver first.
 
-        A settled command does not hold the mark back any more.
+        A settled command no longer holds back the low watermark.
         """
         answer = await self._seals.submit(token, deadline)
         session, sequence = token
@@ -168,16 +171,16 @@ class Proposals:
         return answer
 
     def add(self, proposal: Proposal) -> None:
-        """As :meth:`submit`, for a proposal that answers its caller itself."""
+        """Queue a proposal that notifies its caller directly, instead of waiting in :meth:`submit`."""
         self._queue.append(proposal)
 
-    # -- handing over --------------------------------------------------------------------------------------------------
+    # -- sending -------------------------------------------------------------------------------------------------------
 
     def take(self, now_ticks: int, bytes_max: int) -> tuple[list[Proposal], bytes]:
-        """The proposals to hand over now, and their commands packed as in an entry. Repeated ones come first.
+        """Return the proposals to send now, retries first, along with their commands packed in log entry format.
 
-        Limited by ``bytes_max`` of payload (but at least one command), by the window, and by the commands in flight.
-        Empty without a session: see :meth:`take_registration`.
+        The batch is limited by ``bytes_max`` of payload (but holds at least one command), by the window, and by the
+        number of commands in flight. It is empty until there is a session (see :meth:`take_registration`).
         """
         taken: list[Proposal] = []
         if not self.session:
@@ -186,7 +189,7 @@ class Proposals:
         retries, in_flight, queue = self._retries, self._in_flight, self._queue
         while retries and size < bytes_max:
             if taken and len(retries[0].payload) > bytes_max:
-                break  # a leader may reject it for its size, and the smaller ones with it
+                break  # a leader may reject this command as too large, along with the smaller ones in its batch
             proposal = retries.popleft()
             if proposal.task is not None and proposal.sequence in in_flight:
                 size += len(proposal.payload)
@@ -222,24 +225,23 @@ class Proposals:
         return b"".join(parts)
 
     def take_seals(self, now_ticks: int) -> tuple[bytes, Callable[[], None]] | None:
-        """The seals to hand over now, packed as in an entry, and the function to call if they are rejected; or None."""
+        """Return the packed seals to send now and a callback for their rejection, or None if no seals are waiting."""
         if not self._seals.waiting:
             return None
         nonces, commands = self._seals.take(now_ticks, self.session, self._advance_low_watermark())
         return pack_commands(commands), lambda: self._seals.requeue(nonces)
 
     def take_registration(self, now_ticks: int) -> bytes | None:
-        """The command that registers this peer's session; None if there is a session, or a registration under way."""
+        """Return the command that registers this peer's session, or None if it is registered or being registered."""
         if self.session or self._registration_sent_ticks is not None:
             return None
         self._registration_sent_ticks = now_ticks
         return Envelope(CommandKind.REGISTER, 0, self._nonce, 0, self._node_id.encode()).encode()
 
     def requeue(self, proposals: Sequence[Proposal], session: int) -> None:
-        """These proposals were rejected: hand them over again, and do not count this attempt.
+        """Queue rejected proposals for a retry, without counting the rejected attempt.
 
-        ``session`` is the one in which they were handed over. The rejection does not concern attempts in a later
-        session.
+        ``session`` is the session in which they were sent. The rejection does not affect attempts in a later session.
         """
         if session != self.session:
             return
@@ -249,17 +251,17 @@ class Proposals:
         self._retries.extend(proposals)
 
     def registration_lost(self) -> None:
-        """The registration was rejected, or its answer is overdue."""
+        """Allow the session registration to be retried after it was rejected or timed out."""
         self._registration_sent_ticks = None
 
     def retry_all(self) -> None:
-        """Hand over everything again: the leader or the connection to it has changed, and commands may be lost."""
+        """Resend everything in flight. Commands may have been lost when the leader or the connection to it changed."""
         self._retries = deque(self._in_flight.values())
         self._registration_sent_ticks = None
         self._seals.retry_all()
 
     def retry_overdue(self, before_ticks: int) -> None:
-        """Hand over again what was handed over before that tick and has no answer."""
+        """Resend everything that was sent before ``before_ticks`` and is still unanswered."""
         self._seals.retry_overdue(before_ticks)
         first = next(iter(self._in_flight.values()), None)
         if first is not None and first.sent_ticks < before_ticks and not self._retries:
@@ -269,7 +271,7 @@ class Proposals:
 
     @property
     def waiting(self) -> bool:
-        """Whether there is anything to hand over now."""
+        """Whether anything is ready to be sent."""
         if self._seals and self._seals.waiting:
             return True
         if not self.session:
@@ -278,18 +280,18 @@ class Proposals:
 
     @property
     def idle(self) -> bool:
-        """Whether no caller waits."""
+        """Whether no callers are waiting."""
         return not (self._queue or self._in_flight or self._seals)
 
     @property
     def in_flight(self) -> int:
-        """Commands handed over and without an answer."""
+        """The number of commands that have been sent and are awaiting a result."""
         return len(self._in_flight)
 
-    # -- answers -------------------------------------------------------------------------------------------------------
+    # -- results -------------------------------------------------------------------------------------------------------
 
     def applied(self, commands: Sequence[bytes], results: Sequence[bytes]) -> None:
-        """The replica has applied these commands: complete those of this session."""
+        """Complete this session's proposals among the commands that the replica just applied."""
         if self._seals:
             self._seals.applied(commands, results)
         if not self.session:
@@ -304,13 +306,13 @@ class Proposals:
                 if self._unsettled.get(sequence, math.inf) < math.inf:
                     del self._unsettled[sequence]
                 continue
-            if result[0] <= _FAILED:  # _answer's first case, for the many
+            if result[0] <= _FAILED:  # fast path: the common case of _answer, inlined
                 del in_flight[sequence]
                 proposal.answer(result)
                 continue
             self._answer(proposal, result)
             if self.session != session:
-                return  # the session has ended: the replica has rejected its later commands as well
+                return  # the session is gone, so the replica rejected its later commands as well
         if (timed := self._timed) is not None and timed.sequence not in in_flight:
             called_at = self._early_deadlines.get(timed, timed.deadline - self.timeout_s)
             self.latency.add(trio.current_time() - called_at)
@@ -322,11 +324,11 @@ class Proposals:
             del self._in_flight[proposal.sequence]
             proposal.answer(result)
         elif status == ResultStatus.UNKNOWN_SESSION:
-            # Earlier commands in the log have their answers already. So the commands that are still handed were not
-            # applied, and never will be. It is safe to repeat them in a new session.
+            # Commands earlier in the log have already been answered, so those still in flight were not applied and
+            # never will be. It is safe to retry them in a new session.
             self._reset_session(list(self._in_flight.values()))
         elif status == ResultStatus.BEYOND_WINDOW:
-            # The replicas keep too many results of this session. Release those without a waiting caller.
+            # The replicas hold too many results for this session. Release those that no caller is waiting for.
             proposal.attempts -= 1
             self._retries.append(proposal)
             self._unsettled.clear()
@@ -375,14 +377,14 @@ class Proposals:
         self._next_sequence = self._low_watermark = 1
 
     def resolve_from_sessions(self, sessions: Sessions) -> None:
-        """A snapshot was installed: complete the commands that its session table has results of."""
+        """Complete the commands whose results are in the session table of a newly installed snapshot."""
         if not self.session:
             found = sessions.find(self._nonce, self._node_id)
             if found is not None:
                 self._open_session(found)
             return
         if self.session not in sessions.table:
-            # The session was evicted in a skipped part of the log. The commands may have been applied before that.
+            # The session was evicted in the part of the log that was skipped. Its commands may have been applied first.
             lost, session = list(self._in_flight.values()), self.session
             self._reset_session([])
             for proposal in lost:
@@ -396,7 +398,7 @@ class Proposals:
     # -- deadlines -----------------------------------------------------------------------------------------------------
 
     def expire(self, now: float, not_applied: Callable[[], Exception], reason: Callable[[], str]) -> None:
-        """Raise an error in callers whose deadline has passed: ``not_applied`` if the command was never handed over."""
+        """Fail the calls whose deadline has passed, using ``not_applied`` for commands that were never sent."""
         self._seals.expire(
             now, lambda: UnavailableError(f"the outcome is not known yet: {reason()}; it is safe to ask again")
         )
@@ -427,7 +429,7 @@ class Proposals:
             self._fail(proposal, self._unknown(self.session, proposal.sequence, reason()))
 
     def fail_all(self, not_applied: Callable[[], Exception], reason: str) -> None:
-        """The peer ends: raise an error in all callers."""
+        """Fail every pending call because the peer is stopping."""
         self._seals.expire(float("inf"), not_applied)
         self.expire(float("inf"), not_applied, lambda: reason)
 
@@ -448,13 +450,13 @@ class Proposals:
         )
 
     def mark_unsettled(self, proposal: Proposal, *, token: bool) -> None:
-        """The caller ends before the result is known; ``token``: it has the token, and may ask for the outcome."""
+        """Record that the caller stopped waiting for the result. With ``token``, it may query the outcome later."""
         if proposal is self._timed:
             self._timed = None
         if self._in_flight.pop(proposal.sequence, None) is None or proposal.attempts == 0:
             return
         self._unsettled[proposal.sequence] = math.inf if token else proposal.deadline
-        # The oldest first. A dict keeps the order, which is about that of the sequences.
+        # Drop the oldest first. The dict's insertion order roughly matches the sequence order.
         while self._unsettled and self._next_sequence - next(iter(self._unsettled)) > UNSETTLED_MAX:
             del self._unsettled[next(iter(self._unsettled))]
 
@@ -464,7 +466,7 @@ class Proposals:
         while low < end and low not in in_flight and low not in unsettled:
             low += 1
         if end - low > UNSETTLED_MAX:
-            # Callers that have ended must not block the window: their results may be removed.
+            # Callers that have stopped waiting must not block the window, so allow their results to be dropped.
             for sequence in [s for s in unsettled if end - s > UNSETTLED_MAX]:
                 del unsettled[sequence]
             while low < end and low not in in_flight and low not in unsettled:

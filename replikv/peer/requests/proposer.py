@@ -1,11 +1,11 @@
-"""Proposes waiting commands on the leader, and forwards them to the leader on all other peers.
+"""Proposes pending commands if this peer is the leader, and forwards them to the leader otherwise.
 
-The leader packs commands into as few entries as possible. Other peers forward theirs in batches. A batch is forwarded
-once only, and the receiver answers with a refusal if it does not accept the batch.
+The leader packs commands into as few entries as possible. Other peers forward their commands in batches. A batch is
+forwarded only one hop, and the receiver replies with a refusal if it does not accept the batch.
 
-The leader also decides where the history of the map begins, and proposes this as a command. So all replicas reject the
-same reads, and replicas need no clock. The leader counts the ticks of its own leadership. A new leader does not know
-the age of earlier revisions, so it keeps the history longer, never shorter.
+The leader also decides when to compact the map's history, and proposes the compaction as a command. All replicas thus
+reject the same reads without needing a clock. The leader measures age in ticks since it was elected. A new leader does
+not know the age of earlier revisions, so it may keep history for too long, but never discards it early.
 """
 
 from __future__ import annotations
@@ -35,21 +35,21 @@ from replikv.settings import Settings
 __all__ = ["Compactor", "Proposer"]
 
 REVOKE_BYTES: Final = 64
-"""An upper limit for the size of a REVOKE in an entry: those of one turn must fit into one entry."""
+"""An upper bound on the encoded size of a REVOKE. All revocations from one driver iteration must fit in one entry."""
 
 RECENTLY_FORWARDED_MAX: Final = 1024
 """How many forwarded batches are remembered to detect duplicates."""
 
 
 class Batch(NamedTuple):
-    """Packed commands of one source, and the function to call if the core rejects them."""
+    """Packed commands from one source, and a callback to run if the Raft core rejects them."""
 
     commands: bytes
     dropped: Callable[[], None]
 
 
 class Proposer:
-    """Proposes or forwards the waiting commands, once per turn of the driver."""
+    """Proposes or forwards pending commands once per driver iteration."""
 
     def __init__(
         self,
@@ -70,24 +70,24 @@ class Proposer:
         self._proposals = proposals
         self._lease_server = lease_server
         self._ticks = 0
-        # Batches that other peers have forwarded, to be proposed in this turn.
+        # Batches forwarded by other peers, to be proposed in this driver iteration.
         self._forwarded: list[Batch] = []
-        # (sender, number) of the last ones, so that a duplicate of a proposed batch is not refused.
+        # The (sender, number) of recent batches, so that a duplicate of an already proposed batch is not refused.
         self._recently_forwarded: dict[tuple[str, int], None] = {}
-        # The number of the last batch that this peer has forwarded. The first number is random, so that a refusal for a
-        # previous process of this peer matches no batch.
+        # The number of the last batch that this peer forwarded. Numbering starts at a random value, so that a refusal
+        # meant for this peer's previous process does not match any batch.
         self._batch = first_batch
-        # The forwarded batches that may still be refused: number -> (tick, function to call then).
+        # Forwarded batches that may still be refused. Maps the batch number to (tick sent, refusal callback).
         self._outstanding: dict[int, tuple[int, Callable[[], None]]] = {}
-        # Nothing is handed over before this tick: the last attempt was refused, or could not be sent.
+        # Nothing is sent before this tick, because the last attempt was refused or could not be sent.
         self._paused_until_ticks = 0
         self.forwarded_index = 0
-        """The last entry of this leader with commands of other peers."""
+        """The index of the last entry in which this leader proposed commands forwarded by other peers."""
         self._compactor = Compactor(settings)
         self._log = get_logger("proposer", node=node.raft.id)
 
     def tick(self, ticks: int) -> None:
-        """Time has passed."""
+        """Advance to tick ``ticks``, and stop tracking forwarded batches that are too old to be refused."""
         self._ticks = ticks
         if self._node.raft.role is Role.LEADER:
             self._compactor.tick(ticks, self._replica.keyspace.revision)
@@ -96,16 +96,16 @@ class Proposer:
             del self._outstanding[batch]
 
     def pause(self) -> None:
-        """Hand over nothing before the next tick."""
+        """Pause proposing and forwarding commands until the next tick."""
         self._paused_until_ticks = self._ticks + 1
 
     def reset(self) -> None:
-        """Leader or term have changed."""
+        """Reset the compactor and resume sending after a leader or term change."""
         self._compactor.reset()
         self._paused_until_ticks = 0
 
     def forget_forwarded(self) -> None:
-        """Ignore refusals of earlier batches: their commands are handed over again anyway."""
+        """Ignore refusals of earlier batches, because their commands are being resent anyway."""
         self._outstanding.clear()
 
     def flush(self) -> None:
@@ -117,12 +117,12 @@ class Proposer:
         if self._forwarded:
             forwarded, self._forwarded = self._forwarded, []
             for batch in forwarded:
-                batch.dropped()  # this peer has lost leadership in this turn
+                batch.dropped()  # this peer lost leadership during this driver iteration
         if raft.leader != NO_NODE and self._proposals.waiting and self._ticks >= self._paused_until_ticks:
             self._forward(raft.leader)
 
     def handle_forwarded(self, sender: str, forwarded: Forwarded) -> None:
-        """Accept or refuse a batch that another peer has forwarded to this one as the leader."""
+        """Accept or refuse a batch forwarded by a peer that believes this peer is the leader."""
         packed = forwarded.commands
         machine_in_use = self._replica.cluster_settings.versions.machine > 0
         unused = False
@@ -139,8 +139,8 @@ class Proposer:
             return
 
         if unused:
-            # A member without the StateMachine would have to stop at such a command. Released versions forward them
-            # nevertheless. Their callers get the error for a lost command: the outcome is unknown.
+            # A member without the StateMachine would have to stop at such a command, but earlier releases forward them
+            # anyway. Their callers get the same error as for a lost command: the outcome is unknown.
             packed = pack_commands(command for command in commands if command[1] != CommandKind.CUSTOM)
             if not packed:
                 return
@@ -161,14 +161,14 @@ class Proposer:
             refuse()
 
     def handle_refusal(self, refusal: Refusal) -> None:
-        """The leader has refused a batch of this peer: hand it over again."""
+        """Requeue a batch that the leader refused."""
         found = self._outstanding.pop(refusal.batch, None)
         if found is not None:
             found[1]()
             self.pause()
 
     def _local_batch(self) -> Batch | None:
-        """The commands of this peer's tasks, at most one entry."""
+        """Return the next batch of local commands, at most one entry in size, or None."""
         proposals = self._proposals
         seals = proposals.take_seals(self._ticks)
         if seals is not None:
@@ -225,58 +225,58 @@ class Proposer:
             self._outstanding[self._batch] = (self._ticks, local.dropped)
 
     def _revoke_commands(self, leases: list[int]) -> Batch:
-        """The leader's commands that end leases. They need no session, because a repeated one changes nothing."""
+        """Build the leader's commands that revoke leases. They are idempotent, so they need no session."""
         commands = [Envelope(CommandKind.MAP, 0, 0, 0, encode_revoke(lease)).encode() for lease in leases]
         return Batch(pack_commands(commands), lambda: self._lease_server.dropped(leases))
 
     def _floor_command(self, floor: int) -> Batch:
-        """The leader's command that raises the history floor. It needs no session: a repeated one changes nothing."""
+        """Build the leader's command that compacts the history. It is idempotent, so it needs no session."""
         command = Envelope(CommandKind.MAP, 0, 0, 0, encode_compact(floor)).encode()
         return Batch(pack_commands([command]), self._compactor.dropped)
 
 
 SAMPLES_PER_AGE: Final = 100
-"""How often in ``history_age_s`` the leader records its revision, but at most once per tick. So the history is kept for
-up to a hundredth longer."""
+"""How many times per ``history_age_s`` the leader samples its revision (at most once per tick). History is therefore
+kept up to 1% longer than configured."""
 
 
 class Compactor:
-    """Decides on the leader where the history begins, by the limits in its settings."""
+    """Decides on the leader how far to compact the history, based on the leader's settings."""
 
     def __init__(self, settings: Settings) -> None:
         self._revisions_max = settings.history_revisions
         self._bytes_max = settings.history_bytes_max
         self._age_ticks = math.ceil(settings.history_age_s / settings.heartbeat_interval_s)
         self._sample_ticks = max(1, self._age_ticks // SAMPLES_PER_AGE)
-        # (tick, newest revision at that tick), both ascending. The first one may be older than history_age_s.
+        # (tick, latest revision at that tick) pairs in ascending order. The first may be older than history_age_s.
         self._samples: deque[tuple[int, int]] = deque()
         self._ticks = 0
         # The last floor that was proposed.
         self._proposed = 0
 
     def reset(self) -> None:
-        """Leader or term have changed."""
+        """Discard all samples after a leader or term change."""
         self._samples.clear()
         self._proposed = 0
 
     def dropped(self) -> None:
-        """The proposed floor was rejected."""
+        """Allow the compaction to be proposed again after it was rejected."""
         self._proposed = 0
 
     def tick(self, ticks: int, revision: int) -> None:
-        """A tick has passed while this peer leads, and the map is at that revision."""
+        """Sample the map's current revision. Called once per tick while this peer is the leader."""
         samples = self._samples
         if not samples or (revision > samples[-1][1] and ticks >= samples[-1][0] + self._sample_ticks):
             samples.append((ticks, revision))
-        # The newest sample that is old enough stays first: the history should begin there.
+        # Keep the newest sample that is old enough at the front, since that is where the history should start.
         while len(samples) > 1 and samples[1][0] <= ticks - self._age_ticks:
             samples.popleft()
         self._ticks = ticks
 
     def floor(self, keyspace: Keyspace) -> int | None:
-        """The floor to propose now, or None. Each is returned once, until :meth:`dropped` or :meth:`reset`."""
+        """Return the revision to compact to, or None. It is not repeated until :meth:`dropped` or :meth:`reset`."""
         floor = least = max(self._proposed, keyspace.floor)
-        # A tolerance of a tenth, so that one command covers many revisions.
+        # Allow 10% of slack, so that each compaction covers many revisions.
         excess = keyspace.revision - least > self._revisions_max + self._revisions_max // 10
         if excess or keyspace.history_bytes > self._bytes_max:
             bytes_max = self._bytes_max - self._bytes_max // 10

@@ -1,7 +1,7 @@
-"""The linearizable reads of this peer: the waiting tasks, and the rounds of ReadIndex that serve them.
+"""Linearizable reads on this peer: the waiting tasks and the ReadIndex rounds that serve them.
 
-All tasks that wait when a round begins share it; later ones wait for the next round (thesis 6.4). If a round has no
-answer, its tasks join the next one. This is always safe, because a read changes nothing.
+All tasks that are waiting when a round starts share that round, and later tasks wait for the next (thesis 6.4). If a
+round goes unanswered, its tasks move to the next round. This is always safe, because reads have no side effects.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from replikv.process.results import Raised, resume
 __all__ = ["ReadBarriers"]
 
 ROUNDS_MAX = 2
-"""Rounds at the same time: one that is being confirmed, and one for the tasks that came later."""
+"""The maximum number of concurrent rounds: one being confirmed, and one for tasks that arrived later."""
 
 
 class Waiter:
-    """A task that waits for a barrier."""
+    """A task waiting on a read barrier."""
 
     __slots__ = ("deadline", "task")
 
@@ -32,29 +32,29 @@ class Waiter:
 
 
 class ReadBarriers:
-    """The reads in progress. The waiters are in the order of their deadlines, which is the order of their calls."""
+    """The reads in progress. Waiters are kept in deadline order, which is also call order."""
 
     def __init__(self, first_context: int) -> None:
-        # The waiters that are in no round yet.
+        # Waiters that have not been assigned to a round yet.
         self._waiting: deque[Waiter] = deque()
-        # Context -> (tick at which the round began, its waiters).
+        # Maps each context to the tick at which its round started and the round's waiters.
         self._rounds: dict[int, tuple[int, list[Waiter]]] = {}
-        # (index that must be applied, context to break ties, waiters): a heap.
+        # A heap of (index that must be applied, context as a tiebreaker, waiters).
         self._confirmed: list[tuple[int, int, list[Waiter]]] = []
-        # A leader may still answer a read of this peer's previous process. That index would be too old for a new read.
-        # So the contexts of each process begin at a random number.
+        # A leader may still respond to a read from this peer's previous process, with an index that is too old for a
+        # new read. Each process therefore starts numbering its contexts at a random value.
         self._context = first_context
 
     @trio.lowlevel.enable_ki_protection
     async def wait(self, deadline: float) -> None:
-        """Wait until this replica has applied what was committed at the call. The caller wakes the driver."""
+        """Wait until this replica has applied everything committed before the call. The caller must wake the driver."""
         waiter = Waiter(trio.lowlevel.current_task(), deadline)
         self._waiting.append(waiter)
         await self._sleep(waiter)
 
     @trio.lowlevel.enable_ki_protection
     async def wait_applied(self, index: int, deadline: float) -> None:
-        """Wait until the entry at ``index`` is applied here. The caller wakes the driver."""
+        """Wait until this replica has applied the entry at ``index``. The caller must wake the driver."""
         waiter = Waiter(trio.lowlevel.current_task(), deadline)
         self._context += 1
         heapq.heappush(self._confirmed, (index, self._context, [waiter]))
@@ -72,11 +72,11 @@ class ReadBarriers:
 
     @property
     def idle(self) -> bool:
-        """Whether no caller waits."""
+        """Whether no callers are waiting."""
         return not (self._waiting or self._rounds or self._confirmed)
 
     def begin_round(self, now_ticks: int) -> int | None:
-        """Begin a round for all waiters; its context. None if there are no waiters, or ``ROUNDS_MAX`` rounds."""
+        """Start a round for all waiters and return its context. Return None if there are none, or too many rounds."""
         if not self._waiting or len(self._rounds) >= ROUNDS_MAX:
             return None
         waiters = [waiter for waiter in self._waiting if waiter.task is not None]
@@ -88,21 +88,21 @@ class ReadBarriers:
         return self._context
 
     def confirm(self, context: int, index: int) -> None:
-        """The round is confirmed: its waiters continue once ``index`` is applied. Late answers are ignored."""
+        """Confirm a round, so that its waiters resume once ``index`` is applied. Late responses are ignored."""
         found = self._rounds.pop(context, None)
         if found is not None:
             heapq.heappush(self._confirmed, (index, context, found[1]))
 
     def abandon_rounds(self, before_ticks: int | None = None) -> None:
-        """End unanswered rounds that began before the tick, or all. Their waiters join the next round."""
+        """Abandon unanswered rounds started before ``before_ticks`` (all if None), and requeue their waiters."""
         given_up = [c for c, (began, _) in self._rounds.items() if before_ticks is None or began < before_ticks]
         if given_up:
             waiting = [waiter for context in given_up for waiter in self._rounds.pop(context)[1]]
-            # Sorted, because a later round may have earlier waiters, of a round that has ended before.
+            # Sort, because a later round may contain older waiters from a round that was abandoned earlier.
             self._waiting = deque(sorted([*waiting, *self._waiting], key=lambda waiter: waiter.deadline))
 
     def release(self, applied: int) -> None:
-        """Wake the waiters whose index is applied."""
+        """Wake the waiters whose read index has been applied."""
         while self._confirmed and self._confirmed[0][0] <= applied:
             for waiter in heapq.heappop(self._confirmed)[2]:
                 if waiter.task is not None:
@@ -110,7 +110,7 @@ class ReadBarriers:
                     waiter.task = None
 
     def expire(self, now: float, error: Callable[[], Exception]) -> None:
-        """Raise the error in all waiters whose deadline has passed."""
+        """Raise ``error()`` in every waiter whose deadline has passed."""
         groups = [self._waiting, *(waiters for _, waiters in self._rounds.values()), *(c[2] for c in self._confirmed)]
         for group in groups:
             for waiter in group:
@@ -123,5 +123,5 @@ class ReadBarriers:
             self._waiting.popleft()
 
     def fail_all(self, error: Callable[[], Exception]) -> None:
-        """The peer ends: raise the error in all waiters."""
+        """Raise ``error()`` in every waiter because the peer is stopping."""
         self.expire(float("inf"), error)
