@@ -37,7 +37,7 @@ def free_ports(count: int) -> list[int]:
             with contextlib.suppress(OSError):
                 probe.bind((HOST, port))
                 ports.append(port)
-    raise OSError(f"there are no {count} free ports from {CANDIDATES.start} to {CANDIDATES.stop - 1} on {HOST}")
+    raise OSError(f"could not find {count} free ports between {CANDIDATES.start} and {CANDIDATES.stop - 1} on {HOST}")
 
 
 def _candidates() -> Iterator[int]:

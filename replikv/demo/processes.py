@@ -128,7 +128,7 @@ class MemberProcess:
             task_status.started()
             await self._listen()
             if not self._ending:
-                raise DemoError(f"{self.node_id} ended by itself: {self._log_tail()}")
+                raise DemoError(f"{self.node_id} exited unexpectedly: {self._log_tail()}")
         finally:
             await self._end()
 
@@ -154,7 +154,7 @@ class MemberProcess:
         code = await self._process.wait()
         await self._output_closed.wait()
         if code != KILLED:
-            raise DemoError(f"{self.node_id} ended with exit code {code} before it was killed")
+            raise DemoError(f"{self.node_id} exited with code {code} before it was killed")
 
     # -- reports -------------------------------------------------------------------------------------------------------
 

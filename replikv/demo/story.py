@@ -85,7 +85,7 @@ class Story:
             victim = await self._kill(writer)
             await self._restart(victim, writer)
             await self._compare([greeting, *writer.acknowledged])
-            self.step = "the processes were ending"
+            self.step = "the processes were shutting down"
             self._nursery.cancel_scope.cancel()
 
     # -- steps ---------------------------------------------------------------------------------------------------------
@@ -96,7 +96,7 @@ class Story:
             self._processes[node_id] = await self._start_process(node_id, self._members, [])
         await self._notifier.wait_until(lambda: all(process.is_open for process in self._running()))
         self._narrator.report(
-            "three processes are up, each with a peer inside and a disk of its own",
+            "three processes are up, each with an embedded peer and its own data directory",
             *(
                 f"{process.node_id}   pid {process.pid}, {self._members[process.node_id]}"
                 for process in self._running()
@@ -104,22 +104,22 @@ class Story:
         )
 
     async def _elect(self) -> str:
-        self.step = "a first leader was being elected"
+        self.step = "the first leader was being elected"
         leader, term, elapsed_s = await self._wait_leader(above_term=0)
-        self._narrator.report(f"{leader} was elected leader of term {term}, {duration(elapsed_s)} after that")
+        self._narrator.report(f"{leader} was elected leader of term {term}, {duration(elapsed_s)} later")
         return leader
 
     async def _put_and_watch(self, leader: str) -> ObservedChange:
         follower = self._follower(leader)
-        self.step = f"all three waited for what was put on {follower.node_id}"
+        self.step = f"the watches were waiting for the put on {follower.node_id}"
         key, value, began = "demo/greeting", "hello", trio.current_time()
         change = ObservedChange(await follower.call("put", key=key, value=value), key, value)
         elapsed_s = trio.current_time() - began
         await self._notifier.wait_until(lambda: all(process.seen for process in self._running()))
         for process in self._running():
-            expect([change] == process.seen, f"the watch of {process.node_id} received {process.seen}, not {change}")
+            expect([change] == process.seen, f"the watch on {process.node_id} received {process.seen}, not {change}")
         self._narrator.report(
-            f'put {key} = "{value}" on {follower.node_id}, a follower: on the disks of a majority'
+            f'put {key} = "{value}" on {follower.node_id}, a follower: durable on a majority'
             f" after {duration(elapsed_s)}",
             "watches received it:   "
             + ",   ".join(
@@ -130,46 +130,46 @@ class Story:
 
     async def _keep_putting(self, leader: str) -> Writer:
         follower = self._follower(leader)
-        self.step = f"{follower.node_id} was putting"
+        self.step = f"{follower.node_id} was writing keys"
         writer = Writer(follower, self._notifier)
         self._nursery.start_soon(writer.run)
         await writer.wait_more()
-        self._narrator.report(f"{follower.node_id} continues to put, one key after the other: {PUTS_PER_STEP} so far")
+        self._narrator.report(f"{follower.node_id} keeps writing, one key at a time: {PUTS_PER_STEP} puts so far")
         return writer
 
     async def _kill(self, writer: Writer) -> MemberProcess:
         """Kill the leader and return its process."""
         leader, term, _ = await self._wait_leader(above_term=0)
-        self.step = f"a new leader was being elected after the end of {leader}"
-        expect(leader != writer.node_id, f"{leader} was elected although no peer had failed: this machine is too busy")
+        self.step = f"a new leader was being elected after {leader} was killed"
+        expect(leader != writer.node_id, f"{leader} was elected although no peer had failed; this host is too busy")
         victim, acknowledged = self._processes.pop(leader), len(writer.acknowledged)
         await victim.kill()
         self._narrator.report(f"kill -9 {victim.pid}: {leader}, the leader, is dead")
         successor, term, elapsed_s = await self._wait_leader(above_term=term)
         self._narrator.report(f"{successor} was elected leader of term {term}, {duration(elapsed_s)} after the kill")
-        self.step = f"puts continued under {successor}"
+        self.step = f"puts were continuing under leader {successor}"
         await writer.wait_more()
         self._narrator.report(
             f"puts continued: {len(writer.acknowledged) - acknowledged} acknowledged since the kill, none failed;"
-            f" the longest waited {duration(writer.longest_s)}"
+            f" the slowest took {duration(writer.longest_s)}"
         )
         return victim
 
     async def _restart(self, victim: MemberProcess, writer: Writer) -> None:
         node_id = victim.node_id
-        self.step = f"{node_id} was coming back"
+        self.step = f"{node_id} was restarting"
         process = await self._start_process(node_id, None, victim.seen)
         await self._notifier.wait_until(lambda: process.is_open)
         self._processes[node_id] = process
         began, known, newest = trio.current_time(), len(process.seen), writer.acknowledged[-1]
-        self._narrator.report(f"{node_id} is back as pid {process.pid}, with the data on its disk; puts continue")
+        self._narrator.report(f"{node_id} is back as pid {process.pid}, using its existing data; puts continue")
         self.step = f"{node_id} was catching up"
         await self._notifier.wait_until(lambda: process.position >= newest.revision)
         elapsed_s = trio.current_time() - began
         value = await process.call("get", key=newest.key)
-        expect(newest.value == value, f"{node_id} reads {newest.key} = {value!r}, and {newest.value!r} was put")
+        expect(newest.value == value, f"{node_id} read {newest.key} = {value!r}, expected {newest.value!r}")
         self._narrator.report(
-            f"{node_id} has caught up, {duration(elapsed_s)} later: its watch received"
+            f"{node_id} caught up in {duration(elapsed_s)}: its watch received"
             f" {len(process.seen) - known} changes that it had missed"
         )
         await writer.stop()
@@ -181,15 +181,15 @@ class Story:
         await self._notifier.wait_until(lambda: all(process.position >= newest for process in self._running()))
         expected = {key: value for _, key, value in acknowledged}
         for process in self._running():
-            expect(acknowledged == process.seen, f"the watch of {process.node_id} has missing or wrong changes")
-            expect(expected == await process.call("items"), f"the map of {process.node_id} differs from the puts")
+            expect(acknowledged == process.seen, f"the watch on {process.node_id} has missing or incorrect changes")
+            expect(expected == await process.call("items"), f"the map on {process.node_id} does not match the puts")
         digests = await self._digests()
         while len({position for position, _ in digests.values()}) > 1:
             await trio.sleep(POLL_INTERVAL_S)
             digests = await self._digests()
         expect(len({digest for _, digest in digests.values()}) == 1, f"the replicas differ: {digests}")
         self._narrator.report(
-            f"all three replicas are equal, byte for byte; all {len(acknowledged)} puts are there, each once, in order",
+            f"all three replicas are identical; all {len(acknowledged)} puts were applied exactly once, in order",
             *(
                 f"{node_id}   {position} commands, sha256 {digest}"
                 for node_id, (position, digest) in sorted(digests.items())

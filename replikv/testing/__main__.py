@@ -58,60 +58,74 @@ def main(arguments: Sequence[str] | None = None) -> int:
     chaos = commands.add_parser(
         "chaos",
         help="run a cluster of real processes under faults",
-        description="Kill, pause, isolate, add and remove processes under load, and fill their disks. Then check the"
-        " records of clients, watchers and lock holders. See docs/reliability.md.",
+        description="Kill, pause, partition, add and remove processes under load, and fill their disks. Then check the"
+        " data recorded by clients, watchers and lock holders. See docs/reliability.md.",
     )
     add_arguments(chaos)
     simulate = commands.add_parser(
         "simulate",
         help="run clusters in a simulator",
-        description="Each seed determines a cluster with its settings, load and faults.",
+        description="Simulate one cluster per seed. The seed determines its settings, workload and faults.",
     )
     simulate.add_argument(
-        "--seeds", type=_seeds, default=range(1, 101), metavar="A..B", help="seeds, or one seed: 17 (1..100)"
+        "--seeds",
+        type=_seeds,
+        default=range(1, 101),
+        metavar="A..B",
+        help="a range of seeds, or a single seed (default: 1..100)",
     )
     simulate.add_argument(
-        "--jobs", type=_jobs, default=os.cpu_count() or 1, metavar="N", help="number of processes (all cores)"
+        "--jobs",
+        type=_jobs,
+        default=os.cpu_count() or 1,
+        metavar="N",
+        help="number of worker processes (default: one per CPU core)",
     )
-    simulate.add_argument("--seconds", type=_seconds, metavar="S", help="start no more seeds after this time")
+    simulate.add_argument(
+        "--seconds", type=_seconds, metavar="S", help="stop starting new seeds after this many seconds"
+    )
     simulate.add_argument(
         "--set", action="append", default=[], metavar="NAME=VALUE", help="set an option for all seeds"
     )
     simulate.add_argument(
         "--machine",
         metavar="MODULE:CLASS",
-        help="run this StateMachine beside the map, and check its contract: see docs/state-machines.md",
+        help="run this StateMachine alongside the map and check its contract (see docs/state-machines.md)",
     )
     simulate.add_argument(
         "--commands",
         metavar="MODULE:FUNCTION",
-        help="a function that gets a random.Random and returns a command for the machine (its method 'commands')",
+        help="a function that takes a random.Random and returns a command (default: CLASS.commands from --machine)",
     )
-    simulate.add_argument("--planted", choices=sorted(CATALOGUE), metavar="BUG", help="run with this bug in the code")
-    simulate.add_argument("--transcript", action="store_true", help="print one line per event of each seed")
+    simulate.add_argument(
+        "--planted", choices=sorted(CATALOGUE), metavar="BUG", help="plant this bug in the code for the run"
+    )
+    simulate.add_argument("--transcript", action="store_true", help="print every event of each run, one per line")
     simulate.add_argument(
         "--history",
         metavar="FILE",
-        help="write the operations of clients in the first seed, for replikv.testing.linearizability",
+        help="write the first seed's client operations to FILE, for replikv.testing.linearizability",
     )
     simulate.add_argument(
         "--watches",
         metavar="FILE",
-        help="write the events of watchers in the first seed, for replikv.testing.watch_validation",
+        help="write the first seed's watch events to FILE, for replikv.testing.watch_validation",
     )
     simulate.add_argument(
         "--trace",
         metavar="FILE",
-        help="write a trace of the Raft cores in the first seed, in etcd's form. The run is short and uses only what"
-        " etcd's specification covers: no restarts, repetitions, snapshots, pre-votes or joint changes. --set comes"
-        " after that",
+        help="write the first seed's Raft trace to FILE, in etcd's format. The run is short and uses only what"
+        " etcd's specification covers: no restarts, duplicate messages, snapshots, pre-votes or joint consensus."
+        " --set overrides these restrictions",
     )
-    simulate.add_argument("--all-rules", action="store_true", help="fail if the seeds never reach one of the rules")
-    simulate.add_argument("--no-shrink", action="store_true", help="do not simplify a failing run")
+    simulate.add_argument(
+        "--all-rules", action="store_true", help="fail unless every rule is exercised by at least one seed"
+    )
+    simulate.add_argument("--no-shrink", action="store_true", help="do not shrink failing runs")
     checking = commands.add_parser(
         "check-trace",
-        help="check a trace of Raft cores against etcd's specification",
-        description="Check each line of a trace (see simulate --trace) as a step of the specification.",
+        help="check a Raft trace against etcd's specification",
+        description="Check that each line of a trace (see simulate --trace) is a valid step of the specification.",
     )
     checking.add_argument("trace", metavar="FILE", type=Path)
     options = parser.parse_args(arguments)
@@ -141,13 +155,13 @@ def _seeds(text: str) -> range:
     except ValueError:
         seeds = range(0)
     if not seeds:
-        raise argparse.ArgumentTypeError(f"one number, or the first and the last one as in 1..100, not {text!r}")
+        raise argparse.ArgumentTypeError(f"expected a number or a range such as 1..100, not {text!r}")
     return seeds
 
 
 def _jobs(text: str) -> int:
     if not text.isdecimal() or not int(text):
-        raise argparse.ArgumentTypeError(f"1 or more, not {text!r}")
+        raise argparse.ArgumentTypeError(f"must be 1 or more, not {text!r}")
     return int(text)
 
 
@@ -157,14 +171,14 @@ def _seconds(text: str) -> float:
     except ValueError:
         seconds = -1
     if not seconds > 0:
-        raise argparse.ArgumentTypeError(f"more than 0, not {text!r}")
+        raise argparse.ArgumentTypeError(f"must be more than 0, not {text!r}")
     return seconds
 
 
 def _setting(text: str) -> tuple[str, str]:
     name, equals, value = text.partition("=")
     if not equals or name not in FIELDS:
-        raise ValueError(f"--set takes NAME=VALUE with one of the names {', '.join(FIELDS)}, not {text!r}")
+        raise ValueError(f"--set takes NAME=VALUE, where NAME is one of {', '.join(FIELDS)}, not {text!r}")
     return name, value
 
 
@@ -214,7 +228,7 @@ def _run_with_files(seed: int, values: dict[str, str], options: argparse.Namespa
                 report = _run_seed(seed, values, options, Options.draw(seed).traceable())
             if tracer.ended is not None:
                 sys.stderr.write(
-                    f"the trace ends before the run, at an event that the specification does not have: {tracer.ended}\n"
+                    f"the trace stopped early, at an event that the specification does not cover: {tracer.ended}\n"
                 )
         if history is not None:
             write_history(report.history, history)
@@ -228,12 +242,12 @@ def _check_trace(path: Path) -> int:
         with path.open(encoding="utf-8") as file:
             verdict = check_trace(file)
         if not verdict.lines:
-            raise ValueError("it has no lines")
+            raise ValueError("the file is empty")
     except (OSError, ValueError) as exc:
         sys.stderr.write(f"{path} cannot be read: {exc}\n")
         return 2
     if verdict.accepted:
-        sys.stdout.write(f"{path}: {verdict.lines} lines, all of them steps of the specification\n")
+        sys.stdout.write(f"{path}: {verdict.lines} lines, all valid steps of the specification\n")
         return 0
     sys.stdout.write(f"{path}:{verdict.line}: {verdict.reason}\n")
     return 1
@@ -336,7 +350,7 @@ def _grouped(counts: collections.Counter[str]) -> dict[str, list[str]]:
     faults = sorted(name for name in counts if name in FAULTS)
     others = sorted(counts.keys() - FAULTS - RULES - set(operations))
     return {
-        "operations of clients": operations,
+        "client operations": operations,
         "faults": faults,
         "rules reached": sorted(RULES),
         "other events": others,

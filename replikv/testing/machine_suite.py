@@ -86,16 +86,16 @@ class MachineSuite(abc.ABC):
     def test_another_process_comes_to_the_same(self) -> None:
         """Results and snapshots do not depend on set order, which varies with each process's hash seed."""
         if "<locals>" in type(self).__qualname__:
-            pytest.skip("the suite's class is defined in a function: another process cannot import it")
+            pytest.skip("the suite class is defined inside a function, so a subprocess cannot import it")
         found = {seed: fingerprint_elsewhere(type(self), seed) for seed in _HASH_SEEDS}
-        assert {fingerprint(self)} == set(found.values()), "the result of the commands depends on the process"
+        assert {fingerprint(self)} == set(found.values()), "the commands give different results in another process"
 
     def test_results_are_bytes(self) -> None:
         """Results must be bytes, because a peer turns a result of any other type into an error."""
         machine = self.make_machine()
         for position, command in enumerate(self.commands(), 1):
             _, result = answer(machine, position, command)
-            assert bytes is type(result), f"the result of command {position}"
+            assert bytes is type(result), f"the result of command {position} is not bytes"
 
     def test_a_command_that_raises_changes_nothing(self) -> None:
         """If a command raises, the caller receives the exception and the state is unchanged."""
@@ -241,8 +241,8 @@ class MachineSuite(abc.ABC):
         """Until it is activated, a new version produces the same results and state as the previous version."""
         previous, machine = self.make_former_machine(), self.make_machine()
         if previous is None:
-            pytest.skip("make_former_machine returns no machine")
-        assert machine.version > previous.version, "raise the version of the new machine"
+            pytest.skip("make_former_machine returned None")
+        assert machine.version > previous.version, "increase the new state machine's version"
         for one in (previous, machine):
             one.activate(previous.version)
         for position, command in enumerate(self.commands(), 1):
@@ -328,7 +328,7 @@ def fingerprint_elsewhere(suite: type[MachineSuite], hash_seed: str) -> str:
         text=True,
         check=False,
     )
-    assert 0 == done.returncode, f"another process could not run the machine:\n{done.stderr}"
+    assert 0 == done.returncode, f"the state machine failed to run in a subprocess:\n{done.stderr}"
     return done.stdout.split()[-1]
 
 

@@ -132,7 +132,7 @@ class Peers(Mapping[str, Cluster]):
         """
         process = self._hosts[node_id].current_process()
         if self._nursery is None or not process.is_open:
-            raise ClusterClosedError(f"{node_id} is not running: start it again first")
+            raise ClusterClosedError(f"{node_id} is not running; restart it first")
         self._nursery.start_soon(process.run_task, function, args)
 
     # -- faults --------------------------------------------------------------------------------------------------------
@@ -146,7 +146,7 @@ class Peers(Mapping[str, Cluster]):
         """
         named = frozenset(itertools.chain(*groups))
         if unknown := named - self.keys():
-            raise ValueError(f"there are no peers {sorted(unknown)}: the peers are {', '.join(self)}")
+            raise ValueError(f"unknown peers {sorted(unknown)}; the peers are {', '.join(self)}")
         with self.network.partitioned(*groups, self.keys() - named):
             yield
 
@@ -276,7 +276,7 @@ class _Host:
 
     def current_process(self) -> _Process:
         if self.process is None:
-            raise RuntimeError("the peers have not started yet: use them inside their 'async with' block")
+            raise RuntimeError("the peers have not started yet; use them inside their 'async with' block")
         return self.process
 
     def set_write_s(self, write_s: float) -> None:

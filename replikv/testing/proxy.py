@@ -73,9 +73,11 @@ class Faults:
 
     def __post_init__(self) -> None:
         if not 0 <= self.delay_s < math.inf:
-            raise ConfigurationError(f"delay_s must be a number of seconds from 0 on, not {self.delay_s!r}")
+            raise ConfigurationError(f"delay_s must be a finite, non-negative number of seconds, not {self.delay_s!r}")
         if not self.bytes_per_s > 0:
-            raise ConfigurationError(f"bytes_per_s must be more than 0, not {self.bytes_per_s!r}: drop, or stall")
+            raise ConfigurationError(
+                f"bytes_per_s must be more than 0, not {self.bytes_per_s!r}; use drop or stall to block traffic"
+            )
 
 
 def reserve_port(host: str = HOST) -> stdlib_socket.socket:
@@ -240,7 +242,7 @@ class TcpProxy:
     @welcome.setter
     def welcome(self, welcome: Welcome) -> None:
         if welcome not in ("serve", "hold", "refuse"):
-            raise ConfigurationError(f"new connections are served, held or refused: welcome is not {welcome!r}")
+            raise ConfigurationError(f"welcome must be 'serve', 'hold' or 'refuse', not {welcome!r}")
         before, self._welcome = self._welcome, welcome
         if welcome == "refuse":
             if self._listener is not None:
@@ -349,7 +351,7 @@ class TcpProxy:
             return trio.SocketListener(trio.socket.from_stdlib_socket(listening))
         except OSError as exc:
             listening.close()
-            raise OSError(exc.errno, f"a proxy cannot listen on {self.address}: {exc.strerror or exc}") from exc
+            raise OSError(exc.errno, f"the proxy cannot listen on {self.address}: {exc.strerror or exc}") from exc
 
     def _accept(self, dialer: trio.SocketStream, nursery: trio.Nursery) -> None:
         self._counts["accepted"] += 1
@@ -424,7 +426,7 @@ class TcpProxy:
                 pair.gap = True
                 direction.dropped_bytes += len(data or b"")
             elif data is None:
-                raise trio.BrokenResourceError("the other side has reset the connection")
+                raise trio.BrokenResourceError("the remote end reset the connection")
             else:
                 try:
                     await (NoSigpipeStream(sink).send_all(data) if data else sink.send_eof())
@@ -469,5 +471,5 @@ class RoutedTransport(TcpTransport):
     async def call(self, address: str, hello: Hello, settings: Settings) -> Channel:
         """Implement :meth:`Transport.call`."""
         if address not in self._routes:
-            raise OSError(errno.EHOSTUNREACH, f"no route to {address}: add one to routes=")
+            raise OSError(errno.EHOSTUNREACH, f"no route to {address}; add one to routes=")
         return await super().call(self._routes[address], hello, settings)

@@ -30,7 +30,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         OPTION,
         type=int,
         metavar="N",
-        help=f"seed for the clusters of the fixture replikv_cluster, as a failed test has shown it (or {VARIABLE})",
+        help=f"seed for the replikv_cluster fixture, as printed by a failed test (or set {VARIABLE})",
     )
 
 
@@ -38,8 +38,8 @@ def pytest_configure(config: pytest.Config) -> None:
     """Register the ``replikv_cluster`` marker."""
     config.addinivalue_line(
         "markers",
-        "replikv_cluster(count=3, *, seed=None, settings=None, machine=None): the arguments of the Peers that the"
-        " fixture replikv_cluster gives to this test",
+        "replikv_cluster(count=3, *, seed=None, settings=None, machine=None): arguments for the Peers that the"
+        " replikv_cluster fixture provides to this test",
     )
 
 
@@ -98,4 +98,4 @@ def _given_seed(config: pytest.Config) -> int | None:
     try:
         return int(text)
     except ValueError:
-        raise pytest.UsageError(f"{VARIABLE} must be a whole number, not {text!r}") from None
+        raise pytest.UsageError(f"{VARIABLE} must be an integer, not {text!r}") from None

@@ -195,7 +195,7 @@ class SimulatedDisk(FileSystem):
         fault = self._call("rename", target.name)
         if fault is None or fault.error is None:
             if source.parent != target.parent:
-                raise InternalError(f"{source} was to be renamed to {target}, in another directory")
+                raise InternalError(f"cannot rename {source} to {target}, which is in a different directory")
             directory = self._directory(source.parent, "rename")
             node = directory.names.get(source.name)
             if node is None:

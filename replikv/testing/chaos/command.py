@@ -29,19 +29,23 @@ _TEMPORARY: Final = Path()
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the chaos command's options to the parser."""
-    parser.add_argument("--peers", type=int, default=3, metavar="N", help="members at the start (3)")
-    parser.add_argument("--seconds", type=float, default=60.0, metavar="S", help="duration of the faults (60)")
-    parser.add_argument("--seed", type=int, metavar="N", help="seed of all random choices (default: a new one)")
-    parser.add_argument("--clients", type=int, default=3, metavar="N", help="clients in each process (3)")
+    parser.add_argument("--peers", type=int, default=3, metavar="N", help="number of initial members (default: 3)")
     parser.add_argument(
-        "--pause", type=float, default=0.02, metavar="S", help="pause of a client between two calls (0.02)"
+        "--seconds", type=float, default=60.0, metavar="S", help="how long to inject faults (default: 60)"
+    )
+    parser.add_argument("--seed", type=int, metavar="N", help="seed for all random choices (default: random)")
+    parser.add_argument("--clients", type=int, default=3, metavar="N", help="clients per process (default: 3)")
+    parser.add_argument(
+        "--pause", type=float, default=0.02, metavar="S", help="pause between a client's calls (default: 0.02)"
     )
     parser.add_argument(
-        "--dir", type=Path, metavar="DIR", help="directory for all files; new or empty (default: a temporary one)"
+        "--dir", type=Path, metavar="DIR", help="new or empty output directory (default: a temporary one)"
     )
-    parser.add_argument("--planted", choices=sorted(CATALOGUE), metavar="BUG", help="run with this bug in the code")
     parser.add_argument(
-        "--judge", type=Path, metavar="DIR", help="judge the files of an earlier run, without a new run"
+        "--planted", choices=sorted(CATALOGUE), metavar="BUG", help="plant this bug in the code for the run"
+    )
+    parser.add_argument(
+        "--judge", type=Path, metavar="DIR", help="recheck the files of an earlier run instead of starting a new one"
     )
 
 
@@ -55,7 +59,7 @@ def run_command(arguments: argparse.Namespace) -> int:
         if arguments.judge is not None:
             report = _judge_again(arguments.judge)
         elif not Path("/proc/self/fd").exists():
-            sys.stderr.write("chaos needs Linux: it stops processes and mounts disks; simulate runs everywhere\n")
+            sys.stderr.write("chaos needs Linux to pause processes and mount disks; use simulate on other systems\n")
             return 2
         else:
             seed = random.randrange(1 << 31) if arguments.seed is None else arguments.seed  # noqa: S311
@@ -79,14 +83,14 @@ def run_command(arguments: argparse.Namespace) -> int:
     except BaseExceptionGroup as exc:
         if exc.subgroup(KeyboardInterrupt) is None:
             raise
-        sys.stderr.write(f"stopped: all processes have ended; their files are in {directory}\n")
+        sys.stderr.write(f"stopped: all processes have exited; their files are in {directory}\n")
         return INTERRUPTED
     sys.stdout.write(describe(report))
     return int(bool(report.failures))
 
 
 def _judge_again(directory: Path) -> Report:
-    for name, lack in (("options.json", "no run was made in it"), ("final.json", "its run did not come to an end")):
+    for name, lack in (("options.json", "it does not contain a chaos run"), ("final.json", "the run did not finish")):
         if not (directory / name).exists():
             raise FileNotFoundError(f"{directory} has no {name}: {lack}")
     options = Options.load(directory)
@@ -98,14 +102,14 @@ def _judge_again(directory: Path) -> Report:
 def describe(report: Report) -> str:
     """Format the report as human-readable text."""
     options = report.options
-    lines = [f"seed {options.seed}, {options.peers} peers, {options.seconds:g} s: judged in {report.judged_s:.1f} s"]
+    lines = [f"seed {options.seed}, {options.peers} peers, {options.seconds:g} s: checked in {report.judged_s:.1f} s"]
     for counts in (report.counts, report.faults):
         lines += [f"  {count:>12,} {name}" for name, count in sorted(counts.items())]
-    lines += [f"  {'well' if not found else 'BROKEN':>12} {name}" for name, found in report.verdicts.items()]
+    lines += [f"  {'ok' if not found else 'BROKEN':>12} {name}" for name, found in report.verdicts.items()]
     lines += report.failures
     if report.failures:
         lines += [
-            f"all files are in {options.directory}; to judge them again:",
+            f"all files are in {options.directory}; to check them again:",
             f"  python -m replikv.testing chaos --judge {options.directory}",
             f"  python -m replikv.testing.linearizability {options.directory / 'history.jsonl'}",
         ]

@@ -66,11 +66,11 @@ def _first(found: Iterable[str]) -> list[str]:
 def _judge_replicas(final: dict[str, Any]) -> list[str]:
     found = []
     if len({tuple(digest) for digest in final.get("digests", {}).values()}) > 1:
-        found.append(f"the replicas have different digests at one position: {final['digests']}")
+        found.append(f"the replicas have different digests at the same position: {final['digests']}")
     by_revision: dict[int, Any] = {}
     for node_id, state in final.get("items", {}).items():
         if by_revision.setdefault(state["revision"], state["items"]) != state["items"]:
-            found.append(f"{node_id} has other items at revision {state['revision']}")
+            found.append(f"{node_id} has different items at revision {state['revision']}")
     return found
 
 
@@ -92,14 +92,14 @@ def judge_effects(operations: Iterable[Operation], changes: Iterable[HistoryChan
     found = []
     for (key, value), at in revisions.items():
         if len(at) > 1:
-            found.append(f"{value!r} was put to {key!r} {len(at)} times: at {at}")
+            found.append(f"{value!r} was written to {key!r} {len(at)} times, at revisions {at}")
     for operation in operations:
         for key, value in _values(operation):
             at = revisions.get((key, value), [])
             if operation.status == "fail" and at:
                 found.append(f"reported as failed, but took effect at {at}: {operation}")
             elif operation.status == "ok" and operation.rev in known and at != [operation.rev]:
-                found.append(f"reported to take effect at {operation.rev}, but did so at {at}: {operation}")
+                found.append(f"reported revision {operation.rev}, but took effect at {at}: {operation}")
     return _first(found)
 
 
@@ -141,8 +141,8 @@ def judge_counters(
         for node_id, held in values.items():
             if not len(totals) <= held.get(key, 0) <= len(totals) + unsure[key]:
                 found.append(
-                    f"{key!r} is {held.get(key, 0)} on {node_id} after {len(totals)} increments, and {unsure[key]}"
-                    " with an unknown outcome"
+                    f"{key!r} is {held.get(key, 0)} on {node_id} after {len(totals)} successful increments and"
+                    f" {unsure[key]} with an unknown outcome"
                 )
     return _first(found)
 
@@ -171,7 +171,7 @@ def judge_holds(holds: Iterable[Hold], deletions: Iterable[Deletion], changes: I
     for hold in by_token:
         for one in vanished[hold.key]:
             if one.rev > hold.token and one.at < hold.believed:
-                found.append(f"the key of {hold} was gone {hold.believed - one.at:.3f} s before that, at {one.at}")
+                found.append(f"the key of {hold} was deleted at {one.at}, {hold.believed - one.at:.3f} s too early")
                 break
     tokens: dict[str, int] = {}
     present: dict[int, bool] = {}
@@ -185,8 +185,12 @@ def judge_holds(holds: Iterable[Hold], deletions: Iterable[Deletion], changes: I
             present[created.pop(change.key)] = False
         if change.key.startswith(FENCED) and change.kind == "put":
             if change.value < tokens.get(change.key, 0):
-                found.append(f"{change.key!r} got the token {change.value} at {change.rev}, after a later one")
+                found.append(
+                    f"{change.key!r} accepted token {change.value} at revision {change.rev}, after a newer token"
+                )
             if present.get(change.value) is False:
-                found.append(f"{change.key!r} got the token {change.value} at {change.rev}, when it was not held")
+                found.append(
+                    f"{change.key!r} accepted token {change.value} at revision {change.rev}, after its lock was lost"
+                )
             tokens[change.key] = change.value
     return _first(found)

@@ -116,7 +116,7 @@ class Node:
             self.process.stdin.flush()
         while number not in self._answers:
             if ended.is_set():
-                raise CommandError("ended", f"{self.node_id} has ended")
+                raise CommandError("ended", f"{self.node_id} has exited")
             await self._wakeup.wait()
         answer = self._answers.pop(number)
         if "error" in answer:
@@ -280,9 +280,9 @@ class Nodes:
         if not node.ended.is_set():
             node.process.kill()
             node.process.wait()
-            return f"{node.node_id} did not end within {EXIT_TIMEOUT_S:g} s after it was asked to"
+            return f"{node.node_id} did not exit within {EXIT_TIMEOUT_S:g} s of the shutdown request"
         code = node.process.wait()
-        return f"{node.node_id} left with exit code {code}" if code else None
+        return f"{node.node_id} exited with code {code}" if code else None
 
     async def _listen(self, node: Node, process: subprocess.Popen[bytes]) -> None:
         """Read a process's messages until it exits, then check whether the exit was expected."""
@@ -324,7 +324,7 @@ class Nodes:
             self._nursery.start_soon(self._restart_when_space_frees, node)
         else:
             self.failures.append(
-                f"{node.node_id} ended with {code}: {reason or 'no reason given'} {last_message.get('text', '')}"
+                f"{node.node_id} exited with code {code}: {reason or 'no reason given'} {last_message.get('text', '')}"
             )
             self._set(node, "down")
 

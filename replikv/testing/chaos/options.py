@@ -47,9 +47,9 @@ class Options:
 
     def __post_init__(self) -> None:
         if self.peers < 3:
-            raise ValueError(f"a cluster that survives a fault needs at least three peers, not {self.peers}")
+            raise ValueError(f"a fault-tolerant cluster needs at least three peers, not {self.peers}")
         if not 0 < self.seconds < math.inf or self.clients < 1 or self.keys < 1 or self.spares < 0:
-            raise ValueError("a run needs seconds above 0, and at least one client and one key")
+            raise ValueError("a run needs a positive duration and at least one client and one key")
         if not self.pause_s >= 0:
             raise ValueError(f"the pause between two calls must be 0 s or more, not {self.pause_s:g}")
 

@@ -64,7 +64,7 @@ async def run(options: Options) -> Report:
     directory = options.directory
     directory.mkdir(parents=True, exist_ok=True)
     if any(directory.iterdir()):
-        raise FileExistsError(f"{directory} is not empty: give a new directory to each run")
+        raise FileExistsError(f"{directory} is not empty; use a new directory for each run")
     options.save()
     lease_reads = random.Random(f"{options.seed}/lease reads").random() < 0.5  # noqa: S311
     nodes = Nodes(options, lease_reads)
@@ -147,12 +147,12 @@ async def _settle(nodes: Nodes, options: Options) -> dict[str, Any]:
 async def _call(node: Node, do: str, **arguments: Any) -> Any:
     with trio.move_on_after(RESPONSE_TIMEOUT_S * 3):
         return await node.call(do, **arguments)
-    raise _RecoveryError(f"{node.node_id} did not answer to {do!r} within {RESPONSE_TIMEOUT_S * 3:g} s")
+    raise _RecoveryError(f"{node.node_id} did not respond to {do!r} within {RESPONSE_TIMEOUT_S * 3:g} s")
 
 
 async def _wait_healthy(nodes: Nodes, within_s: float) -> None:
     """Wait until all running nodes agree on the leader and the membership, and their clients are making progress."""
-    reason = "no node runs"
+    reason = "no node is running"
     done: dict[str, int] = {}
     with trio.move_on_after(within_s):
         while True:
@@ -163,7 +163,7 @@ async def _wait_healthy(nodes: Nodes, within_s: float) -> None:
                     with trio.fail_after(RESPONSE_TIMEOUT_S):
                         statuses[node.node_id] = await node.call("status")
                 except (CommandError, trio.TooSlowError):
-                    reason = f"{node.node_id} does not answer"
+                    reason = f"{node.node_id} is not responding"
                     statuses.clear()
                     break
             if starting:
@@ -179,9 +179,9 @@ async def _wait_healthy(nodes: Nodes, within_s: float) -> None:
                 if len(leaders) > 1 or None in leaders:
                     reason = f"the nodes do not agree on a leader: {leaders}"
                 elif any(one != members[0] for one in members) or members[0].keys() != statuses.keys():
-                    reason = f"the nodes do not agree on the members: {members}, but {sorted(statuses)} run"
+                    reason = f"the nodes do not agree on the members: {members}, but {sorted(statuses)} are running"
                 elif idle:
-                    reason = f"the clients of {', '.join(idle)} get no answers"
+                    reason = f"the clients on {', '.join(idle)} are not making progress"
                 else:
                     return
             await trio.sleep(0.1)
@@ -212,7 +212,9 @@ async def _wait_leases_expired(running: list[Node], within_s: float) -> dict[str
             if not left:
                 return items
             await trio.sleep(0.2)
-    raise _RecoveryError(f"leases do not end: {within_s:g} s after their holders, these keys are left: {left}")
+    raise _RecoveryError(
+        f"leases did not expire within {within_s:g} s of their holders stopping; remaining keys: {left}"
+    )
 
 
 async def _digests(running: list[Node], within_s: float) -> dict[str, Any]:
@@ -224,4 +226,4 @@ async def _digests(running: list[Node], within_s: float) -> dict[str, Any]:
             if len({position for position, _ in digests.values()}) == 1:
                 return digests
             await trio.sleep(0.05)
-    raise _RecoveryError(f"the nodes do not reach the same position: {digests}")
+    raise _RecoveryError(f"the nodes did not reach the same position: {digests}")

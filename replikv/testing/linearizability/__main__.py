@@ -20,11 +20,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Check one file and return the exit code: 0 if linearizable, 1 for a violation, or 2 if inconclusive."""
     parser = argparse.ArgumentParser(
         prog="python -m replikv.testing.linearizability",
-        description="Check whether a history, as lines of JSON, is linearizable. Exit code: 0 yes, 1 no, 2 no verdict.",
+        description="Check whether a JSON Lines history is linearizable. Exit code: 0 yes, 1 no, 2 inconclusive.",
     )
-    parser.add_argument("file", help="the history; - for standard input")
+    parser.add_argument("file", help="the history file, or - for stdin")
     parser.add_argument(
-        "--timeout", type=float, metavar="SECONDS", help="stop without a verdict after this time (default: never)"
+        "--timeout", type=float, metavar="SECONDS", help="give up after this many seconds (default: no limit)"
     )
     parser.add_argument(
         "--revisions", action="store_true", help="also check that writes took effect in the order of their revisions"
@@ -33,7 +33,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     try:
         history = read_history(sys.stdin if options.file == "-" else options.file)
         if not history:
-            raise ValueError("there is no operation in it, so there is nothing to check")
+            raise ValueError("the history contains no operations, so there is nothing to check")
         verdict = check(history, timeout_s=options.timeout)
         if options.revisions and verdict.outcome == "ok":
             verdict = check_revisions(history, timeout_s=options.timeout)

@@ -79,12 +79,12 @@ def _check(partitions: list[Partition], deadline: _Deadline, *, by_revision: boo
             more = ", ..." if len(partition.keys) > _KEYS_NAMED_MAX else ""
             return Verdict(
                 "unknown",
-                f"time ran out after {done} of {len(partitions)} parts of the history, at the {len(partition.known)}"
-                f" operations on {named}{more}: allow more, or record fewer operations on a key",
+                f"timed out after {done} of {len(partitions)} partitions, while checking the {len(partition.known)}"
+                f" operations on {named}{more}; increase the timeout or record fewer operations per key",
                 tuple(key for left in partitions[done:] for key in left.keys),
             )
     count = sum(len(partition.known) for partition in partitions)
-    return Verdict("ok", f"{count} operations in {len(partitions)} parts can be put in order")
+    return Verdict("ok", f"{count} operations in {len(partitions)} partitions are linearizable")
 
 
 class _Deadline:

@@ -29,9 +29,12 @@ def describe(partition: Partition, search: Search) -> Verdict:
     lines = [f"no order explains the operations on {', '.join(map(repr, partition.keys[:_SHOWN_MAX]))}"]
     if len(partition.keys) > _SHOWN_MAX:
         lines[0] += f" and {len(partition.keys) - _SHOWN_MAX} more keys"
-    lines.append(f"The longest has {node.count()} of {len(partition.known)}" + (", and ends with" if shown else ""))
+    lines.append(
+        f"The longest valid order has {node.count()} of {len(partition.known)} operations"
+        + (", and ends with" if shown else "")
+    )
     lines += [f"    {operation}" for operation in shown]
-    lines.append("None of these can be next:")
+    lines.append("None of these can come next:")
     for index in stuck:
         lines.append(f"    {partition.known[index].operation}")
         lines += [f"        {reason}" for reason in _reasons(partition, search, node, state, index)]
@@ -58,18 +61,18 @@ def _reasons(partition: Partition, search: Search, node: Placement, state: dict[
     reasons = []
     for step, move in zip(partition.known[index].steps, partition.moves[index], strict=True):
         broken = [condition for condition in step.requires if not _holds(condition, state[condition.key])]
-        reasons += [f"{each.key!r} is {_show(state[each.key])}, and {_requirement(each)}" for each in broken]
+        reasons += [f"{each.key!r} is {_show(state[each.key])}, but {_requirement(each)}" for each in broken]
         lost = None if broken else search.stranded(node, index, write_move(move, node.state), node.used)
         if lost is not None:
             key, reader = partition.keys[lost.position], partition.known[lost.reader].operation
             if lost.overwriter == index:
-                reasons.append(f"{key!r} is {_show(state[key])}, and would not be again for {reader}")
+                reasons.append(f"{key!r} is {_show(state[key])}, and overwriting it would rule out {reader}")
             else:
                 first_other = partition.known[lost.overwriter].operation
                 reasons.append(
-                    f"{key!r} would not be {_show(step.writes[key])} for {reader}, but overwritten by {first_other}"
+                    f"{key!r} must be {_show(step.writes[key])} for {reader}, but would be overwritten by {first_other}"
                 )
-    return list(dict.fromkeys(reasons)) or ["if it is next, no order of the remaining operations exists"]
+    return list(dict.fromkeys(reasons)) or ["if it comes next, the remaining operations have no valid order"]
 
 
 def _holds(condition: Condition, value: Any) -> bool:

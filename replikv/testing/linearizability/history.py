@@ -54,11 +54,13 @@ class Operation:
 
     def __post_init__(self) -> None:
         if self.status not in _STATUSES:
-            raise ValueError(f"an operation is ok, fail or unknown, not {self.status!r}")
+            raise ValueError(f"status must be ok, fail or unknown, not {self.status!r}")
         if self.returned is None and self.status == "ok":
-            raise ValueError(f"{self.op} of client {self.client} is ok, but has no time of return")
+            raise ValueError(f"{self.op} by client {self.client} has status ok but no return time")
         if not math.isfinite(self.called) or not self.called <= (math.inf if self.returned is None else self.returned):
-            raise ValueError(f"{self.op} of client {self.client} was called at {self.called}, returned {self.returned}")
+            raise ValueError(
+                f"{self.op} by client {self.client} has invalid times: called {self.called}, returned {self.returned}"
+            )
 
     def __str__(self) -> str:
         words = [f"{self.client}: {self.op}"]
@@ -101,7 +103,7 @@ def read_history(source: str | os.PathLike[str] | Iterable[str]) -> list[Operati
             try:
                 history.append(_decode(line))
             except (ValueError, TypeError, RecursionError) as exc:
-                raise ValueError(f"line {number} is no operation: {exc}") from exc
+                raise ValueError(f"line {number} is not a valid operation: {exc}") from exc
     return history
 
 
@@ -126,7 +128,9 @@ def _encode(operation: Operation) -> str:
     def mark(value: object) -> object:
         nonlocal marks
         if value is not ABSENT:
-            raise TypeError(f"{operation.op} of client {operation.client} has a {type(value).__qualname__}: not JSON")
+            raise TypeError(
+                f"{operation.op} by client {operation.client} has a non-JSON value of type {type(value).__qualname__}"
+            )
         marks += 1
         return {_ABSENT_MARK: True}
 
@@ -135,7 +139,7 @@ def _encode(operation: Operation) -> str:
     record |= {"expect": operation.expect, "result": operation.result, "rev": operation.rev}
     line = json.dumps(record, default=mark, allow_nan=False)
     if line.count(f'"{_ABSENT_MARK}": ') != marks:
-        raise ValueError(f"a value with the key {_ABSENT_MARK!r} would be read as no value: use another key")
+        raise ValueError(f"a value with the key {_ABSENT_MARK!r} would be read back as ABSENT; use a different key")
     return line
 
 
@@ -145,12 +149,12 @@ def _decode(line: str) -> Operation:
         raise TypeError("not a JSON object")
     missing = {"client", "op", "call", "status"} - record.keys()
     if missing:
-        raise ValueError(f"without {', '.join(sorted(missing))}")
+        raise ValueError(f"missing {', '.join(sorted(missing))}")
     if record["status"] == "ok" and record["op"] in _ANSWERED and "result" not in record:
-        raise ValueError(f"an ok {record['op']} without result")
+        raise ValueError(f"a successful {record['op']} must have a result")
     for name, kinds in _FIELDS.items():
         if isinstance(record.get(name), bool) or not isinstance(record.get(name), kinds):
-            raise TypeError(f"{name} is {record.get(name)!r:.100}")
+            raise TypeError(f"invalid {name}: {record.get(name)!r:.100}")
     return Operation(
         client=record["client"],
         op=record["op"],

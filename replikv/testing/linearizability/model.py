@@ -79,9 +79,9 @@ def register_map(operation: Operation) -> Sequence[Step]:
     """
     translate = _TRANSLATIONS.get(operation.op)
     if translate is None:
-        raise ValueError(f"the model has no operation {operation.op!r}: it knows {', '.join(_TRANSLATIONS)}")
+        raise ValueError(f"the model has no operation {operation.op!r}; it supports {', '.join(_TRANSLATIONS)}")
     if operation.op not in _OF_MANY_KEYS and operation.key is None:
-        raise ValueError(f"without a key: {operation}")
+        raise ValueError(f"the operation needs a key: {operation}")
     return translate(operation, operation.key or "", operation.status == "ok")
 
 
@@ -113,7 +113,7 @@ def _setdefault(operation: Operation, key: str, known: bool) -> Sequence[Step]:
     if not known:
         return [made]
     if operation.result is ABSENT:
-        raise ValueError(f"setdefault leaves a value: {operation}")
+        raise ValueError(f"the result of setdefault cannot be ABSENT: {operation}")
     found = Step((Condition(key, "is", operation.result),))
     # The store returns the key's existing value, so compare strictly: 1 and 1.0 differ, but a tuple equals a list.
     return [found, made] if strict_form(operation.result) == strict_form(operation.value) else [found]
@@ -122,12 +122,12 @@ def _setdefault(operation: Operation, key: str, known: bool) -> Sequence[Step]:
 def _increment(operation: Operation, key: str, known: bool) -> Sequence[Step]:
     by = 1 if operation.value is None else operation.value
     if type(by) is not int:
-        raise ValueError(f"increment adds an int: {operation}")
+        raise ValueError(f"the amount of an increment must be an int: {operation}")
     if not known:
         return [Step(adds=(key, by))]
     total = operation.result
     if type(total) is not int:
-        raise ValueError(f"the result of an increment is an int: {operation}")
+        raise ValueError(f"the result of an increment must be an int: {operation}")
     found = Step((Condition(key, "is", total - by),), {key: total})
     return [found, Step((Condition(key, "is", ABSENT),), {key: total})] if total == by else [found]
 
@@ -156,9 +156,9 @@ def _txn(operation: Operation, _key: str, known: bool) -> Sequence[Step]:
     answer = _mapping(operation.result, operation)
     succeeded, found = answer.get("succeeded"), _mapping(answer.get("reads", {}), operation)
     if not isinstance(succeeded, bool) or set(request.get("reads", ())) != set(found):
-        raise ValueError(f"the result of a txn has succeeded, and reads with the requested keys: {operation}")
+        raise ValueError(f"a txn result needs a bool 'succeeded' and 'reads' with the requested keys: {operation}")
     if not succeeded and not compares:
-        raise ValueError(f"a txn without compares succeeds: {operation}")
+        raise ValueError(f"a txn without compares must succeed: {operation}")
     reads = tuple(Condition(key, "is", value) for key, value in found.items())
     return [Step(step.requires + reads, step.writes) for step in ([then] if succeeded else otherwise)]
 
@@ -166,19 +166,19 @@ def _txn(operation: Operation, _key: str, known: bool) -> Sequence[Step]:
 def _compare(given: Any, operation: Operation) -> Condition:
     if isinstance(given, list | tuple) and len(given) == 3 and isinstance(given[0], str) and given[1] in {"==", "!="}:
         return Condition(*given)
-    raise ValueError(f'a compare is [key, "==" or "!=", value], not {given!r:.100}: {operation}')
+    raise ValueError(f'a compare must be [key, "==" or "!=", value], not {given!r:.100}: {operation}')
 
 
 def _mapping(given: Any, operation: Operation) -> Mapping[str, Any]:
     if isinstance(given, Mapping) and all(isinstance(key, str) for key in given):
         return given
-    raise ValueError(f"expected a mapping of str, not {given!r:.100}: {operation}")
+    raise ValueError(f"expected a mapping with str keys, not {given!r:.100}: {operation}")
 
 
 def _bool_result(operation: Operation) -> bool:
     if isinstance(operation.result, bool):
         return operation.result
-    raise ValueError(f"the result of a {operation.op} is a bool: {operation}")
+    raise ValueError(f"the result of a {operation.op} must be a bool: {operation}")
 
 
 _TRANSLATIONS: Final[dict[str, Callable[[Operation, str, bool], Sequence[Step]]]] = {

@@ -94,7 +94,7 @@ def split(history: Iterable[Operation], model: Model) -> list[Partition]:
             continue
         steps = model(operation)
         if operation.status == "ok" and any(step.adds for step in steps):
-            raise ValueError(f"the model returns an addition for {operation}: an ok operation needs the written value")
+            raise ValueError(f"the model returned 'adds' for {operation}; an ok operation must use 'writes' instead")
         if operation.status == "unknown":  # it may never take effect anyway, so read-only steps are redundant
             steps = [step for step in steps if step.writes or step.adds]
         modeled = ModeledOperation(operation, tuple(steps))

@@ -107,9 +107,11 @@ class Call:
         if isinstance(exc, _SURELY_NOT_APPLIED):
             self.fail()
         elif exc is None:
-            raise RuntimeError(f"the block of {self.operation} ended without an answer: call ok() or fail() in it")
+            raise RuntimeError(
+                f"no response was recorded for {self.operation}; call ok() or fail() in the 'with' block"
+            )
 
     def _answer(self, **answer: Any) -> None:
         if self.operation.returned is not None:
-            raise RuntimeError(f"{self.operation} has its answer already")
+            raise RuntimeError(f"{self.operation} already has a response")
         self._recorder._end(self, **answer)

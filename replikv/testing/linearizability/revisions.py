@@ -25,7 +25,7 @@ def find_revision_violation(history: Iterable[Operation], model: Model) -> Verdi
     for write in writes:
         other = by_revision.setdefault(write.rev, write)
         if other is not write:
-            return _violation("two writes have one revision", other, write)
+            return _violation("two writes have the same revision", other, write)
     returns = sorted(writes, key=_returned)
     newest: Operation | None = None
     seen = 0

@@ -62,7 +62,7 @@ def check_trace(lines: Iterable[str]) -> Verdict:
             event = event.get("event", event)
             str(event["name"]), str(event["nid"])
         except (ValueError, KeyError, TypeError, AttributeError):
-            return Verdict(number, number, f"no event: {line[:80]!r}")
+            return Verdict(number, number, f"not a valid event: {line[:80]!r}")
         events.append(event)
     number = 0
     try:
@@ -137,7 +137,7 @@ class _Checker:
         if self._events:
             missing = self._nodes[self._events[0]["nid"]].voters - self._nodes.keys()
             if missing:
-                raise TraceError(f"voters of the first configuration have no line: {', '.join(sorted(missing))}")
+                raise TraceError(f"these initial voters do not appear in the trace: {', '.join(sorted(missing))}")
         for node in self._nodes.values():
             check_invariants(node, self._nodes)
         return {number for numbers in beginning.values() for number in numbers}
@@ -193,9 +193,9 @@ class _Checker:
 
     def _become_candidate(self, node: Node, event: Mapping[str, Any]) -> None:
         if node.role == Roles.LEADER or node.id not in node.voters:
-            raise TraceError(f"{node} cannot campaign: it is the leader, or no voter")
+            raise TraceError(f"{node} cannot campaign: it is already the leader or is not a voter")
         if node.has_unapplied_change():
-            raise TraceError(f"{node} campaigns with a committed but unapplied change of the configuration")
+            raise TraceError(f"{node} campaigns with a committed but unapplied configuration change")
         node.term += 1
         node.role, node.vote = Roles.CANDIDATE, node.id
         node.granted.clear()
@@ -206,7 +206,7 @@ class _Checker:
         if node.role != Roles.CANDIDATE:
             raise TraceError(f"{node} becomes leader without a campaign")
         if not node.granted <= node.voters or 2 * len(node.granted) <= len(node.voters):
-            raise TraceError(f"{node} becomes leader with the votes of {sorted(node.granted)}: no majority")
+            raise TraceError(f"{node} becomes leader with the votes of {sorted(node.granted)}, which is not a majority")
         node.role = Roles.LEADER
         node.match = collections.Counter({node.id: len(node.log)})
         _same_state(node, event)
@@ -233,7 +233,7 @@ class _Checker:
         elif action == "RemoveServer" and other in node.voters | node.learners:
             config = node.voters - alone, node.learners - alone
         else:
-            raise TraceError(f"{node} cannot do this to {other}: {action}")
+            raise TraceError(f"{node} cannot apply {action} to node {other}")
         if node.pending_change:
             node.log.append((node.term, "refused"))  # the specification also appends a no-op entry
         else:
@@ -244,7 +244,7 @@ class _Checker:
         _same_state(node, event)  # the event holds the configuration before the change
         change = node.last_committed_change()
         if change is None or node.outgoing:
-            raise TraceError(f"{node} applies a change of the configuration, but none is committed")
+            raise TraceError(f"{node} applies a configuration change, but none is committed")
         index, (voters, learners) = change
         newconf = event["prop"]["cc"]["newconf"]
         if frozenset(newconf) != voters:
@@ -314,7 +314,7 @@ class _Checker:
     @staticmethod
     def _check_vote_request(node: Node, to: str) -> None:
         if node.role != Roles.CANDIDATE or to not in (node.voters | node.learners) - node.answered:
-            raise TraceError(f"{node} requests the vote of {to}, but is no candidate, or {to} has answered already")
+            raise TraceError(f"{node} requests the vote of {to}, but is not a candidate or {to} has already responded")
 
     def _answer(self, node: Node, event: Mapping[str, Any]) -> None:
         message = event["msg"]
@@ -329,7 +329,7 @@ class _Checker:
                 self._make(("appended", "app", node.id, node.id, node.term, True, len(node.log)), event)
         elif not self._pending[node.id][key]:
             # The specification creates the response in the same step that receives the request.
-            raise TraceError(f"{node} answers {_text(key)}, but has received no such request")
+            raise TraceError(f"{node} responds with {_text(key)}, but has received no such request")
         if event["name"] == "SendRequestVoteResponse" and message["to"] != node.id:
             _same(node, event, "term", "commit", "role", "log", "conf")  # the event predates the vote
         else:
@@ -340,11 +340,11 @@ class _Checker:
     def _receive(self, node: Node, event: Mapping[str, Any]) -> _Key:
         message = event["msg"]
         if message["to"] != node.id:
-            raise TraceError(f"{node} receives a message to {message['to']}")
+            raise TraceError(f"{node} receives a message addressed to {message['to']}")
         _same_state(node, event)
         key = _key(message)
         if not self._messages[key]:
-            raise TraceError(f"{node} receives {_text(key)}, which was not sent, or was received before")
+            raise TraceError(f"{node} receives {_text(key)}, which was not sent or was already received")
         self._messages[key] -= 1
         if message["term"] > node.term:
             node.term, node.role, node.vote = message["term"], Roles.FOLLOWER, NO_NODE

@@ -207,4 +207,6 @@ def _check_majority(node: Node, nodes: Mapping[str, Node]) -> None:
     prefix = node.log.prefix(node.commit)
     lacking = [voter for voter in node.voters if nodes[voter].log.prefix(node.commit) != prefix]
     if node.voters and 2 * len(lacking) > len(node.voters):
-        raise TraceError(f"{node} has committed {node.commit}, but a majority lacks some of them: {sorted(lacking)}")
+        raise TraceError(
+            f"{node} has committed {node.commit} entries, but a majority lacks some of them: {sorted(lacking)}"
+        )

@@ -191,13 +191,13 @@ class Tracer:
         """Start tracing a newly created core."""
         membership = raft.tracker.membership
         if raft.id in self._started:
-            self.end(f"{raft.id} starts again")
+            self.end(f"{raft.id} restarts")
         elif not fresh:
-            self.end(f"{raft.id} begins with a log or a snapshot")
+            self.end(f"{raft.id} starts with an existing log or snapshot")
         elif membership.outgoing or membership.learners:
-            self.end(f"the first membership of {raft.id} is not of voters alone")
+            self.end(f"the initial membership of {raft.id} has learners or is a joint configuration")
         elif self._first is not None and membership.voters != self._first.voters:
-            self.end(f"{raft.id} begins with another membership than the other nodes")
+            self.end(f"{raft.id} starts with a different membership from the other nodes")
         if self.ended:
             return
         self._first = membership
@@ -232,7 +232,7 @@ class Tracer:
             return
         waiting = self._sent.get(identity(message))
         if not waiting:
-            self.end(f"{raft.id} receives a message of {message.sender} again, or one from before the trace")
+            self.end(f"{raft.id} receives a message from {message.sender} that is a duplicate or predates the trace")
             return
         described = next((one for one in waiting if one is not None), None)
         waiting.remove(described)
@@ -267,7 +267,7 @@ class Tracer:
         if change is None:
             self.end(f"{raft.id} proposes more than one simple change at once")
         elif change[0] in self._removed and change[1] != "RemoveServer":
-            self.end(f"{change[0]} returns after its removal")
+            self.end(f"{change[0]} rejoins after being removed")
         elif change[0] not in self._started:
             self.end(f"{change[0]} is added before its first event")
         elif view.pending_index:
@@ -427,7 +427,7 @@ def _trace_logs(patch: Patch, tracer: Tracer) -> None:
     def commit_saved(self: Raft, index: int) -> None:
         """Write a single Commit event covering both the newly persisted entries and those acknowledged since."""
         if index > self.log.committed and self.role is not Role.LEADER and tracer.view(self) is not None:
-            tracer.end(f"{self.id} commits entries that it had counted as the leader")
+            tracer.end(f"{self.id} commits entries that it counted while it was still the leader")
         saved.append(self)
         right_saved(self, index)
         saved.clear()

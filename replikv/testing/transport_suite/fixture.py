@@ -183,7 +183,7 @@ class TransportFixture:
 
     def make_transport(self, node_id: str) -> Transport:
         """Return a new transport that can reach the other transports in the same test."""
-        raise NotImplementedError("a suite for a transport overrides make_transport")
+        raise NotImplementedError("subclasses must override make_transport")
 
     def run_loop(self, test: Callable[[], Awaitable[None]]) -> None:
         """Run one test in a fresh event loop."""

@@ -17,18 +17,18 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Validate the files and return the exit code: 0 if valid, 1 for a violation, or 2 for an unreadable file."""
     parser = argparse.ArgumentParser(
         prog="python -m replikv.testing.watch_validation",
-        description="Validate recorded streams of watches. The history comes from the streams that contain all changes"
-        " of all keys: record one that begins at revision 0, at the end of the test. Exit code: 0 valid, 1 invalid, 2"
+        description="Validate recorded watch streams. The reference history is built from the unfiltered streams,"
+        " so record one from revision 0 at the end of the test. Exit code: 0 valid, 1 invalid, 2"
         " unreadable.",
     )
-    parser.add_argument("files", nargs="+", metavar="FILE", help="streams as lines of JSON")
+    parser.add_argument("files", nargs="+", metavar="FILE", help="a JSON Lines file of recorded streams")
     options = parser.parse_args(arguments)
     try:
         streams = [stream for file in options.files for stream in read_streams(file)]
         if not any(stream.whole for stream in streams):
             raise ValueError(
-                f"{', '.join(options.files)}: no stream has all changes of all keys, so there is nothing to hold the"
-                f" {len(streams)} streams against: record one that begins at revision 0"
+                f"{', '.join(options.files)}: no stream has all changes to all keys, so there is nothing to check the"
+                f" {len(streams)} streams against; record one that starts at revision 0"
             )
     except (OSError, ValueError) as exc:
         sys.stderr.write(f"{exc}\n")

@@ -44,7 +44,7 @@ class ChangeHistory:
         for change in changes:
             known = self._revisions.setdefault(change.rev, {}).setdefault(change.key, change)
             if (known.kind, known.value) != (change.kind, change.value):
-                raise ValueError(f"two histories: {known} and {change}")
+                raise ValueError(f"conflicting changes: {known} and {change}")
         self.newest: Final = max(self._revisions, default=0)
         self._chain()
 
@@ -58,7 +58,7 @@ class ChangeHistory:
         changes = []
         for stream in streams:
             if not stream.whole:
-                raise ValueError(f"{stream} is not of all changes of all keys, so it gives no history")
+                raise ValueError(f"{stream} is filtered, so it cannot be used to build a history")
             marks = [event.rev for event in stream.events if event.event in {"progress", "lagged"}]
             events = [event for event in stream.events if event.event == "change" and event.rev > stream.since]
             end = max([*marks, max((event.rev for event in events), default=0) - 1])

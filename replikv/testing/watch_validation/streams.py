@@ -42,11 +42,11 @@ class StreamEvent:
 
     def __post_init__(self) -> None:
         if self.event not in _EVENTS:
-            raise ValueError(f"a stream has events {', '.join(sorted(_EVENTS))}, not {self.event!r}")
+            raise ValueError(f"event must be one of {', '.join(sorted(_EVENTS))}, not {self.event!r}")
         if self.event == "change" and (self.kind not in _CHANGES or not isinstance(self.key, str)):
-            raise ValueError(f"a change of kind {self.kind!r} to the key {self.key!r}")
+            raise ValueError(f"invalid change: kind {self.kind!r}, key {self.key!r}")
         if isinstance(self.rev, bool) or not isinstance(self.rev, int):
-            raise TypeError(f"rev is {self.rev!r:.100}")
+            raise TypeError(f"rev must be an int, not {self.rev!r:.100}")
 
     def __str__(self) -> str:
         if self.event != "change":
@@ -195,7 +195,7 @@ def read_streams(source: str | os.PathLike[str] | Iterable[str]) -> list[WatchSt
             try:
                 _add_line(streams, json.loads(line))
             except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as exc:
-                raise ValueError(f"line {number} does not fit a stream of changes: {exc!r}") from exc
+                raise ValueError(f"line {number} is not a valid stream event: {exc!r}") from exc
     return list(streams.values())
 
 
@@ -205,16 +205,16 @@ def _add_line(streams: dict[tuple[str, int], WatchStream], line: dict[str, Any])
         if name in streams:
             raise ValueError(f"stream {name[1]} of {name[0]} begins a second time")
         if line.get("coalesce"):
-            raise ValueError("a watch with coalesce=True guarantees less: it cannot be validated")
+            raise ValueError("a watch with coalesce=True has weaker guarantees and cannot be validated")
         options = {option: line[option] for option in _OPTIONS if option in line}
         if options.get("kinds") is not None:
             options["kinds"] = tuple(options["kinds"])
         if type(options.get("since")) is not int:
-            raise TypeError(f"since is {options.get('since')!r:.100}, not a revision")
+            raise TypeError(f"since must be a revision number, not {options.get('since')!r:.100}")
         streams[name] = WatchStream(watcher=name[0], stream=name[1], **options)
         return
     if name not in streams:
-        raise ValueError(f"stream {name[1]} of {name[0]} has not begun")
+        raise ValueError(f"stream {name[1]} of {name[0]} has no 'begin' event")
     streams[name].events.append(StreamEvent(**{field: line[field] for field in _FIELDS if field in line}))
 
 

@@ -91,7 +91,9 @@ class _Validation:
                 self._begun = True
                 self._progress_revision = max(self._progress_revision, event.rev)
             elif event.event == "compacted" and event.rev <= max(self._last, self._progress_revision):
-                self._report("resumable", f"ended as compacted up to {event.rev}, but had already reached {self._last}")
+                self._report(
+                    "resumable", f"reported compaction up to {event.rev}, but had already reached {self._last}"
+                )
         if self._stream.snapshot:
             self._check_state()
         self._check_missing()
@@ -157,16 +159,16 @@ class _Validation:
     def _state_change(self, event: StreamEvent) -> None:
         key = str(event.key)
         if key in self._state:
-            self._report("unique", f"has {event} twice in its first state")
+            self._report("unique", f"has {event} twice in its initial snapshot")
         elif event.kind != "put":
-            self._report("reliable", f"has {event} in its first state")
+            self._report("reliable", f"has {event} in its initial snapshot")
         elif self._state and key < next(reversed(self._state)):
-            self._report("ordered", f"has {event} after the key {next(reversed(self._state))!r} in its first state")
+            self._report("ordered", f"has {event} after the key {next(reversed(self._state))!r} in its snapshot")
         self._state[key] = event.value
         if event.previous is not None:
-            self._report("previous", f"has a previous value for {event} in its first state")
+            self._report("previous", f"has a previous value for {event} in its initial snapshot")
         if event.created:
-            self._report("created", f"has created=True for {event} in its first state")
+            self._report("created", f"has created=True for {event} in its initial snapshot")
 
     def _check_state(self) -> None:
         stream = self._stream
@@ -179,7 +181,7 @@ class _Validation:
                 self._report("reliable", f"begins with {key!r} as {value!r:.60} at {stream.since}, which is wrong")
         missing = sorted(wanted.keys() - self._state.keys())
         if missing and self._begun:
-            self._report("reliable", f"begins with a state at {stream.since} without {missing}")
+            self._report("reliable", f"begins with a snapshot at {stream.since} that lacks {missing}")
 
     # -- missing changes -----------------------------------------------------------------------------------------------
 
@@ -194,7 +196,7 @@ class _Validation:
                 continue
             described = ", ".join(f"{one.kind} {one.key!r}" for one in missing[:3])
             if keys:
-                self._report("atomic", f"has only a part of revision {rev}, without {described}")
+                self._report("atomic", f"has only part of revision {rev}, without {described}")
             elif rev > last:
                 self._report(
                     "bookmarkable", f"has a progress event at {self._progress_revision}, but not {described} at {rev}"
