@@ -1,7 +1,7 @@
 """replikv: a replicated map inside your own processes.
 
 An application opens a :class:`Cluster` in its trio program and gets a dict-like map. The map is the same on every peer,
-survives the loss of a minority of the peers, and reports changes of its keys.
+survives the loss of a minority of the peers, and notifies watchers when keys change.
 """
 
 import importlib
@@ -12,8 +12,8 @@ from replikv.version import __version__ as __version__
 if typing.TYPE_CHECKING:
     from replikv.public import *  # noqa: F403
 else:
-    # The first use of a public name imports them all. Commands such as ``replikv get`` use none, and would take four
-    # times as long with all of them.
+    # The public names are imported lazily, on first use of any of them. CLI commands such as ``replikv get`` need none
+    # of them, and would take four times as long if they were imported eagerly.
 
     def __getattr__(name: str) -> typing.Any:
         public = importlib.import_module("replikv.public")

@@ -1,4 +1,4 @@
-"""``python -m replikv``: the command line."""
+"""The entry point for running the CLI as ``python -m replikv``."""
 
 import sys
 

@@ -1,37 +1,37 @@
-"""All errors of replikv, sorted by where the cause is.
+"""replikv's exception hierarchy, grouped by cause.
 
 ::
 
     ReplikvError
-    ├── the caller's
-    │   ├── ConfigurationError (ValueError)        arguments or settings that contradict each other, or the disk
-    │   │   ├── DuplicateKeyError                  a transaction that writes a key twice
-    │   │   └── FutureRevisionError                a revision that does not exist yet
-    │   ├── EncodingError (TypeError, ValueError)  a key or value that is not plain data, or has the wrong type
-    │   │   ├── ValueTooLargeError                 plain data, but over a limit of the settings
-    │   │   └── SchemaError                        a value that does not fit the class of a typed map
-    │   ├── CompactedError (LookupError)           a revision below the retained history
-    │   ├── LaggedError                            a watcher that did not keep up; it can continue with ``since=``
-    │   ├── LeaseExistsError                       the id that was chosen for a lease is that of another one
-    │   ├── LeaseExpiredError                      the lease or the leadership of a block was lost
-    │   ├── ClusterClosedError (RuntimeError)      the cluster is not open yet, or not open any more
-    │   └── WrongThreadError (RuntimeError)        a call from outside the event loop that runs the cluster
-    ├── the cluster's state
-    │   ├── UnavailableError (TimeoutError)        surely not applied
-    │   ├── OutcomeUnknownError (TimeoutError)     may have been applied
-    │   ├── NotLeaderError                         only the leader can do this
+    ├── caller errors
+    │   ├── ConfigurationError (ValueError)        invalid or conflicting arguments, settings or data on disk
+    │   │   ├── DuplicateKeyError                  a transaction writes the same key twice
+    │   │   └── FutureRevisionError                the revision does not exist yet
+    │   ├── EncodingError (TypeError, ValueError)  a key or value is not plain data, or has the wrong type
+    │   │   ├── ValueTooLargeError                 the data exceeds a configured limit
+    │   │   └── SchemaError                        a value does not match the class of a typed map
+    │   ├── CompactedError (LookupError)           the revision is older than the retained history
+    │   ├── LaggedError                            a watcher fell behind; it can resume with ``since=``
+    │   ├── LeaseExistsError                       the requested lease id is already in use
+    │   ├── LeaseExpiredError                      a context manager lost its lease or leadership
+    │   ├── ClusterClosedError (RuntimeError)      the cluster is not open yet, or is already closed
+    │   └── WrongThreadError (RuntimeError)        a call was made from outside the cluster's event loop
+    ├── cluster state errors
+    │   ├── UnavailableError (TimeoutError)        the request was definitely not applied
+    │   ├── OutcomeUnknownError (TimeoutError)     the request may have been applied
+    │   ├── NotLeaderError                         only the leader can perform the operation
     │   ├── QuotaExceededError                     the state would exceed a limit that all replicas enforce
-    │   │   └── RangeTooLargeError                 a range with more keys than one transaction may take
+    │   │   └── RangeTooLargeError                 a range has more keys than one transaction may touch
     │   ├── RemovedError                           this peer is no longer a member
-    │   └── UpgradeRequiredError                   the cluster uses commands that this replikv does not know
-    ├── the environment's
-    │   ├── StorageError (OSError)                 the disk has failed or is full
-    │   │   ├── CorruptionError                    bytes on the disk are not the bytes that were written
-    │   │   └── DataDirInUseError                  another process uses the directory
-    │   ├── AddressError (OSError)                 the address to listen on cannot be bound
-    │   ├── WrongClusterError                      the other peer is of another cluster, or this one has lost its disk
-    │   └── AuthenticationError (OSError)          a secret or certificate is wrong or missing
-    └── InternalError (AssertionError)             an invariant of replikv does not hold: a bug, or a copied disk
+    │   └── UpgradeRequiredError                   the cluster uses commands that this release does not support
+    ├── environment errors
+    │   ├── StorageError (OSError)                 the disk failed or is full
+    │   │   ├── CorruptionError                    the data on disk differs from what was written
+    │   │   └── DataDirInUseError                  another process is using the directory
+    │   ├── AddressError (OSError)                 the listen address cannot be bound
+    │   ├── WrongClusterError                      the remote peer is in another cluster, or this peer lost its disk
+    │   └── AuthenticationError (OSError)          a secret or certificate is invalid or missing
+    └── InternalError (AssertionError)             an invariant was violated, due to a bug or a cloned directory
 """
 
 from __future__ import annotations
@@ -70,23 +70,26 @@ __all__ = [
 
 
 class ReplikvError(Exception):
-    """The base class of all errors that replikv raises on purpose."""
+    """The base class for all exceptions that replikv raises deliberately."""
 
     _cli_message: str | None = None
-    """What the CLI prints instead of the message, if the message gives advice in terms of the Python API."""
+    """An alternative message for the CLI to print, used when the regular message refers to the Python API."""
 
 
-# -- the caller's ------------------------------------------------------------------------------------------------------
+# -- caller errors -----------------------------------------------------------------------------------------------------
 
 
 class ConfigurationError(ReplikvError, ValueError):
-    """Arguments or settings that are invalid, or contradict each other or the data on disk. The message names both."""
+    """Arguments or settings are invalid, or conflict with each other or with the data on disk.
+
+    For a conflict, the message names both values.
+    """
 
 
 class DuplicateKeyError(ConfigurationError):
-    """A transaction that puts a key twice, or puts and deletes it. Nothing was proposed.
+    """A transaction puts the same key twice, or both puts and deletes it. Nothing was proposed.
 
-    All changes of a transaction have one revision, so a key can have only one of them. ``key`` is that key.
+    All changes in a transaction share one revision, so each key can be changed only once. ``key`` is the duplicate key.
     """
 
     def __init__(self, message: str, key: str) -> None:
@@ -98,10 +101,10 @@ class DuplicateKeyError(ConfigurationError):
 
 
 class FutureRevisionError(ConfigurationError):
-    """The revision asked for does not exist yet. ``revision`` is the newest one.
+    """The requested revision does not exist yet. ``revision`` is the newest revision.
 
-    A local read compares with the revision of this process's replica, which may be behind: ``await store.barrier()``
-    brings it up to date. An awaited call does so itself.
+    A local read checks against this process's replica, which may be behind. Call ``store.barrier()`` to bring the
+    replica up to date. Calls that go through the cluster do this automatically.
     """
 
     def __init__(self, message: str, revision: int) -> None:
@@ -113,22 +116,23 @@ class FutureRevisionError(ConfigurationError):
 
 
 class EncodingError(ReplikvError, TypeError, ValueError):
-    """A key or a value that cannot be stored, or does not have the type that the operation needs.
+    """A key or value cannot be stored, or does not have the type that the operation requires.
 
-    Nothing was changed. All replicas refuse an operation that does not fit the stored value, such as an ``increment``
-    of a string; other errors are raised before anything is proposed.
+    Nothing was changed. An operation that is incompatible with the stored value, such as an ``increment`` of a string,
+    is rejected by all replicas. All other encoding errors are raised before anything is proposed.
     """
 
 
 class ValueTooLargeError(EncodingError):
-    """Plain data that is larger or deeper than a limit allows. Nothing was proposed."""
+    """The data exceeds a size or nesting depth limit. Nothing was proposed."""
 
 
 class SchemaError(EncodingError):
-    """A value that does not fit the class of a typed map: either the value to put, or the stored one.
+    """A value being written, or a stored value being read, does not match the class of a typed map.
 
-    ``key`` is the key, relative to the typed map. ``field`` is the place in the value, such as ``"address.lines[2]"``,
-    and is empty for the value as a whole. ``value`` is the object to put, or the stored plain data.
+    ``key`` is the key, relative to the typed map. ``field`` is the path within the value, such as
+    ``"address.lines[2]"``, or empty if the error concerns the whole value. ``value`` is the object being written, or
+    the stored plain data.
     """
 
     def __init__(self, message: str, key: str, field: str, value: object) -> None:
@@ -144,7 +148,7 @@ class SchemaError(EncodingError):
 class CompactedError(ReplikvError, LookupError):
     """The requested revision is older than the retained history.
 
-    ``revision`` is the history floor: the oldest revision that can still be read, and the smallest ``since=``.
+    ``revision`` is the oldest revision that can still be read, which is also the smallest valid ``since=``.
     """
 
     def __init__(self, message: str, revision: int) -> None:
@@ -156,9 +160,9 @@ class CompactedError(ReplikvError, LookupError):
 
 
 class LaggedError(ReplikvError):
-    """A watcher fell further behind than its buffer holds.
+    """A watcher fell so far behind that its buffer overflowed.
 
-    ``revision`` is the last revision that was delivered completely: continue with ``watch(since=error.revision)``.
+    ``revision`` is the last revision that was delivered completely. Resume with ``watch(since=error.revision)``.
     """
 
     def __init__(self, message: str, revision: int) -> None:
@@ -170,36 +174,36 @@ class LaggedError(ReplikvError):
 
 
 class LeaseExistsError(ReplikvError):
-    """A lease with the chosen id exists already. Nothing was granted, and that lease is unchanged."""
+    """A lease with the requested id already exists. No lease was granted, and the existing lease is unchanged."""
 
 
 class LeaseExpiredError(ReplikvError):
-    """The lease or the leadership of a block was lost, and the block's body was cancelled."""
+    """A context manager lost the lease or leadership that it held. In async code, its body was cancelled."""
 
 
 class ClusterClosedError(ReplikvError, RuntimeError):
-    """The cluster is not open: its block has not begun or has ended, or this process is a forked child."""
+    """The cluster is not open, because it has not started yet, has been closed, or was inherited by a forked child."""
 
 
 class WrongThreadError(ReplikvError, RuntimeError):
-    """The caller does not run in the event loop that runs the cluster. Nothing was done.
+    """The call was made from outside the event loop that runs the cluster, and had no effect.
 
-    From a worker thread, call ``trio.from_thread.run(store.put, key, value)``.
+    With the trio API, call ``trio.from_thread.run(store.put, key, value)`` from a worker thread.
     """
 
 
-# -- the cluster's state -----------------------------------------------------------------------------------------------
+# -- cluster state errors ----------------------------------------------------------------------------------------------
 
 
 class UnavailableError(ReplikvError, TimeoutError):
-    """The cluster could not accept the request in time. It was surely not applied, and may be sent again."""
+    """The cluster could not accept the request in time. It was definitely not applied, so it is safe to retry."""
 
 
 class OutcomeUnknownError(ReplikvError, TimeoutError):
-    """The request was proposed, but no answer came in time: it may have been applied, or may be applied later.
+    """The request was proposed but timed out. It may have been applied, or may still be applied later.
 
-    ``token`` identifies the command: ``(session, sequence)``. ``cluster.outcome(token)`` settles whether it was
-    applied.
+    ``token`` is the ``(session, sequence)`` pair that identifies the command. Call ``cluster.outcome(token)`` to
+    determine whether it was applied.
     """
 
     def __init__(self, message: str, token: tuple[int, int]) -> None:
@@ -211,7 +215,7 @@ class OutcomeUnknownError(ReplikvError, TimeoutError):
 
 
 class NotLeaderError(ReplikvError):
-    """Only the leader can do this. ``leader`` is its node id, or None while there is none."""
+    """Only the leader can perform this operation. ``leader`` is its node id, or None if there is no leader."""
 
     def __init__(self, message: str, leader: str | None) -> None:
         super().__init__(message, leader)
@@ -226,36 +230,36 @@ class QuotaExceededError(ReplikvError):
 
 
 class RangeTooLargeError(QuotaExceededError):
-    """The ranges of a transaction have more keys than it may read, compare and delete. Nothing was changed.
+    """A transaction's ranges contain more keys than it may read, compare or delete. Nothing was changed.
 
-    A transaction is one step on every replica, and while it takes that step a replica does nothing else. So its length
-    is limited, by ``settings.operations_per_command_max``. Reads outside of transactions and ``delete_prefix`` take any
-    number of keys.
+    Every replica applies a transaction in a single step, during which it can do nothing else, so
+    ``settings.operations_per_command_max`` limits a transaction's size. Reads outside of transactions and
+    ``delete_prefix`` can cover any number of keys.
     """
 
 
 class RemovedError(ReplikvError):
-    """This peer was removed from the cluster. It may join again with an empty data directory."""
+    """This peer was removed from the cluster. It can rejoin with an empty data directory."""
 
 
 class UpgradeRequiredError(ReplikvError):
-    """The cluster uses commands that this replikv, or this application's StateMachine, does not know.
+    """The cluster uses commands that this replikv release or the application's StateMachine does not support.
 
-    The peer stops before it applies such a command: start it with the version that the other members run.
+    The peer stops before applying such a command. Restart it with the version that the other members run.
     """
 
 
-# -- the environment's -------------------------------------------------------------------------------------------------
+# -- environment errors ------------------------------------------------------------------------------------------------
 
 
 class StorageError(ReplikvError, OSError):
-    """The disk has failed or is full. After a failed sync this peer stops: it cannot rely on its data in memory."""
+    """The disk failed or is full. After a failed sync, the peer stops, because it cannot trust its cached data."""
 
 
 class CorruptionError(StorageError):
-    """Bytes on disk are not the bytes that were written: damage, not an interrupted write.
+    """The data on disk differs from what was written. This indicates damage, not an interrupted write.
 
-    ``file`` and ``offset`` are the place of the damage.
+    ``file`` and ``offset`` give the location of the damage.
     """
 
     def __init__(self, message: str, file: str, offset: int) -> None:
@@ -268,33 +272,36 @@ class CorruptionError(StorageError):
 
 
 class DataDirInUseError(StorageError):
-    """Another process, or another cluster in this process, uses the data directory."""
+    """The data directory is in use by another process, or by another cluster in this process."""
 
 
 class AddressError(ReplikvError, OSError):
-    """The address to listen on cannot be bound.
+    """The listen address cannot be bound.
 
-    ``errno`` has the reason: the port is in use, or this machine does not have the address.
+    ``errno`` gives the reason, such as that the port is in use or that the address does not belong to this host.
     """
 
 
 class WrongClusterError(ReplikvError):
-    """The other peer belongs to another cluster, or knows this node id with another incarnation (after a lost disk)."""
+    """The remote peer belongs to another cluster, or knows this node id under a different incarnation.
+
+    The latter happens after this peer has lost its disk.
+    """
 
 
 class AuthenticationError(ReplikvError, OSError):
-    """One of the two peers has rejected the other: a secret or a certificate is wrong or missing."""
+    """One peer rejected the other because a secret or certificate is invalid or missing."""
 
 
-# -- bugs of replikv ---------------------------------------------------------------------------------------------------
+# -- internal errors ---------------------------------------------------------------------------------------------------
 
 
 class InternalError(ReplikvError, AssertionError):
-    """An invariant of replikv does not hold. The peer stops, because it cannot be sure of its state.
+    """An internal invariant was violated. The peer stops, because it can no longer trust its state.
 
-    This may be a bug of replikv: please report it. If other causes are possible, the message names them: a copy of a
-    data directory that runs beside the original, an older copy in its place, damaged memory, or a StateMachine whose
-    replicas diverge.
+    This may be a bug in replikv, so please report it. The message lists any other possible causes: a cloned data
+    directory running alongside the original, a disk rollback, corrupted memory, or a StateMachine whose replicas
+    diverge.
     """
 
 
@@ -308,5 +315,5 @@ def with_cli_message(error: _E, message: str | None) -> _E:
 
 
 def cli_message(error: BaseException) -> str:
-    """The error's message for a user of the CLI."""
+    """Return the message that the CLI should print for this error."""
     return (error._cli_message if isinstance(error, ReplikvError) else None) or str(error)

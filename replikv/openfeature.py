@@ -1,4 +1,4 @@
-"""A provider for OpenFeature whose flags are keys of the map. It needs the extra ``openfeature``."""
+"""An OpenFeature provider that reads feature flags from the map. It requires the ``openfeature`` extra."""
 # ruff: noqa: ARG002 - the SDK names the arguments
 
 from __future__ import annotations
@@ -31,13 +31,14 @@ __all__ = ["ReplikvProvider"]
 
 
 class ReplikvProvider(AbstractProvider):
-    """The flag ``dark-mode`` is the key ``flags/dark-mode``: ``api.set_provider(ReplikvProvider(cluster))``.
+    """An OpenFeature provider that reads each flag from a key, such as ``flags/dark-mode`` for ``dark-mode``.
 
-    Each evaluation reads the replica of this process, in any thread. The evaluation context is not used.
+    Install it with ``api.set_provider(ReplikvProvider(cluster))``. Each evaluation reads this process's replica, and
+    works from any thread. The evaluation context is ignored.
 
     Args:
-        cluster: a cluster of trio, asyncio or threads, which need not run yet.
-        prefix: of the keys of all flags.
+        cluster: a cluster from the trio, asyncio or threads API. It does not have to be running yet.
+        prefix: the key prefix for all flags.
     """
 
     def __init__(self, cluster: replikv.Cluster | aio.Cluster | blocking.Cluster, prefix: str = "flags/") -> None:
@@ -51,37 +52,37 @@ class ReplikvProvider(AbstractProvider):
         trio_cluster.accompany(f"provider {id(self)}", lambda: self._emit_changes(trio_cluster.store.scoped(prefix)))
 
     def get_metadata(self) -> Metadata:
-        """The name of the provider."""
+        """Return the provider's metadata, which contains its name."""
         return Metadata("replikv")
 
     def resolve_boolean_details(
         self, flag_key: str, default_value: bool, evaluation_context: EvaluationContext | None = None
     ) -> FlagResolutionDetails[bool]:
-        """A flag that is true or false."""
+        """Resolve a boolean flag."""
         return self._resolve(flag_key, default_value, bool)
 
     def resolve_string_details(
         self, flag_key: str, default_value: str, evaluation_context: EvaluationContext | None = None
     ) -> FlagResolutionDetails[str]:
-        """A flag that is text."""
+        """Resolve a string flag."""
         return self._resolve(flag_key, default_value, str)
 
     def resolve_integer_details(
         self, flag_key: str, default_value: int, evaluation_context: EvaluationContext | None = None
     ) -> FlagResolutionDetails[int]:
-        """A flag that is an int."""
+        """Resolve an integer flag."""
         return self._resolve(flag_key, default_value, int)
 
     def resolve_float_details(
         self, flag_key: str, default_value: float, evaluation_context: EvaluationContext | None = None
     ) -> FlagResolutionDetails[float]:
-        """A flag that is a number."""
+        """Resolve a float flag. Integers are converted to floats."""
         return self._resolve(flag_key, default_value, float)
 
     def resolve_object_details(
         self, flag_key: str, default_value: Any, evaluation_context: EvaluationContext | None = None
     ) -> FlagResolutionDetails[Any]:
-        """A flag that is a dict or a list."""
+        """Resolve a flag whose value is a dict or a list."""
         return self._resolve(flag_key, default_value, dict, list)
 
     def _resolve(self, flag: str, default: Any, *kinds: type) -> FlagResolutionDetails[Any]:
@@ -93,7 +94,7 @@ class ReplikvProvider(AbstractProvider):
         except ClusterClosedError as exc:
             return _failed(default, ErrorCode.PROVIDER_NOT_READY, str(exc))
         with contextlib.suppress(ValueError, OverflowError, RecursionError):
-            if type(value) is str and str not in kinds:  # as etcdctl and .env files have it
+            if type(value) is str and str not in kinds:  # etcdctl and .env files store all values as text
                 value = json.loads(value)
             if type(value) is int and float in kinds:
                 value = float(value)
@@ -102,7 +103,7 @@ class ReplikvProvider(AbstractProvider):
         return FlagResolutionDetails(value, reason=Reason.STATIC)
 
     async def _emit_changes(self, flags: replikv.Store) -> None:
-        """Emit an event for each revision. One that names all flags stands for changes that were not seen."""
+        """Emit an event for each revision. If changes may have been missed, emit an event that lists all flags."""
         known: set[str] = set()
         while True:
             with contextlib.suppress(LaggedError, CompactedError):
@@ -121,7 +122,7 @@ class ReplikvProvider(AbstractProvider):
         if not flags:
             return
         emit, details = self.emit_provider_configuration_changed, ProviderEventDetails(flags_changed=sorted(flags))
-        try:  # in a thread, since the SDK may call the application's handlers at once
+        try:  # use a thread, because the SDK may call the application's handlers synchronously
             await trio.to_thread.run_sync(emit, details, abandon_on_cancel=True)
         except Exception as exc:
             self._log.exception("a subscription's callback failed", exc_info=exc)

@@ -1,4 +1,4 @@
-"""A span of OpenTelemetry for each change of the map: ``pip install replikv[opentelemetry]``."""
+"""OpenTelemetry tracing for writes to the map. Install it with ``pip install replikv[opentelemetry]``."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ S = TypeVar("S")
 
 SINGLE_KEY_OPERATIONS: Final = ("put", "delete", "pop", "setdefault", "increment", "compare_and_set", "replace")
 TRACED_OPERATIONS: Final = (*SINGLE_KEY_OPERATIONS, "delete_prefix", "update", "txn", "transact")
-"""The operations that have spans."""
+"""The operations that are traced."""
 
 
 def traced(store: S, tracer: Tracer | None = None) -> S:
-    """The same map, with a span for each change, from the call until this process's replica has applied it.
+    """Return a view of the store that records a span for each write, lasting until the local replica has applied it.
 
-    ``store`` is that of a cluster of ``replikv``, ``replikv.aio`` or ``replikv.blocking``, also a scoped or typed one.
-    Stores that are made from the result have no spans of their own, and neither has the original. The span is named
-    after the operation, as in ``replikv put``, and is a child of the caller's. It has the key, never a value. An error
-    marks it as failed.
+    ``store`` can come from a ``replikv``, ``replikv.aio`` or ``replikv.blocking`` cluster, and may be scoped or typed.
+    Neither the original store nor stores derived from the result are traced. Each span is named after its operation, as
+    in ``replikv put``, and is a child of the caller's span. It records the key but never the value. An exception marks
+    the span as failed.
     """
     used = tracer or get_tracer("replikv")
     methods = {

@@ -1,4 +1,4 @@
-"""The metrics of a peer for Prometheus, by the package prometheus_client: ``pip install replikv[prometheus]``."""
+"""Exports a peer's metrics through prometheus_client. Install it with ``pip install replikv[prometheus]``."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ __all__ = ["ClusterCollector"]
 
 
 class MetricSpec(NamedTuple):
-    """A metric without labels."""
+    """The definition of a metric that has no labels."""
 
     name: str
     text: str
@@ -66,7 +66,7 @@ GAUGES: Final = (
 
 
 class MonitoredCluster(Protocol):
-    """A cluster of ``replikv``, ``replikv.aio`` or ``replikv.blocking``."""
+    """A cluster from ``replikv``, ``replikv.aio`` or ``replikv.blocking``."""
 
     def healthy(self) -> bool: ...
     def ready(self) -> bool: ...
@@ -75,17 +75,17 @@ class MonitoredCluster(Protocol):
 
 
 class ClusterCollector(Collector):
-    """Gives Prometheus the metrics of a cluster: ``REGISTRY.register(ClusterCollector(cluster))``.
+    """A Prometheus collector for a cluster's metrics. Use it as ``REGISTRY.register(ClusterCollector(cluster))``.
 
-    Register it before or after the cluster is opened, for one cluster in each registry. While the cluster is not open,
-    it gives ``replikv_healthy`` and ``replikv_ready`` only. docs/monitoring.md has the list of metrics.
+    It can be registered before or after the cluster is opened, with one cluster per registry. While the cluster is not
+    open, it reports only ``replikv_healthy`` and ``replikv_ready``. See docs/monitoring.md for the list of metrics.
     """
 
     def __init__(self, cluster: MonitoredCluster) -> None:
         self._cluster = cluster
 
     def describe(self) -> Iterator[Metric]:
-        """The names of all metrics, for the registry."""
+        """Yield an empty family for each metric, so that the registry knows their names."""
         yield _gauge("healthy", "Whether this process works: if not, restart it.")
         yield _gauge("ready", "Whether this peer can serve.")
         yield _gauge("problems", "Sentences of cluster.doctor(): each needs an operator.")
@@ -103,7 +103,7 @@ class ClusterCollector(Collector):
         )
 
     def collect(self) -> Iterable[Metric]:
-        """The metrics at this moment. Called in any thread."""
+        """Return the current metrics. This can be called from any thread."""
         families = {family.name.removeprefix("replikv_"): family for family in self.describe()}
 
         def add(name: str, value: float) -> None:
@@ -140,7 +140,7 @@ def _histogram(name: str, text: str) -> HistogramMetricFamily:
 
 
 def _fill(family: Metric, histogram: Histogram) -> None:
-    """Prometheus counts the values up to each bound."""
+    """Add a histogram's samples to the family, converting its counts to Prometheus's cumulative buckets."""
     counts = list(accumulate(histogram.counts))
     for bound, count in zip((*map(str, histogram.bounds), "+Inf"), counts, strict=True):
         family.add_sample(f"{family.name}_bucket", {"le": bound}, count)

@@ -1,4 +1,4 @@
-"""The public names of replikv, which ``replikv/__init__.py`` hands on."""
+"""replikv's public names, which ``replikv/__init__.py`` re-exports."""
 
 from replikv.cluster.cluster import Cluster
 from replikv.errors import (

@@ -1,7 +1,7 @@
-"""All settings of replikv, each with its unit in its name and the reason for its default.
+"""All of replikv's settings. Each name includes its unit, and each docstring explains the default.
 
-Settings are local to a peer, and ``apply`` never reads them. Limits on which all replicas must agree are in commands
-that the leader proposes (``machine/commands.py``, ``machine/cluster_settings.py``).
+Settings are local to a peer, and ``apply`` never reads them. Limits that all replicas must agree on are carried in
+commands that the leader proposes (``machine/commands.py``, ``machine/cluster_settings.py``).
 """
 
 from __future__ import annotations
@@ -18,181 +18,197 @@ KIB = 1024
 MIB = 1024 * KIB
 
 ZONE_BYTES_MAX = 128
-"""Short, because every handshake and the membership have it."""
+"""The maximum length of a zone name. It is small because the zone is included in every handshake and in the membership.
+"""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
-    """The settings of one peer. The defaults suit 3 to 5 voters in one data centre.
+    """The settings for one peer. The defaults suit 3 to 5 voters in one data centre.
 
     Raises:
-        ConfigurationError: a value is out of range, or two values contradict each other; the message names them.
+        ConfigurationError: a value is out of range, or two values conflict. The message names the settings involved.
     """
 
     # -- identity ------------------------------------------------------------------------------------------------------
     cluster_name: str = ""
-    """Part of the cluster id: two clusters with the same member ids on one network need different names."""
+    """A name that becomes part of the cluster id. Two clusters on the same network need different names if they have
+    the same member ids."""
 
     zone: str = ""
-    """The rack or availability zone of this peer. Voters are spread over the zones."""
+    """This peer's rack or availability zone. Voters are spread across zones."""
 
     control_socket: str = "control.sock"
-    """The Unix socket for the commands of the shell, relative to ``data_dir``. Empty: none. A peer in memory has one
-    only if this is an absolute path."""
+    """The path of the Unix socket that the CLI connects to, relative to ``data_dir``. An empty string disables the
+    socket. An in-memory peer has a control socket only if this path is absolute."""
 
     shorten_switch_interval: bool = True
-    """On asyncio and threads: whether Python's switch interval may be shortened while this process holds a lease or
-    has bound settings, and while its computing threads leave the peer no turn. Without it, a busy application may lose
-    its leases."""
+    """Whether the asyncio and threads APIs may shorten Python's GIL switch interval while this process holds a lease or
+    has bound settings, and while CPU-bound threads are starving the peer. If this is disabled, a busy application may
+    lose its leases."""
 
     # -- time (Raft paper, section 5.6: broadcast time << election timeout << time between failures) ------------------
     heartbeat_interval_s: float = 0.1
-    """The leader's heartbeat, and the length of a tick. A quiet cluster may leave out every second one. etcd: 0.1."""
+    """The interval between leader heartbeats, which is also the length of a tick. An idle cluster may skip every other
+    heartbeat. etcd also uses 0.1."""
     election_timeout_s: float = 1.0
-    """A follower campaigns after one to two of these without a leader. etcd: 1.0, ten heartbeats."""
+    """The election timeout. A follower campaigns after one to two times this long without hearing from a leader. etcd
+    also uses 1.0, which is ten heartbeats."""
     request_timeout_s: float = 10.0
     """How long an operation waits for the cluster before it raises UnavailableError or OutcomeUnknownError."""
     founding_timeout_s: float = 9.0
-    """How long the first start of a cluster waits for listed members that do not answer. Then a majority founds the
-    cluster without them, unless ``join=`` is given, too. Half as long if the first member by name answers."""
+    """How long bootstrap waits for initial members that do not respond. After that, a majority bootstraps the cluster
+    without them, unless ``join=`` is also given. The timeout is halved if the member whose name sorts first responds.
+    """
     shutdown_timeout_s: float = 2.0
-    """How long a stop may take: ending leases, handing leadership over, writing to disk."""
+    """The time limit for a graceful shutdown, which revokes leases, transfers leadership and flushes to disk."""
 
     lease_reads: bool = False
-    """Whether the leader answers linearizable reads without a round trip, while a majority has promised not to vote for
-    another leader (thesis 6.4.1). Must be the same on every peer. It depends on clocks: the clock of each peer must be
-    accurate to a tenth over an election timeout, and must run on while the process is stopped or the machine sleeps.
-    Off by default: ReadIndex needs no clock."""
+    """Whether the leader serves linearizable reads without a round trip while a majority has promised not to vote for
+    another leader (thesis 6.4.1). This must be the same on every peer. It relies on clocks: each peer's clock must be
+    accurate to within 10% over an election timeout, and must keep running while the process is suspended or the host is
+    asleep. It is off by default, because ReadIndex does not depend on clocks."""
 
     # -- roles ---------------------------------------------------------------------------------------------------------
     voters_max: int = 5
-    """A joining peer becomes a voter while there are fewer than this. The others stay learners, with the same reads,
-    puts and watches. Five voters survive the loss of two; with more voters, each put waits for more disks. dqlite: 3
-    voters by default."""
+    """The maximum number of voters. A joining peer becomes a voter while there are fewer than this. Other peers remain
+    learners, which support the same reads, puts and watches. Five voters survive the loss of two, and with more voters
+    each put waits for more disks. dqlite defaults to 3 voters."""
     move_busy_leader: bool = True
-    """Whether leadership moves from a process whose application computes to a voter that has time. A leader that
-    ``transfer_leadership`` has chosen stays."""
+    """Whether to transfer leadership from a process with a CPU-bound application to a less busy voter. A leader chosen
+    with ``transfer_leadership`` is not moved."""
     voter_replace_after_s: float = 30.0
-    """If a voter is unreachable for so long, a learner that has caught up becomes a voter in its place. Long enough for
-    a restart or a deployment."""
+    """How long a voter can be unreachable before a caught-up learner is promoted to replace it. The default allows
+    enough time for a restart or a deployment."""
     ephemeral_voter_replace_after_s: float = 3.0
-    """The same for an ephemeral voter, which is more likely gone than restarting. Shorter than the interval at which a
-    rollout deletes pods."""
+    """Like ``voter_replace_after_s``, but for ephemeral voters, which are more likely to be gone than restarting. The
+    default is shorter than the interval at which a rollout deletes pods."""
     recover_quorum: bool = True
     """Whether an ephemeral cluster with ``expect=`` recovers from the newest surviving replica once a majority of its
-    voters is gone for good. Recovery may lose recent writes. One survivor with False prevents it."""
+    voters is permanently lost. Recovery may lose recent writes. It is prevented if any survivor sets this to False."""
     memory_member_remove_after_s: float = 45.0
-    """The leader removes an ephemeral or in-memory member that is silent for this long. If it is still running, it
-    rejoins."""
+    """How long an ephemeral or in-memory member can be silent before the leader removes it. A removed member that is
+    still running rejoins."""
     member_remove_after_s: float | None = None
-    """The same for durable members; a voter is removed only if three remain. None: they stay until you remove them.
-    Consul: 72 hours."""
+    """How long a durable member can be silent before the leader removes it. A voter is removed only if three voters
+    remain. With None, members stay until you remove them. Consul uses 72 hours."""
 
     # -- sizes of what is proposed: value < command < entry < frame ----------------------------------------------------
     value_bytes_max: int = 1 * MIB
-    """One encoded value. etcd: 1.5 MiB per request; replikv: 1 MiB, since a value is handled in one step."""
+    """The maximum size of an encoded value. etcd allows 1.5 MiB per request. replikv defaults to 1 MiB because a value
+    is processed in one uninterrupted step."""
     key_bytes_max: int = 4 * KIB
-    """One key in UTF-8."""
+    """The maximum size of a key, encoded as UTF-8."""
     command_bytes_max: int = 2 * MIB
-    """One command, such as an ``update`` of many keys."""
+    """The maximum size of a command, such as an ``update`` of many keys."""
     entry_bytes_max: int = 4 * MIB
-    """One log entry, which has all commands of a turn of the driver."""
+    """The maximum size of a log entry, which batches all commands from one driver iteration."""
     frame_bytes_max: int = 16 * MIB
-    """One frame between peers. A larger one is refused before memory is allocated for it."""
+    """The maximum size of a frame sent between peers. Larger frames are rejected before any memory is allocated."""
 
     # -- limits of the whole map: the leader's settings are in force on all replicas (docs/settings.md) ----------------
     state_bytes_max: int = 1024 * MIB
-    """The approximate memory of all keys and values. Every peer holds the whole map, and a new peer receives all of it.
-    etcd: 2 GB on disk."""
+    """The approximate memory limit for all keys and values. Every peer holds the whole map, and a new peer has to
+    receive all of it. etcd allows 2 GB on disk."""
     keys_max: int = 2_000_000
-    """Keys in the map. A million small ones take about 350 MB."""
+    """The maximum number of keys in the map. A million small keys use about 350 MB."""
     leases_max: int = 65_536
-    """Leases at a time: enough for a thousand in each of fifty processes."""
+    """The maximum number of active leases. The default is enough for fifty processes with a thousand leases each."""
     sessions_max: int = 1024
-    """Remembered sessions of peers, one per start of a peer. Above it, the least recently used session is dropped, with
-    the results of its last commands. Far more than there are peers."""
+    """The maximum number of peer sessions to remember. A peer creates one session each time it starts. Beyond the
+    limit, the least recently used session is evicted, along with the results of its last commands. The default is far
+    above the number of peers."""
     operations_per_command_max: int = 1024
-    """Changes in one command. Limits the longest step without a pause. etcd: 128 operations in a transaction."""
+    """The maximum number of changes in one command, which bounds the longest uninterrupted step. etcd allows 128
+    operations per transaction."""
 
     # -- flow control --------------------------------------------------------------------------------------------------
     message_bytes_max: int = 1 * MIB
-    """Entries in one AppendEntries, unless a single entry is larger. etcd: 0.5 MiB."""
+    """The maximum total size of the entries in one AppendEntries message, unless a single entry is larger. etcd uses
+    0.5 MiB."""
     inflight_messages_max: int = 256
-    """Unacknowledged AppendEntries to one follower. etcd: 512."""
+    """The maximum number of unacknowledged AppendEntries messages per follower. etcd uses 512."""
     inflight_bytes_max: int = 32 * MIB
-    """Bytes of unacknowledged entries to one follower."""
+    """The maximum total size of the unacknowledged entries per follower."""
     uncommitted_bytes_max: int = 64 * MIB
-    """Bytes of uncommitted entries on a leader; further proposals wait. Limits the log of a leader that is cut off."""
+    """The maximum total size of a leader's uncommitted entries, beyond which proposals wait. This bounds the log of a
+    partitioned leader."""
     proposals_max: int = 2048
-    """Operations of this peer in flight; further ones, such as ``put``, wait. At most half of a session's window: the
-    other half is for commands with an unknown outcome."""
+    """The maximum number of operations that this peer has in flight. Further operations, such as ``put``, wait. The
+    limit is at most half of a session's window, since the other half is reserved for commands with an unknown outcome.
+    """
     outbox_bytes_max: int = 64 * MIB
-    """Bytes queued for one connection. Further frames are dropped, and Raft sends them again."""
+    """The maximum number of bytes queued per connection. Further frames are dropped, and Raft retransmits them."""
     apply_slice_s: float = 0.001
-    """How long committed commands are applied before other tasks run. Long enough to be efficient, and short enough
-    that callers with a result can send more while the rest is applied."""
+    """How long to apply committed commands before yielding to other tasks. The default is long enough to be efficient,
+    and short enough that callers who have their result can submit more while the remaining commands are applied."""
 
     # -- the log on disk -----------------------------------------------------------------------------------------------
     wal_segment_bytes: int = 16 * MIB
-    """A segment of the write-ahead log, zero-filled and synced before use. etcd: 64 MB."""
+    """The size of a write-ahead log segment, which is zero-filled and synced before use. etcd uses 64 MB."""
     snapshot_log_bytes: int = 64 * MIB
-    """A snapshot is taken when the log since the last one is larger than this, and larger than the last snapshot."""
+    """The log growth in bytes that triggers a snapshot. The growth must also exceed the size of the last snapshot."""
     snapshot_log_entries: int = 50_000
-    """A snapshot is also taken after so many entries. etcd: 10,000 (3.6) with one command each; an entry of replikv has
-    up to hundreds."""
+    """The number of new log entries that triggers a snapshot. etcd 3.6 uses 10,000, with one command per entry, whereas
+    a replikv entry can hold hundreds of commands."""
     trailing_entries: int = 5_000
-    """Entries that are kept before a snapshot, so that a follower that was away shortly needs no snapshot. etcd: 5,000.
-    """
+    """The number of entries to retain before a snapshot's index, so that a follower that was briefly offline can catch
+    up without a snapshot. etcd also uses 5,000."""
     trailing_bytes: int = 16 * MIB
-    """The most bytes of these entries."""
+    """The maximum total size of the entries retained by ``trailing_entries``."""
     snapshot_chunk_bytes: int = 64 * KIB
-    """A sender reads 16 times as much of a snapshot at a time. The state machine decides the size of each chunk."""
+    """The unit in which a sender reads a snapshot, 16 units at a time. The state machine determines the actual size of
+    each chunk."""
     snapshots_kept: int = 2
-    """Snapshot files kept on disk."""
+    """The number of snapshot files to keep on disk."""
 
     # -- sending snapshots ---------------------------------------------------------------------------------------------
     snapshot_sends_max: int = 2
-    """Snapshots that this peer sends at a time; others wait for their turn."""
+    """The maximum number of snapshots that this peer sends concurrently. Further transfers are queued."""
     snapshot_send_bytes_per_s: int = 64 * MIB
-    """The rate of all of them together: entries need a part of the network, too. TiKV: 100 MiB/s."""
+    """The combined bandwidth limit for outgoing snapshots, which leaves capacity for log replication. TiKV uses 100
+    MiB/s."""
     snapshot_resume_s: float = 30.0
-    """How long a partly received snapshot is kept after its connection broke, so that a sender can continue it."""
+    """How long to keep a partially received snapshot after its connection breaks, so that a sender can resume it."""
     catch_up_log_bytes: int = 128 * MIB
-    """Bytes of entries that are kept while a snapshot is sent, since the follower needs them after it. Limits the cost
-    of a slow follower."""
+    """The maximum size of the log entries retained during a snapshot transfer, which the follower needs afterwards.
+    This bounds the cost of a slow follower."""
 
     # -- continuous backup (``backup=``) -------------------------------------------------------------------------------
     backup_interval_s: float = 3.0
-    """How long the leader collects changes before it writes a backup. Other voters step in after twice as long."""
+    """How long the leader accumulates changes before writing a backup. Other voters step in after twice this time."""
     backup_bytes_per_s: int = 1 * MIB
-    """The average rate that backups may use: a large map is backed up less often than ``backup_interval_s``."""
+    """The average bandwidth limit for backups. To stay within it, a large map is backed up less often than every
+    ``backup_interval_s``."""
     backups_kept: int = 5
-    """Keep this many of the newest backups, plus the last backup of as many hours and of as many days."""
+    """The number of recent backups to keep. The same number of hourly backups and of daily backups is also kept."""
 
     # -- the map -------------------------------------------------------------------------------------------------------
     history_revisions: int = 10_000
-    """Past revisions that can be read and watched from. The leader compacts older ones by a command."""
+    """The number of past revisions that can be read or watched from. The leader proposes a command to compact older
+    revisions."""
     history_bytes_max: int = 64 * MIB
-    """The most bytes of past revisions: older ones are compacted."""
+    """The maximum total size of past revisions. Beyond this limit, the oldest revisions are compacted."""
     history_age_s: float = 86_400.0
-    """The greatest age of past revisions. Each leader counts it from its own start, so revisions may be kept longer. A
-    day: a watcher that was away for a night can continue, if there were few changes."""
+    """The maximum age of past revisions. Each leader measures age from its own start, so revisions may be kept longer.
+    The default of one day lets a watcher that was offline overnight resume, provided that there were few changes."""
 
     # -- watches -------------------------------------------------------------------------------------------------------
     watches_max: int = 50_000
-    """Open watches and subscriptions of this process: some 5 KB each, tasks included, and the changes that wait for
-    their readers."""
+    """The maximum number of open watches and subscriptions in this process. Each uses about 5 KB, including its tasks,
+    plus any changes that have not been read yet."""
     watch_progress_interval_s: float = 10.0
-    """A watch with ``progress=True`` reports its revision after so long without a change. etcd: 600; replikv needs no
-    request for it."""
+    """How long a watch with ``progress=True`` can be idle before it reports its current revision. etcd uses 600, but in
+    replikv a progress report does not require a request."""
 
     # -- the transport -------------------------------------------------------------------------------------------------
     connect_timeout_s: float = 5.0
-    """The time for a connection and its handshake."""
+    """The timeout for establishing a connection and completing its handshake."""
     reconnect_delay_s: float = 0.05
-    """The first pause before a new attempt to connect. It doubles, with jitter, up to ``reconnect_delay_max_s``."""
+    """The initial delay before reconnecting. It doubles, with jitter, up to ``reconnect_delay_max_s``."""
     reconnect_delay_max_s: float = 1.0
-    """The longest pause. Not above the election timeout: else an election follows each healed partition."""
+    """The maximum delay before reconnecting. Keep it at or below the election timeout, or every healed partition will
+    trigger an election."""
 
     def __post_init__(self) -> None:
         for field in dataclasses.fields(self):
@@ -254,14 +270,14 @@ class Settings:
 
     @property
     def election_ticks(self) -> int:
-        """The election timeout in ticks of one heartbeat interval."""
+        """The election timeout in ticks, where a tick is one heartbeat interval."""
         return round(self.election_timeout_s / self.heartbeat_interval_s)
 
     @property
     def request_budget_s(self) -> float:
         """The time from a call to its deadline.
 
-        Deadlines are checked at ticks, so this is one tick less than ``request_timeout_s``: the caller has its error
-        within that time.
+        Deadlines are checked once per tick, so this is one tick less than ``request_timeout_s``, which ensures that the
+        caller gets its error within that timeout.
         """
         return self.request_timeout_s - self.heartbeat_interval_s

@@ -1,4 +1,4 @@
-"""Which replikv this is."""
+"""The replikv version and build type."""
 
 from typing import Final
 
@@ -7,4 +7,4 @@ __all__ = ["COMPILED", "__version__"]
 __version__ = "0.1.0.dev0"
 
 COMPILED: Final = not __file__.endswith(".py")
-"""Whether this is the compiled build (``tools/compiled_wheel.py``). It compiles this module, too."""
+"""Whether this is the compiled build (see ``tools/compiled_wheel.py``), in which this module is also compiled."""

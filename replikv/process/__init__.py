@@ -1,1 +1,1 @@
-"""Living inside someone else's process: logging, threads, forks, signals and stall detection."""
+"""Support for running inside the application's process: logging, threads, forks, signals and stall detection."""

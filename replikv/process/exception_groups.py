@@ -1,4 +1,4 @@
-"""The errors in an exception group, without its cancellations."""
+"""Separates the real errors in an exception group from cancellations."""
 
 from __future__ import annotations
 
@@ -8,7 +8,10 @@ __all__ = ["is_cancellation", "sole_error"]
 
 
 def sole_error(group: BaseExceptionGroup[BaseException]) -> BaseException:
-    """The one error of a group that is no cancellation; the group if there are several, a cancellation if none."""
+    """Unwrap a group that contains exactly one error other than cancellations.
+
+    Returns the group itself if it contains several such errors, and one of the cancellations if it contains none.
+    """
     errors = leaves(group)
     failures = [error for error in errors if not isinstance(error, trio.Cancelled)]
     if len(failures) > 1:
@@ -17,12 +20,12 @@ def sole_error(group: BaseExceptionGroup[BaseException]) -> BaseException:
 
 
 def is_cancellation(error: BaseException) -> bool:
-    """Whether the error consists of cancellations alone."""
+    """Return whether the exception is a cancellation, or a group that contains only cancellations."""
     return all(isinstance(leaf, trio.Cancelled) for leaf in leaves(error))
 
 
 def leaves(error: BaseException) -> list[BaseException]:
-    """The errors in a group, however deep."""
+    """Flatten an arbitrarily nested exception group into a list of its leaf exceptions."""
     if not isinstance(error, BaseExceptionGroup):
         return [error]
     return [leaf for inner in error.exceptions for leaf in leaves(inner)]

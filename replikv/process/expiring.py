@@ -1,4 +1,4 @@
-"""An event that the clock sets, in the thread that asks: the thread of the peer may get no turn."""
+"""An event that expires based on the clock in the calling thread, so it works even if the peer's thread is starved."""
 
 from __future__ import annotations
 
@@ -11,25 +11,28 @@ from typing import Final
 __all__ = ["STEP_S", "ExpiringEvent"]
 
 STEP_S: Final = 0.25
-"""How long a thread waits without a pause. A signal that comes just before that does not interrupt it, and Python calls
-the handler only afterwards."""
+"""The longest uninterrupted wait. A signal that arrives just before a wait does not interrupt it, so Python runs the
+handler only after the wait returns."""
 
 
 class ExpiringEvent(threading.Event):
-    """Also set as soon as ``left_s`` returns 0. That is the time until a loss, unless a renewal comes first."""
+    """A ``threading.Event`` that is also set as soon as the ``left_s`` callback returns 0.
+
+    ``left_s`` returns the time remaining until expiry, which a renewal may extend.
+    """
 
     def __init__(self, left_s: Callable[[], float] = lambda: math.inf) -> None:
         super().__init__()
         self._left_s = left_s
 
     def is_set(self) -> bool:
-        """Whether it was set, or its time is up."""
+        """Return whether the event has been set or has expired."""
         if not super().is_set() and self._left_s() <= 0:
             self.set()
         return super().is_set()
 
     def wait(self, timeout: float | None = None) -> bool:
-        """Wait until it is set, or for so many seconds, and return whether it is set."""
+        """Wait until the event is set or ``timeout`` seconds have passed, and return whether it is set."""
         until = time.monotonic() + (math.inf if timeout is None else timeout)
         while not self.is_set():
             if (wait_s := until - time.monotonic()) <= 0:

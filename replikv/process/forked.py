@@ -1,7 +1,7 @@
-"""Ends a forked child process that returns to the event loop of its parent.
+"""Terminates a forked child process that returns to its parent's event loop.
 
-Parent and child would wait on the same poll object, and take each other's events. So a child that was forked in a task
-must not run the event loop, not even to leave it: the child process ends before its first turn of the loop.
+Parent and child would wait on the same poll object and steal each other's events. A child forked inside a task must
+therefore never run the event loop, not even to shut it down, so the child exits before its first loop iteration.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ __all__ = ["exit_after_current_step", "exit_child", "forked_error", "unstarted_e
 
 
 def forked_error() -> ClusterClosedError:
-    """The error that every use of the cluster raises in a forked child."""
+    """Build the error raised by any use of the cluster in a forked child."""
     return ClusterClosedError(
         "this process was forked from the one that runs the cluster, and cannot use the cluster of its parent: start a"
         " cluster in each worker, after the fork (in gunicorn's post_worker_init, for example, or Celery's"
@@ -29,7 +29,7 @@ def forked_error() -> ClusterClosedError:
 
 
 def unstarted_error() -> ClusterClosedError:
-    """The error of a cluster that is used before its start."""
+    """Build the error raised when a cluster is used before it has started."""
     return ClusterClosedError(
         "the cluster is not open yet: it was never started in this process, or its start has not ended; use it inside"
         " its block, or after cluster.start(). If a hook of a server should start it, check that the hook runs: Celery"
@@ -38,13 +38,13 @@ def unstarted_error() -> ClusterClosedError:
 
 
 def exit_after_current_step() -> None:
-    """End this child after its current step in the parent's event loop. Does nothing if no loop runs in this thread."""
-    with contextlib.suppress(RuntimeError):  # forked in another thread
+    """Make this forked child exit once the current task yields. Does nothing if this thread runs no event loop."""
+    with contextlib.suppress(RuntimeError):  # the fork happened in another thread
         trio.lowlevel.add_instrument(_ExitAfterStep())
 
 
 def exit_child(error: BaseException | None) -> NoReturn:
-    """End this process with the exit code and the output that this exception causes, without the event loop."""
+    """Exit with the status and output that this exception would normally cause, bypassing the event loop."""
     code: object = 0
     if isinstance(error, SystemExit):
         code = error.code or 0
@@ -55,7 +55,7 @@ def exit_child(error: BaseException | None) -> NoReturn:
         print(code, file=sys.stderr)  # noqa: T201  # as sys.exit does
         code = 1
     for stream in (sys.stdout, sys.stderr):
-        with contextlib.suppress(AttributeError, OSError, ValueError):  # there may be none, or a closed one
+        with contextlib.suppress(AttributeError, OSError, ValueError):  # the stream may be None or closed
             stream.flush()
     os._exit(code & 0xFF)
 

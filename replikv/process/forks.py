@@ -1,12 +1,13 @@
 """Closes inherited descriptors in a forked child.
 
-A child made by ``fork`` has a copy of every descriptor of its parent. Open copies keep the parent's data directory
-locked and its port bound after the parent has ended. So objects with descriptors are registered here, and the child
-closes its copies before it does anything else. This does not affect the parent: a lock (flock), a socket and a file
-stay open until the last copy is closed.
+A child created by ``fork`` inherits a copy of each of its parent's descriptors. These copies would keep the data
+directory locked and the port bound after the parent exits. Objects that own descriptors therefore register here, and
+the child closes its copies before doing anything else. This does not affect the parent, because a lock (flock), socket
+or file stays open until its last descriptor is closed.
 
-A signal that reaches the child before that would be lost: its handler needs the parent's event loop, or Python discards
-it during its own part of the fork. So signals are blocked until the child has closed its copies.
+A signal that reached the child before then would be lost, either because its handler needs the parent's event loop or
+because Python discards it during its own post-fork cleanup. Signals are therefore blocked until the child has closed
+its descriptors.
 """
 
 from __future__ import annotations
@@ -25,12 +26,12 @@ class ForkAware(Protocol):
     """An object that must not be used in a forked child."""
 
     def _after_fork_in_child(self) -> None:
-        """Called in the child, before its other code. Must not block, and must not change what the parent shares."""
+        """Clean up in the child before any other code runs. Must not block or modify state shared with the parent."""
         ...
 
 
 class ProcessLocal:
-    """An object that cannot be sent to another process, and says what to do instead."""
+    """A mixin for objects that cannot be sent to another process. Pickling raises an error with advice."""
 
     __slots__ = ()
 
@@ -46,11 +47,11 @@ class ProcessLocal:
 
 _registered: weakref.WeakSet[ForkAware] = weakref.WeakSet()
 _thread = threading.local()
-"""``mask``: the signal mask of this thread before it began to fork."""
+"""Thread-local state, whose ``mask`` attribute holds the thread's signal mask from before the fork."""
 
 
 def register_at_fork(thing: ForkAware) -> None:
-    """Call ``thing._after_fork_in_child()`` in each child forked while ``thing`` exists. Keeps a weak reference."""
+    """Call ``thing._after_fork_in_child()`` in every child forked while ``thing`` is alive. Holds a weak reference."""
     _registered.add(thing)
 
 

@@ -1,11 +1,13 @@
-"""The logger of all modules of replikv.
+"""The logger used throughout replikv.
 
-If the application has configured structlog, lines go there. Otherwise they go to the standard library's ``logging``:
-loggers below ``replikv`` without handlers. So by default, warnings go to standard error, and nothing goes to standard
-output. This is decided for each line, since an application may configure structlog after it has made a cluster.
+If the application has configured structlog, log lines go there. Otherwise, they go to standard library loggers under
+``replikv``, which have no handlers. By default, warnings are therefore written to standard error, and nothing is
+written to standard output. The choice is made per line, because an application may configure structlog after creating a
+cluster.
 
-A problem may last for hours, such as a peer with a wrong secret, and must not write a line for each attempt. So an
-equal line within ``REPEAT_S`` is counted instead of written, and the next written one has that count.
+A problem such as a peer with the wrong secret can last for hours, and must not produce a line for every attempt.
+Duplicate lines within ``REPEAT_S`` are therefore suppressed and counted, and the count is included the next time the
+line is written.
 """
 
 from __future__ import annotations
@@ -26,23 +28,23 @@ import structlog
 __all__ = ["CAUSES_MAX", "REPEAT_S", "Logger", "describe", "get_logger"]
 
 REPEAT_S: Final = 60.0
-"""An equal line is written once within this time."""
+"""The window within which duplicate log lines are suppressed."""
 
 CAUSES_MAX: Final = 64
-"""The number of different lines that a logger remembers, and the most that it writes within ``REPEAT_S``: some lines
-have text that other processes have sent."""
+"""The maximum number of distinct lines that a logger remembers, and that it writes within ``REPEAT_S``. The limit is
+needed because some lines contain text sent by other processes."""
 
 FORK_WAIT_S: Final = 1.0
-"""How long a fork waits for the end of a line."""
+"""How long a fork waits for another thread to finish writing a log line."""
 
 _LEVELS: Final = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
 
 
 class _ForkGuard:
-    """A fork waits until no other thread writes a line.
+    """Delays a fork until no other thread is writing a log line.
 
-    The application's logging may have locks, such as that of structlog for a file. If another thread held one during a
-    fork, the child would wait for it for ever.
+    The application's logging may use locks, such as structlog's per-file lock. If another thread held such a lock
+    during a fork, the child would wait for it forever.
     """
 
     def __init__(self) -> None:
@@ -50,16 +52,16 @@ class _ForkGuard:
         self._forking = threading.local()
 
     def before_fork(self) -> None:
-        """Wait, but not for ever: the line may wait for this thread."""
+        """Acquire the write lock with a timeout, since the thread that is logging may be waiting for this thread."""
         self._forking.holds = self.writing.acquire(timeout=FORK_WAIT_S)
 
     def after_fork_in_parent(self) -> None:
-        """Let other threads write again."""
+        """Allow other threads to log again."""
         if self._forking.holds:
             self.writing.release()
 
     def _after_fork_in_child(self) -> None:
-        """The child does not have the other threads."""
+        """Replace the lock, because the thread that may have held it does not exist in the child."""
         self.writing = threading.RLock()
 
 
@@ -74,10 +76,11 @@ if hasattr(os, "register_at_fork"):
 
 
 class Logger:
-    """Writes events with fields. It remembers its recent lines, so each long-lived object makes its own logger.
+    """A structured logger that suppresses duplicates. Each long-lived object creates its own, as it holds state.
 
-    Two lines are equal if their events and fields are equal. Bound fields are written with each line, but do not count.
-    So bind values that change each time, such as an index. Debug lines are always written.
+    Two lines are duplicates if they have the same event and fields. Bound fields are written with every line but are
+    ignored in this comparison, so bind any values that change each time, such as an index. Debug lines are never
+    suppressed.
     """
 
     __slots__ = ("_bound", "_component", "_deduplicator")
@@ -88,15 +91,15 @@ class Logger:
         self._deduplicator = deduplicator
 
     def bind(self, **fields: object) -> Logger:
-        """A logger that adds these fields to each line, and shares the remembered lines of this one."""
+        """Return a logger that adds these fields to every line and shares this logger's deduplication state."""
         return Logger(self._component, {**self._bound, **fields}, self._deduplicator)
 
     def debug(self, event: str, **fields: object) -> None:
-        """Log a detail for the developers of replikv."""
+        """Log a detail that is of interest to replikv developers."""
         self._write("debug", event, fields, None)
 
     def info(self, event: str, **fields: object) -> None:
-        """Log an event that also happens in a healthy cluster."""
+        """Log an event that is normal in a healthy cluster."""
         self._write("info", event, fields, None)
 
     def warning(self, event: str, **fields: object) -> None:
@@ -104,7 +107,7 @@ class Logger:
         self._write("warning", event, fields, None)
 
     def error(self, event: str, **fields: object) -> None:
-        """Log an event that needs the operator: the problem does not end by itself."""
+        """Log a problem that will not go away without operator action."""
         self._write("error", event, fields, None)
 
     def exception(self, event: str, *, exc_info: BaseException, **fields: object) -> None:
@@ -123,10 +126,10 @@ class Logger:
             with _fork_guard.writing:
                 self._emit(level, event, {**self._bound, **fields}, error)
         except structlog.DropEvent:
-            pass  # of a processor that runs in a formatter of ``logging``, where structlog does not catch it
-        except BaseException as exc:  # from the application's logging: a processor, a filter, a handler, a closed pipe
+            pass  # raised by a processor inside a ``logging`` formatter, where structlog cannot catch it
+        except BaseException as exc:  # raised by the application's processor, filter or handler, or a closed pipe
             if not isinstance(exc, Exception) and threading.current_thread() is threading.main_thread():
-                raise  # it is to end the program, and may be that of a signal handler
+                raise  # this is meant to exit the program, and may come from a signal handler
             with contextlib.suppress(Exception):
                 if (
                     logging.raiseExceptions
@@ -136,7 +139,7 @@ class Logger:
                     traceback.print_exception(exc)
 
     def _emit(self, level: str, event: str, fields: dict[str, object], error: BaseException | None) -> None:
-        """Pass the line to structlog or ``logging``. Raises the errors of the application's logging."""
+        """Pass the line to structlog or ``logging``. Errors from the application's logging setup propagate."""
         name = f"replikv.{self._component}"
         if structlog.is_configured():
             if error is not None:
@@ -146,26 +149,26 @@ class Logger:
         logger = logging.getLogger(name)
         if logger.isEnabledFor(_LEVELS[level]):
             text = " ".join([event, *(f"{name}={_readable(value)}" for name, value in fields.items())])
-            # stacklevel: the line's origin is the caller of debug(), info() and so on.
+            # stacklevel attributes the record to the caller of debug(), info() and so on.
             logger.log(_LEVELS[level], text, exc_info=error, extra=_extra(fields), stacklevel=4)
 
 
 class Deduplicator:
-    """The recent lines, and how often each was repeated since. At most ``CAUSES_MAX``, and one more for each event."""
+    """Tracks recent log lines and their repeat counts. Holds at most ``CAUSES_MAX`` lines, plus one per event."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self._written: dict[tuple[str, ...], tuple[float, int]] = {}
-        """Line -> (when it was written last, how often it was repeated since); the oldest first."""
+        """Maps each line to the time it was last written and the number of repeats since then, oldest first."""
 
     def record(self, cause: tuple[str, ...]) -> int | None:
-        """Count a line. Returns how often it was repeated since it was written last; None if it is not written now."""
+        """Record a line. Return None to suppress it, or else the number of repeats since it was last written."""
         now, written = self._clock(), self._written
         if cause not in written and len(written) >= CAUSES_MAX:
             for old in [old for old, (at, _) in written.items() if now - at >= REPEAT_S]:
                 del written[old]
             if len(written) >= CAUSES_MAX:
-                cause = cause[:1]  # all further lines of this event count as equal
+                cause = cause[:1]  # treat all further lines for this event as duplicates
         at, repeated = written.get(cause, (now - REPEAT_S, 0))
         if now - at < REPEAT_S:
             written[cause] = at, repeated + 1
@@ -175,23 +178,23 @@ class Deduplicator:
 
 
 def get_logger(component: str, *, clock: Callable[[], float] = time.monotonic, **bound: object) -> Logger:
-    """A logger for a part of replikv: ``replikv.<component>`` in the standard library's tree."""
+    """Return a logger for a replikv component. Its standard library logger name is ``replikv.<component>``."""
     return Logger(component, bound, Deduplicator(clock))
 
 
 def _structlog_method(name: str, component: str, level: str) -> Callable[..., object]:
-    """The plain function that passes a line to the application's processors, whatever its wrapper class is."""
+    """Return a synchronous function that passes a line to the application's processors, for any wrapper class."""
     wrapper = structlog.get_config()["wrapper_class"]
     if inspect.iscoroutinefunction(getattr(wrapper, level, None)):
-        wrapper = structlog.stdlib.BoundLogger  # what AsyncBoundLogger wraps; that itself needs a loop of asyncio
+        wrapper = structlog.stdlib.BoundLogger  # the class behind AsyncBoundLogger, which needs an asyncio loop
     logger = structlog.wrap_logger(None, wrapper_class=wrapper, logger_factory_args=(name,)).bind(component=component)
-    # Twisted's wrapper has no levels, and an application's own one may have any methods.
+    # Twisted's wrapper has no per-level methods, and a custom wrapper may define arbitrary methods.
     method: Callable[..., object] | None = getattr(logger, level, None) or getattr(logger, "msg", None)
     return method or partial(logger._proxy_to_logger, level)
 
 
 def describe(error: BaseException | None) -> str:
-    """The ``repr`` of an error. That of an application's class may fail."""
+    """Return the exception's ``repr``, or its class name if an application-defined ``__repr__`` raises."""
     try:
         return repr(error)
     except Exception:
@@ -199,16 +202,17 @@ def describe(error: BaseException | None) -> str:
 
 
 def _readable(value: object) -> str:
-    """A value as one word, or in quotes: text from other processes must not look like a field or a line of replikv."""
+    """Format a value as a single word or a quoted string, so that remote input cannot forge log fields or lines."""
     text = str(value)
     plain = text.isprintable() and text and not any(character in text for character in " ='\"")
     return text if plain else repr(text)
 
 
 def _extra(fields: Mapping[str, object]) -> dict[str, Any]:
-    """The fields as attributes of a log record. A name that the record has already gets an underscore: ``name_``.
+    """Convert the fields to log record attributes, appending an underscore to names that clash, as in ``name_``.
 
-    The standard library raises for such a name. Applications may add more attributes with their own record factory.
+    The standard library raises an error on such a clash. Applications can add further attributes with a custom record
+    factory.
     """
     taken = vars(logging.makeLogRecord({})).keys() | {"message", "asctime"}
     return {f"{name}_" if name in taken else name: value for name, value in fields.items()}

@@ -1,4 +1,4 @@
-"""The thread whose event loop runs a peer, and the errors that callers in other threads get."""
+"""Tracks the thread whose event loop runs a peer, and builds the errors for calls from other threads."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ T = TypeVar("T")
 
 
 def in_trio() -> bool:
-    """Whether trio runs in this thread."""
+    """Return whether trio is running in this thread."""
     return trio.lowlevel.in_trio_run()
 
 
 def check_trio() -> None:
-    """Raise WrongThreadError unless the caller runs in trio."""
+    """Raise WrongThreadError unless the caller is running under trio."""
     if not in_trio():
         if _get_running_loop() is not None:
             hint = "in a program on asyncio, import everything from replikv.aio"
@@ -41,41 +41,42 @@ def check_trio() -> None:
 
 
 class LoopThread:
-    """The thread and the event loop in which this object was made.
+    """A handle to the thread and event loop in which this object was created.
 
-    Tasks of another event loop must not wait for this peer: this loop would reschedule them, which breaks both loops.
+    Tasks in another event loop must not wait on this peer, because this loop would reschedule them, which breaks both
+    loops.
     """
 
     def __init__(self) -> None:
         self._ident = get_ident()
         self._token = trio.lowlevel.current_trio_token()
         self._is_main_thread = threading.current_thread() is threading.main_thread()
-        # Trio may run inside an asyncio task (as its guest).
+        # In guest mode, trio may be running inside an asyncio task.
         self._asyncio_task = asyncio_task()
         self.forked = False
-        """Whether this is a copy in a forked child: the loop runs in the parent."""
+        """Whether this object is a copy in a forked child, in which case the event loop runs in the parent."""
         self.stall_detector = current_stall_detector()
         register_at_fork(self)
 
     def _after_fork_in_child(self) -> None:
-        """This process is a forked child."""
+        """Detach from the parent's event loop after a fork."""
         self.forked = True
-        self._ident = 0  # no thread has this number, so every check fails
+        self._ident = 0  # no thread has this id, so every check fails
         if self._is_main_thread:
             with contextlib.suppress(ValueError):
-                signal.set_wakeup_fd(-1)  # else signals to the child would wake the parent's loop
-        # Else trio.from_thread.run would wait for ever in the child. Trio has no public way to mark a loop as ended.
+                signal.set_wakeup_fd(-1)  # otherwise, the child's signals would wake the parent's loop
+        # Without this, trio.from_thread.run would hang in the child. Trio has no public way to mark a loop as finished.
         if hasattr(self._token, "_reentry_queue"):
             self._token._reentry_queue = _LoopOfParent()  # type: ignore[assignment]
         exit_after_current_step()
 
     @property
     def is_current(self) -> bool:
-        """Whether the caller runs in this thread."""
+        """Whether the caller is running in the event loop's thread."""
         return get_ident() == self._ident
 
     def check(self) -> None:
-        """Raise WrongThreadError unless the caller runs in this event loop."""
+        """Raise WrongThreadError unless the caller is running in this event loop."""
         if get_ident() != self._ident or (_get_running_loop() is not None and asyncio_task() is not self._asyncio_task):
             raise self._wrong_thread_error()
 
@@ -94,25 +95,27 @@ class LoopThread:
         )
 
     def call_soon(self, function: Callable[[], object]) -> None:
-        """Call a function in this thread: at once if the caller runs in it, else soon. The function must not raise.
+        """Call a function in the loop's thread, immediately if already there. The function must not raise.
 
-        A signal handler or finalizer may have interrupted a step of replikv or of trio. The function runs after that.
+        From any other thread, the call is scheduled. It is also deferred if the caller is a signal handler or finalizer
+        that interrupted replikv or trio internals.
         """
         if self.is_current and not trio.lowlevel.currently_ki_protected():
             function()
             return
         self.check_process()
-        with contextlib.suppress(trio.RunFinishedError):  # then nothing of the peer is left
+        with contextlib.suppress(trio.RunFinishedError):  # the loop has finished, so the peer is gone
             self._token.run_sync_soon(function)
 
     def is_responsive(self, within_s: float) -> bool:
-        """Whether the event loop is late by no more than this. From any thread; does not wait."""
+        """Return whether the event loop is at most ``within_s`` behind schedule. Thread-safe and non-blocking."""
         return self.is_current or self.stall_detector.late_s <= within_s
 
     def call(self, function: Callable[[], T], within_s: float) -> T:
-        """Call a function in this thread, and return what it returns.
+        """Call a function in the loop's thread and return its result.
 
-        Raises UnavailableError when the loop does not call it in time: the loop may be waiting for the caller.
+        Raises UnavailableError if the loop does not run the function in time, since the loop may itself be waiting for
+        the caller.
         """
         if self.is_current:
             return function()
@@ -132,16 +135,16 @@ class LoopThread:
 
 
 class _RunOfParentError(ClusterClosedError, trio.RunFinishedError):
-    """Also a RunFinishedError: trio's worker threads expect that one when their loop has ended."""
+    """A ClusterClosedError that is also a RunFinishedError, which trio's worker threads expect after loop exit."""
 
 
 class _LoopOfParent:
-    """In a forked child: refuses calls into the event loop, which runs in the parent."""
+    """A stand-in for trio's entry queue in a forked child. It rejects calls into the parent's event loop."""
 
     def run_sync_soon(self, *_args: object, **_more: object) -> NoReturn:
         raise _RunOfParentError(str(forked_error()))
 
 
 def asyncio_task() -> object:
-    """The asyncio task in which the caller runs, if any."""
+    """Return the current asyncio task, if any."""
     return None if _get_running_loop() is None else asyncio.current_task()

@@ -1,7 +1,7 @@
-"""The result of a call, kept for another task or thread.
+"""Captured call results that can be passed to another task or thread.
 
-``trio.lowlevel.reschedule`` takes these: it calls ``unwrap`` in the task that it wakes. Trio's own classes for that are
-in the package ``outcome``, which is not among the dependencies of replikv.
+``trio.lowlevel.reschedule`` accepts these objects and calls ``unwrap`` in the task that it wakes. Trio's own
+equivalents are in the ``outcome`` package, which is not a direct dependency of replikv.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ T = TypeVar("T")
 
 
 class Returned(Generic[T]):
-    """The call has returned a value."""
+    """The result of a call that returned a value."""
 
     __slots__ = ("value",)
 
@@ -25,12 +25,12 @@ class Returned(Generic[T]):
         self.value = value
 
     def unwrap(self) -> T:
-        """The value."""
+        """Return the value."""
         return self.value
 
 
 class Raised:
-    """The call has raised an exception."""
+    """The result of a call that raised an exception."""
 
     __slots__ = ("error",)
 
@@ -38,18 +38,18 @@ class Raised:
         self.error = error
 
     def unwrap(self) -> NoReturn:
-        """Raise the exception. Only once."""
+        """Raise the exception. This can be called only once."""
         try:
             raise self.error
         finally:
-            del self.error  # its traceback refers to this object
+            del self.error  # break the reference cycle through the traceback
 
 
 Result: TypeAlias = Returned[T] | Raised
 
 
 def capture(function: Callable[..., T], *args: object) -> Result[T]:
-    """Call a function, and return its result, whatever it raises."""
+    """Call a function and capture its return value or any exception that it raises."""
     try:
         return Returned(function(*args))
     except BaseException as exc:
@@ -57,5 +57,5 @@ def capture(function: Callable[..., T], *args: object) -> Result[T]:
 
 
 def resume(task: trio.lowlevel.Task, result: Result[Any]) -> None:
-    """Wake a task that is in ``trio.lowlevel.wait_task_rescheduled``, which then has this result."""
+    """Wake a task that is blocked in ``trio.lowlevel.wait_task_rescheduled``, and deliver this result to it."""
     trio.lowlevel.reschedule(task, result)  # type: ignore[arg-type]

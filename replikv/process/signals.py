@@ -1,4 +1,4 @@
-"""A clean stop of the process on a signal."""
+"""Graceful shutdown in response to a signal."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ __all__ = ["SignalHandlers", "stop_on_signal"]
 
 @contextlib.contextmanager
 def stop_on_signal(*signals: int) -> Iterator[trio.CancelScope]:
-    """Run a block until a signal ends the process: from systemd, Docker, Kubernetes, or Ctrl-C.
+    """Run a ``with`` block until a stop signal arrives, such as from systemd, Docker, Kubernetes or Ctrl-C.
 
     ::
 
@@ -29,19 +29,20 @@ def stop_on_signal(*signals: int) -> Iterator[trio.CancelScope]:
 
         trio.run(main)
 
-    The signal cancels the block, which then ends without an error. So a ``Cluster`` inside stops in good order: its
-    leases end at once, and leadership is handed over. Further signals have no effect. After the block, signals have
-    their former handlers again. This also works in a container, where the process has the id 1.
+    The signal cancels the block, which then exits without an error. A ``Cluster`` inside the block shuts down
+    gracefully: its leases are revoked immediately, and leadership is transferred. Further signals have no effect. The
+    previous signal handlers are restored when the block exits. This also works in a container, where the process has
+    PID 1.
 
-    A forked child has the former handlers from its start: a signal to the child does not end the parent's block.
+    A forked child starts with the previous handlers, so a signal sent to the child does not cancel the parent's block.
 
     Args:
-        signals: the signals that end the block; by default SIGTERM and SIGINT.
+        signals: the signals that cancel the block. The default is SIGTERM and SIGINT.
 
-    Yields the block's cancel scope: ``scope.cancelled_caught`` is true afterwards if a signal has ended the block.
+    Yields the block's cancel scope. Afterwards, ``scope.cancelled_caught`` is true if a signal cancelled the block.
 
     Raises:
-        ConfigurationError: the caller is not in the main thread, which is the only one that gets signals.
+        ConfigurationError: the caller is not in the main thread, which is the only thread that receives signals.
     """
     check_trio()
     token = trio.lowlevel.current_trio_token()
@@ -51,7 +52,7 @@ def stop_on_signal(*signals: int) -> Iterator[trio.CancelScope]:
 
 
 class SignalHandlers:
-    """Calls a function on signals, by default SIGTERM and SIGINT, for the time of a block in the main thread."""
+    """A context manager for the main thread that runs a callback on the given signals (default: SIGTERM and SIGINT)."""
 
     def __init__(self, signals: Sequence[int], handle: Callable[[], object]) -> None:
         if threading.current_thread() is not threading.main_thread():
@@ -69,9 +70,9 @@ class SignalHandlers:
 
     def __exit__(self, *_: object) -> None:
         for number, previous in self._previous.items():
-            # None: the former handler was not installed by Python, and cannot be restored.
+            # None means that the previous handler was not installed from Python and cannot be restored.
             signal.signal(number, signal.SIG_DFL if previous is None else previous)
 
     def _after_fork_in_child(self) -> None:
-        """This process is a forked child: its signals must not end the parent's block."""
+        """Restore the previous handlers in a forked child, so that its signals do not affect the parent."""
         self.__exit__()

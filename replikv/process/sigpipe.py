@@ -1,9 +1,9 @@
-"""Writes to sockets that do not raise SIGPIPE.
+"""Support for writing to sockets without triggering SIGPIPE.
 
-Python ignores this signal, but many programs restore its default, so that ``program | head`` ends quietly. A write to a
-connection that the other side has closed then ends the process. The handler is the application's, so each write of
-replikv asks the system for an error in place of the signal. Trio's streams cannot do that: ``transport/sending.py``
-writes to those.
+Python ignores this signal, but many programs restore the default action so that ``program | head`` exits quietly.
+Writing to a connection that the remote end has closed then kills the process. The signal handler belongs to the
+application, so replikv instead asks the OS to report an error on each of its writes. Trio's streams cannot do this, so
+they are wrapped by ``transport/sending.py``.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from typing import Final
 __all__ = ["NO_SIGNAL", "without_sigpipe"]
 
 NO_SIGNAL: Final = int(getattr(socket, "MSG_NOSIGNAL", 0))
-"""The flags for ``send``. Windows has neither the flag nor the signal."""
+"""The ``send`` flags that suppress SIGPIPE. Windows has neither the flag nor the signal."""
 
 
 @contextlib.contextmanager
 def without_sigpipe() -> Iterator[None]:
-    """Discard the SIGPIPE of a write in this block. For writes of other libraries, which take no flags."""
+    """Discard any SIGPIPE triggered inside the ``with`` block. Use this for third-party writes that accept no flags."""
     if not hasattr(signal, "sigtimedwait") or signal.getsignal(signal.SIGPIPE) is signal.SIG_IGN:
         yield
         return

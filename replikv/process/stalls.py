@@ -1,4 +1,4 @@
-"""Whether an event loop runs, judged by the clock in any thread, without any help of that loop."""
+"""Detects event loop stalls from any thread, using only the clock and no cooperation from the stalled loop."""
 
 from __future__ import annotations
 
@@ -17,23 +17,24 @@ import trio
 __all__ = ["STALL_S", "StallDetector", "current_stall_detector", "recent_stall"]
 
 STALL_S: Final = 0.5
-"""A loop that is later than this is stalled. Half of the default election timeout."""
+"""The delay beyond which an event loop counts as stalled. This is half of the default election timeout."""
 
 
 class StallDetector(trio.abc.Instrument):
-    """Notes when the event loop should have its next turn. All peers of a loop share it."""
+    """Tracks when the event loop's next iteration is due. All peers in a loop share one detector."""
 
     def __init__(self) -> None:
         self.due = math.inf
-        """When the present turn began, or the next one should, by ``time.monotonic``; infinite while not watched."""
+        """The ``time.monotonic`` time at which the current iteration started or the next is due. It is infinite while
+        the loop is not being monitored."""
         self._thread = threading.get_ident()
         self._node_ids: list[str] = []
-        # The length and the end of the last stall.
+        # The duration and end time of the last stall.
         self._last_stall = (0.0, -math.inf)
 
     @contextlib.contextmanager
     def watched(self, node_id: str = "") -> Iterator[None]:
-        """Watch the loop during a block. Sentences about a stall name this peer."""
+        """Monitor the loop for the duration of a ``with`` block. Stall messages will mention ``node_id``."""
         if not self._node_ids:
             trio.lowlevel.add_instrument(self)
             self.due = monotonic()
@@ -47,23 +48,23 @@ class StallDetector(trio.abc.Instrument):
                 self.due = math.inf
 
     def before_io_wait(self, timeout: float) -> None:
-        """Called by trio at the end of each turn."""
+        """Record any stall and the next due time. Trio calls this at the end of each loop iteration."""
         now = monotonic()
         if now - self.due > STALL_S:
             self._last_stall = now - self.due, now
         self.due = now + timeout
 
     def after_io_wait(self, timeout: float) -> None:  # noqa: ARG002
-        """Called by trio at the start of each turn."""
+        """Record the start of a loop iteration. Trio calls this after waiting for I/O."""
         self.before_io_wait(0.0)
 
     @property
     def late_s(self) -> float:
-        """For how long the loop should have had another turn; negative while it may sleep."""
+        """The number of seconds by which the next iteration is overdue. Negative while the loop may still sleep."""
         return monotonic() - self.due
 
     def stall(self, within_s: float = 0.0) -> str:
-        """A sentence about the present stall, or about one that ended within this time; empty if there is none."""
+        """Describe the current stall, or one that ended in the last ``within_s`` seconds. Otherwise, return ""."""
         names = ", ".join(filter(None, self._node_ids)) or "its peer"
         subject = f"the event loop of {names} in this process (pid {os.getpid()})"
         causes = "a call that blocks or keeps the interpreter lock, a debugger, or a stopped process (docs/busy.md)"
@@ -75,7 +76,7 @@ class StallDetector(trio.abc.Instrument):
         return ""
 
     def _stack_location(self) -> str:
-        """Where the loop's thread stands, if the caller is another thread."""
+        """Describe the code that the loop's thread is currently executing, if called from another thread."""
         frame = None if threading.get_ident() == self._thread else sys._current_frames().get(self._thread)
         if frame is None:
             return ""
@@ -87,7 +88,7 @@ _stall_detector: Final = trio.lowlevel.RunVar[StallDetector]("the pulse of the e
 
 
 def current_stall_detector() -> StallDetector:
-    """The pulse of the caller's event loop. Raises RuntimeError outside of trio."""
+    """Return the stall detector for the current event loop. Raises RuntimeError outside of trio."""
     try:
         return _stall_detector.get()
     except LookupError:
@@ -96,7 +97,7 @@ def current_stall_detector() -> StallDetector:
 
 
 def recent_stall(within_s: float) -> str:
-    """As :meth:`StallDetector.stall`, for the caller's event loop. Empty without one."""
+    """Return :meth:`StallDetector.stall` for the current event loop, or an empty string outside of trio."""
     try:
         return current_stall_detector().stall(within_s)
     except RuntimeError:

@@ -1,16 +1,16 @@
-"""Threads for blocking calls, with a limit of their own.
+"""Worker threads for blocking calls, with their own capacity limit.
 
-Trio limits threads to 40 by default. If the application used all of them, a peer could neither start, take a snapshot
-nor stop. So the threads of replikv have a separate limit, and do not count against trio's.
+Trio allows 40 worker threads by default. If the application used them all, a peer could not start, take a snapshot or
+stop. replikv's threads therefore have a separate limit and do not count against trio's.
 
-The operating system has a limit, too, which an application may reach (``pids.max`` of a container, ``ulimit -u``). If
-no thread can be started, short calls run in the event loop. So do they at the end of the process, when Python starts no
-more threads.
+The operating system also has a limit that an application may reach (a container's ``pids.max``, or ``ulimit -u``). If
+no thread can be started, short calls run in the event loop instead. The same happens at interpreter shutdown, when
+Python refuses to start new threads.
 
-A busy event loop leaves a thread no time by itself. Python gives the interpreter lock to a waiting thread when another
-one has held it for 5 ms (``sys.setswitchinterval``). A loop whose tasks are always ready holds it for less: it releases
-the lock for a moment to ask for input, and takes it again before the waiting thread has woken up. A write to the disk
-would then take seconds, or never end. So the loop pauses for a moment now and then while a thread has work to do.
+A busy event loop can starve other threads. Python forces a GIL switch only after a thread has held the GIL for 5 ms
+(``sys.setswitchinterval``). A loop whose tasks are always ready never holds it that long: it briefly releases the GIL
+to poll for I/O, and reacquires it before the waiting thread wakes up. A disk write could then take seconds, or never
+finish. To prevent this, the loop periodically sleeps for a moment while a thread has work to do.
 """
 
 from __future__ import annotations
@@ -28,38 +28,38 @@ __all__ = ["SIMULATED_WAIT", "NoThreadError", "run_in_thread", "try_in_thread"]
 T = TypeVar("T")
 
 THREADS_MAX: Final = 32
-"""The most blocking calls at a time, of all peers in one trio run. A peer needs threads for a few snapshots and a
-backup.
-"""
+"""The maximum number of concurrent blocking calls across all peers in one trio run. A peer needs threads for a few
+snapshots and a backup."""
 
 THREAD_WAIT_S: Final = 0.5
-"""How long to retry when the operating system refuses a thread."""
+"""How long to keep retrying when the operating system refuses to start a thread."""
 THREAD_RETRY_S: Final = 0.05
 
 PAUSE_EVERY_S: Final = 0.001
 PAUSE_S: Final = 0.00005
-"""How often and how long a busy event loop pauses for threads. This costs it less than a tenth of its time."""
+"""How often and for how long a busy event loop sleeps to let threads run. This costs less than 10% of its time."""
 
 _limiter: Final = trio.lowlevel.RunVar[trio.CapacityLimiter]("replikv's threads")
 
 SIMULATED_WAIT: Final = trio.lowlevel.RunVar[Callable[[], Awaitable[None]] | None]("instead of threads", default=None)
-"""Set in a simulated process, which has no threads: a blocking call runs in the event loop, between two such waits."""
+"""A wait function that is set in simulated processes, which have no threads. Blocking calls then run in the event loop,
+with a simulated wait before and after."""
 
 
 class NoThreadError(OSError):
-    """The operating system refuses more threads to this process."""
+    """The operating system refuses to start more threads for this process."""
 
 
 class _GilYielder(trio.abc.Instrument):
-    """Pauses the event loop while it is busy and a thread has work to do."""
+    """Briefly pauses a busy event loop so that threads with pending work can acquire the GIL."""
 
     def __init__(self) -> None:
         self.threads: list[Callable[[], bool]] = []
-        """For each thread, whether it has work to do."""
+        """One callback per thread, which returns whether that thread has work to do."""
         self._paused_at = 0.0
 
     def before_io_wait(self, timeout: float) -> None:
-        """Called by trio in each round of the loop. The timeout is 0 if tasks are ready."""
+        """Pause if needed. Trio calls this on every loop iteration, with a timeout of 0 if tasks are ready."""
         if timeout > 0 or time.perf_counter() < self._paused_at + PAUSE_EVERY_S:
             return
         if any(has_work() for has_work in self.threads):
@@ -72,7 +72,7 @@ _gil_yielder: Final = trio.lowlevel.RunVar[_GilYielder]("pauses for replikv's th
 
 @contextlib.contextmanager
 def _yielding_gil(has_work: Callable[[], bool]) -> Iterator[None]:
-    """Let the event loop pause for a thread."""
+    """Make the event loop periodically release the GIL to a thread for the duration of a ``with`` block."""
     try:
         yielder = _gil_yielder.get()
     except LookupError:
@@ -92,7 +92,7 @@ def _yielding_gil(has_work: Callable[[], bool]) -> Iterator[None]:
 async def run_in_thread(
     call: Callable[..., T], *args: object, limiter: trio.CapacityLimiter | None = None, abandon_on_cancel: bool = False
 ) -> T:
-    """Run a short blocking call, and return its result. By default, a cancelled caller waits until the call ends."""
+    """Run a short blocking call in a thread and return its result. By default, cancellation waits for it to finish."""
     if (wait := SIMULATED_WAIT.get()) is not None:
         await wait()
         result = call(*args)
@@ -118,9 +118,9 @@ async def try_in_thread(
     abandon_on_cancel: bool = False,
     has_work: Callable[[], bool] = lambda: True,
 ) -> T:
-    """As :func:`run_in_thread`, for a call that may take long. Raises NoThreadError if no thread can be started.
+    """Run a potentially long call like :func:`run_in_thread`, but raise NoThreadError if no thread can be started.
 
-    ``has_work``: whether the thread has work to do, for a call that mostly waits.
+    For a call that mostly waits, ``has_work`` reports whether the thread currently has work to do.
     """
     deadline = trio.current_time() + THREAD_WAIT_S
     while True:
@@ -128,7 +128,7 @@ async def try_in_thread(
             with _yielding_gil(has_work):
                 return await trio.to_thread.run_sync(call, *args, limiter=limiter, abandon_on_cancel=abandon_on_cancel)
         except RuntimeError as exc:
-            # Python has no exception class for this.
+            # Python has no dedicated exception class for these errors.
             if "can't start new thread" not in str(exc) and "at interpreter shutdown" not in str(exc):
                 raise
             if trio.current_time() >= deadline or "at interpreter shutdown" in str(exc):

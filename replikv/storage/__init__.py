@@ -1,1 +1,1 @@
-"""Durable state of a peer: the write-ahead log, snapshots, and the file system. Blocking calls, no trio."""
+"""A peer's durable state: the write-ahead log, snapshots and file system access. Blocking code that needs no trio."""

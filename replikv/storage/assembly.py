@@ -1,16 +1,16 @@
-"""Combines ``meta``, the log and the newest snapshot of a directory into the state that a peer starts with.
+"""Rebuilds a peer's startup state from the ``meta`` file, the log and the newest snapshot.
 
-The newest snapshot S has index s and term t (thesis, section 5.1). There are three cases:
+Let the newest snapshot S have index s and term t (thesis, section 5.1). There are three cases:
 
-- The log has an entry s of term t: the entries after s are kept.
-- The log ends before s, or its entry s has another term: S was received from the leader, and the peer crashed before
-  the log recorded it. All entries are dropped, and the log continues after s.
-- The log begins after s + 1: entries are missing, so the directory is damaged.
+- The log contains entry s with term t. The entries after s are kept.
+- The log ends before s, or entry s has a different term. S was received from the leader, and the peer crashed before
+  recording it in the log. All entries are dropped, and the log continues after s.
+- The log starts after s + 1. Entries are missing, so the directory is damaged.
 
-A lost file does no harm if the others have its content: the log has the identity, and may reach back to an older
-snapshot.
+A lost file is harmless if the remaining files hold the same information: the log also contains the identity, and may
+reach back to an older snapshot.
 
-Nothing here reads or writes files.
+This module does no I/O.
 """
 
 from __future__ import annotations
@@ -31,18 +31,19 @@ __all__ = ["RecoveredState", "assemble", "encode_owner", "find_owner"]
 
 
 class RecoveredState(NamedTuple):
-    """What a peer starts with."""
+    """The state that a peer recovers from disk at startup."""
 
     snapshot: SnapshotMetadata
     following: list[Entry]
     """The entries after the snapshot."""
     log_matches: bool
-    """Whether the log agrees with the snapshot. If not, the snapshot must be recorded in it before anything else."""
+    """Whether the log agrees with the snapshot. If not, the snapshot must be recorded in the log before any other
+    write."""
     hard_state: HardState
 
 
 def encode_owner(identity: Identity) -> bytes:
-    """The part of the identity that is written into each segment of the log."""
+    """Encode the identity fields that are written into every log segment."""
     fields = {name: dataclasses.asdict(identity)[name] for name in ("cluster_id", "node_id", "incarnation")}
     return json.dumps(fields, separators=(",", ":")).encode()
 
@@ -50,9 +51,10 @@ def encode_owner(identity: Identity) -> bytes:
 def find_owner(
     directory: Path, meta: Identity | None, drawn: str | None, replay: Replay | None, frames_written: int
 ) -> Identity | None:
-    """The peer that the directory belongs to; None if it is empty. Raises CorruptionError.
+    """Return the identity of the peer that owns the directory, or None if the directory is empty.
 
-    ``drawn`` is the incarnation for the next initialization. If ``meta`` was lost, the identity is that in the log.
+    ``drawn`` is the incarnation reserved for the next initialization. If the ``meta`` file was lost, the identity is
+    recovered from the log. Raises CorruptionError.
     """
     if meta is not None:
         if replay is None:
@@ -103,15 +105,16 @@ def assemble(directory: Path, replay: Replay, newest: SnapshotMetadata | None) -
         log_matches = replay.last_index >= index and replay.entries[index - first_index].term == term
     hard_state = replay.hard_state
     if term > hard_state.term:
-        # This peer has not voted in term t: it learned of it by the snapshot.
+        # This peer cannot have voted in term t, because it only learned of that term from the snapshot.
         hard_state = HardState(term, NO_NODE, hard_state.commit)
     hard_state = hard_state._replace(commit=max(hard_state.commit, index, marker.index))
     return RecoveredState(snapshot, following if log_matches else [], log_matches, hard_state)
 
 
 def _leads_to(replay: Replay, older: SnapshotMetadata, lost: SnapshotMetadata) -> bool:
-    """Whether the log has all entries from the older snapshot to the lost one. Its last entry vouches for those before
-    it (Log Matching, paper 5.3).
+    """Return whether the log contains every entry between the older snapshot and the lost snapshot.
+
+    If the last of these entries matches, so do all earlier ones (Log Matching, paper 5.3).
     """
     first_index = replay.last_index - len(replay.entries) + 1
     if older.index == lost.index:

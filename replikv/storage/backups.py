@@ -1,7 +1,8 @@
-"""Backup files. A backup is the state of a cluster at one moment, in one file that may be copied anywhere.
+"""Backup files. A backup is a point-in-time copy of a cluster's state in a single portable file.
 
-It is written under a temporary name in the same directory, synced, then renamed. So a backup under its final name is
-complete, unless it was damaged later. Each chunk has a checksum; the trailer has a digest of everything before it.
+A backup is written under a temporary name in the target directory, synced, and then renamed. A file with the final name
+is therefore complete unless it was damaged later. Each chunk has a checksum, and the trailer contains a digest of
+everything before it.
 """
 
 from __future__ import annotations
@@ -37,28 +38,28 @@ _LENGTH: Final = struct.Struct(">Q")
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Backup:
-    """The description in the head of a backup."""
+    """The metadata stored in a backup's header."""
 
     cluster_id: str
-    """The cluster whose state this is."""
+    """The id of the cluster that was backed up."""
     node_id: str
-    """The peer that wrote the backup."""
+    """The node id of the peer that wrote the backup."""
     created: datetime
-    """By the clock of that peer, in UTC."""
+    """The creation time in UTC, according to the clock of the peer that wrote the backup."""
     revision: int
-    """The newest revision in it."""
+    """The newest revision in the backup."""
     keys: int
     machine: bool
-    """Whether the backup also has the state of the application's StateMachine."""
+    """Whether the backup includes the state of the application's StateMachine."""
 
     def encode(self) -> bytes:
-        """Canonical JSON."""
+        """Encode the metadata as canonical JSON."""
         fields = dataclasses.asdict(self) | {"created": self.created.astimezone(UTC).isoformat()}
         return json.dumps(fields, sort_keys=True, separators=(",", ":"), ensure_ascii=False).encode()
 
     @classmethod
     def decode(cls, data: bytes) -> Backup:
-        """The reverse of :meth:`encode`. Fields that a later version has added are ignored."""
+        """Decode the output of :meth:`encode`, ignoring fields added by later releases."""
         fields = json.loads(data)
         known: dict[str, Any] = {field.name: fields[field.name] for field in dataclasses.fields(cls)}
         known["created"] = datetime.fromisoformat(fields["created"])
@@ -66,7 +67,7 @@ class Backup:
 
 
 class BackupWriter:
-    """A backup that is being written. Every call blocks, and raises StorageError."""
+    """Writes a backup file. Every method blocks and may raise StorageError."""
 
     def __init__(self, filesystem: FileSystem, path: str | os.PathLike[str], backup: Backup) -> None:
         self._filesystem = filesystem
@@ -80,15 +81,15 @@ class BackupWriter:
         self._file = ChunkFileWriter(filesystem, temporary, _FORMAT, body)
 
     def write(self, chunks: list[bytes]) -> None:
-        """Append chunks."""
+        """Append chunks to the backup."""
         for chunk in chunks:
             self._digest.add(chunk)
             self._file.write(chunk)
 
     def commit(self) -> None:
-        """Make the backup durable, then rename it to its final name. A file that has this name is replaced.
+        """Make the backup durable, then rename it to its final name, replacing any existing file.
 
-        If the last step fails, the sync of the directory, the backup is complete, but a crash may undo the renaming.
+        If the final directory sync fails, the backup is complete, but a crash may undo the rename.
         """
         self._file.finish(self._digest.value())
         self._filesystem.rename(self._file.path, self._path)
@@ -101,14 +102,14 @@ class BackupWriter:
 
 
 class BackupReader:
-    """Reads a backup from beginning to end; a context manager. Needs only read permission.
+    """A context manager that reads a backup sequentially. It needs only read permission.
 
-    Raises CorruptionError for damage, here or in :meth:`chunks`. Raises StorageError if the file cannot be read or is
-    not a backup.
+    The constructor and :meth:`chunks` raise CorruptionError if the file is damaged, and StorageError if it cannot be
+    read or is not a backup.
     """
 
     def __init__(self, path: str | os.PathLike[str], file: File | None = None) -> None:
-        """With ``file``, that is read and closed, and ``path`` only names it in errors."""
+        """Open the backup. If ``file`` is given, the reader takes ownership of it, and ``path`` only labels errors."""
         self.path = Path(path)
         file = file or _open(self.path)
         if file.pread(1, 0) == b"{":
@@ -134,7 +135,7 @@ class BackupReader:
         self._file.close()
 
     def chunks(self) -> Iterator[bytes]:
-        """The chunks of the replica's snapshot. Do not use the state before the last chunk was read and checked."""
+        """Yield the chunks of the replica's snapshot. Do not use the state until all chunks are read and verified."""
         digest = _Digest()
         digest.add(self._file.body)
         for chunk in self._file.chunks():
@@ -157,7 +158,7 @@ def _open(path: Path) -> File:
 
 
 class _Digest:
-    """SHA-256 over pieces, each preceded by its length."""
+    """A SHA-256 digest over length-prefixed byte strings."""
 
     def __init__(self) -> None:
         self._sha256 = hashlib.sha256()

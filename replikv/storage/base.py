@@ -1,4 +1,4 @@
-"""The interface of storages. A storage makes writes durable, in order, and keeps snapshots. Every call may block."""
+"""The storage interface. A storage persists writes in order and stores snapshots. Any call may block."""
 
 from __future__ import annotations
 
@@ -17,36 +17,36 @@ __all__ = ["Identity", "NoDescriptorError", "SnapshotWriter", "Storage", "Storag
 
 
 class StorageFullError(StorageError):
-    """The disk is full. Nothing was written and nothing is damaged: the same call may be repeated later."""
+    """The disk is full. Nothing was written or damaged, so the call can be retried later."""
 
 
 class NoDescriptorError(StorageFullError):
-    """The process has no free file descriptor. As with a full disk, the same call may be repeated later."""
+    """The process has run out of file descriptors. As with a full disk, the call can be retried later."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Identity:
-    """The peer that this storage belongs to. Set once, at the first start; only the addresses may change later."""
+    """The identity of the peer that owns a storage. It is set at first startup, and only the addresses can change."""
 
     cluster_id: str
     node_id: str
     incarnation: str
     address: str
-    """Where other peers connect to."""
+    """The address that other peers connect to."""
     listen: str
-    """Where the peer itself listens."""
+    """The address that this peer listens on."""
 
 
 class SnapshotWriter(abc.ABC):
-    """A snapshot that is being written. It replaces nothing until it is committed."""
+    """A snapshot that is being written. It does not replace any existing snapshot until it is committed."""
 
     @abc.abstractmethod
     def write(self, chunk: bytes) -> None:
-        """Add one chunk."""
+        """Append a chunk to the snapshot."""
 
     @abc.abstractmethod
     def commit(self) -> None:
-        """Make the snapshot durable, then visible under its final name. No part of it is visible before."""
+        """Make the snapshot durable, then publish it under its final name. Until then, none of it is visible."""
 
     @abc.abstractmethod
     def abort(self) -> None:
@@ -54,128 +54,131 @@ class SnapshotWriter(abc.ABC):
 
 
 class Storage(abc.ABC):
-    """Durable state of one peer.
+    """The durable state of one peer.
 
-    Threads: ``write``, ``release`` and ``close`` are called by one thread at a time. Another thread may use snapshots
-    at the same time.
+    Thread safety: ``write``, ``release`` and ``close`` are called by one thread at a time. Another thread may read or
+    write snapshots concurrently.
     """
 
     image: MemoryStorage
-    """The durable state in memory, where the Raft core reads it. It belongs to the event loop's thread.
+    """The in-memory copy of the durable state, which the Raft core reads. It is owned by the event loop thread.
 
-    The storage fills it when it is opened, and does not touch it afterwards. The caller applies each write to it, after
-    ``write`` has returned.
+    The storage populates the image on opening and does not touch it afterwards. The caller applies each write to the
+    image after ``write`` returns.
     """
     identity: Identity | None
-    """None while the storage is empty, that is until :meth:`initialize`."""
+    """The owner's identity, or None until :meth:`initialize` is called on an empty storage."""
     blocking: bool = True
-    """Whether calls may block, so that they must run in a worker thread."""
+    """Whether calls may block and must therefore run in a worker thread."""
 
     @abc.abstractmethod
     def draw_incarnation(self) -> str:
-        """The random incarnation for the next :meth:`initialize`. Repeated calls return the same, also after a crash.
+        """Return the random incarnation to use for the next :meth:`initialize`.
 
-        So a peer that asks to join, and crashes before the answer comes, is recognized when it asks again. A storage
-        that has an identity draws another incarnation, for use after :meth:`clear`. Raises StorageError.
+        Repeated calls return the same value, even across a crash, so a peer that crashes while waiting for the response
+        to a join request is recognized when it retries. A storage that already has an identity generates a new
+        incarnation, for use after :meth:`clear`. Raises StorageError.
         """
 
     @abc.abstractmethod
     def initialize(self, identity: Identity, snapshot: SnapshotMetadata) -> None:
-        """Give an empty storage its identity and the first membership (a snapshot without data, usually at index 0)."""
+        """Initialize an empty storage with an identity and a membership (a data-less snapshot, usually at index 0)."""
 
     @property
     def unused(self) -> bool:
-        """Whether this incarnation has never voted and never acknowledged an entry. Then no other peer relies on it."""
+        """Whether this incarnation has never voted or acknowledged an entry, so that no other peer relies on it."""
         image = self.image
         return image.hard_state.term == 0 and image.last_index() == 0
 
     @property
     def abandoned(self) -> bool:
-        """Whether another incarnation was drawn after :meth:`initialize`. Then the peer clears this, and joins
-        again."""
+        """Whether a new incarnation was generated after :meth:`initialize`.
+
+        If so, the peer clears the storage and rejoins the cluster.
+        """
         return False
 
     outdated: bool = False
-    """Whether :meth:`mark_outdated` was called after the last :meth:`initialize`, also by an earlier process."""
+    """Whether this or an earlier process has called :meth:`mark_outdated` since the last :meth:`initialize`."""
 
     def mark_outdated(self) -> None:
-        """Note durably that this storage has lost writes, so that its peer must join again. Raises StorageError."""
+        """Durably record that this storage has lost writes and that its peer must rejoin. Raises StorageError."""
         self.outdated = True
 
     def clear(self) -> None:
-        """Delete the identity and all other state. After a crash in the middle, the storage is empty, too.
+        """Delete the identity and all other state. A crash partway through also leaves the storage empty.
 
-        ``image`` is replaced by a new, empty one. Raises StorageError.
+        ``image`` is replaced with a new, empty image. Raises StorageError.
         """
         raise NotImplementedError
 
     @abc.abstractmethod
     def move(self, address: str, listen: str) -> None:
-        """Store new addresses of the peer. The rest of its identity stays. Raises StorageError."""
+        """Store the peer's new addresses, leaving the rest of its identity unchanged. Raises StorageError."""
 
     @abc.abstractmethod
     def write(self, writes: Sequence[Write]) -> None:
-        """Make the writes durable, together and in order. They are durable when this returns.
+        """Persist the writes together and in order. They are durable when this method returns.
 
-        Raises StorageFullError when nothing was written: the same call may be repeated. After any other StorageError,
+        StorageFullError means that nothing was written and that the call can be retried. After any other StorageError,
         only ``close`` may be called.
         """
 
     ring: IoUring | None = None
-    """Does the writes of :meth:`begin`, where that is possible."""
+    """The io_uring instance that performs the writes started by :meth:`begin`, or None if it is unavailable."""
 
     def begin(self, writes: Sequence[Write]) -> bool:  # noqa: ARG002  # most storages have no ring
-        """Begin to make the writes durable in the background. ``ring`` has the result when that has ended.
+        """Start persisting the writes in the background, without blocking. ``ring`` signals completion.
 
-        Does not block. False if this is not possible for these writes: call :meth:`write`. Until :meth:`finish`, only
-        ``check`` and snapshots may be used.
+        Returns False if these writes cannot be done in the background, in which case the caller must use :meth:`write`.
+        Until :meth:`finish` is called, only ``check`` and the snapshot methods may be used.
         """
         return False
 
     def finish(self) -> bool:
-        """End what :meth:`begin` has begun; whether the writes are durable. If not, call :meth:`write` for them.
+        """Complete the writes started by :meth:`begin`, and return whether they are durable.
 
-        Raises StorageError. After that, only ``close`` may be called.
+        If they are not, retry them with :meth:`write`. After a StorageError, only ``close`` may be called.
         """
         raise NotImplementedError
 
     @abc.abstractmethod
     def create_snapshot(self, metadata: SnapshotMetadata) -> SnapshotWriter:
-        """Begin to write a snapshot, one at a time. The thread may be another one than that of ``write``."""
+        """Start writing a snapshot. Only one is written at a time, possibly in a different thread from ``write``."""
 
     @abc.abstractmethod
     def open_snapshot(self, index: int) -> contextlib.AbstractContextManager[tuple[SnapshotMetadata, Iterator[bytes]]]:
-        """The newest durable snapshot: its metadata, and its chunks in order, with their checksums verified.
+        """Open the newest durable snapshot, yielding its metadata and an iterator over its checksum-verified chunks.
 
-        Its index is at least ``index``. The snapshot stays readable while it is open, also when a newer one is
+        The snapshot's index is at least ``index``. It remains readable while open, even if a newer snapshot is
         committed. Raises CorruptionError.
         """
 
     @abc.abstractmethod
     def release(self, index: int) -> None:
-        """Allow the storage to delete entries up to ``index``: a durable snapshot covers them."""
+        """Allow the storage to delete entries up to ``index``, which a durable snapshot now covers."""
 
     def check(self) -> None:  # noqa: B027  # most storages have no files
-        """Check that the files are still where the next start will look for them. Called by the thread that writes,
-        also between :meth:`begin` and :meth:`finish`.
+        """Check that the files are still where the next startup expects them.
 
-        Raises StorageError if one is missing, because further writes would be lost.
+        The writer thread calls this, possibly between :meth:`begin` and :meth:`finish`. Raises StorageError if a file
+        is missing, because further writes would be lost.
         """
 
     @property
     def snapshot_bytes(self) -> int:
-        """The size of the newest snapshot in bytes; 0 if there is none, or if it is not known. Never blocks."""
+        """The size of the newest snapshot in bytes, or 0 if there is none or its size is unknown. Never blocks."""
         return 0
 
     def free_bytes(self) -> int | None:
-        """The free space for writes, in bytes. None if there is no disk or it cannot be found out."""
+        """Return the free disk space in bytes, or None if there is no disk or the space cannot be determined."""
         return None
 
     @abc.abstractmethod
     def close(self) -> None:
-        """Release the directory. A second call does nothing."""
+        """Release the data directory. This method is idempotent."""
 
 
 def random_id() -> str:
-    """A new incarnation or cluster id."""
+    """Return a random id for a new incarnation or cluster."""
     return uuid.uuid4().hex

@@ -1,8 +1,7 @@
-"""Files of chunks, used for snapshots and backups: a head, a block for each chunk, and a trailer with their number.
+"""The file format shared by snapshots and backups: a header, one block per chunk, and a trailer with the chunk count.
 
-Such a file is written once and read from beginning to end. Each checksum continues the one before it, so a missing or
-moved block is found, and a changed byte anywhere. The trailer shows that the end is not missing. ``docs/format.md`` has
-the layout.
+A chunk file is written once and read sequentially. The checksums are chained, which detects missing or reordered blocks
+as well as any changed byte. The trailer proves that the file is not truncated. See ``docs/format.md`` for the layout.
 """
 
 from __future__ import annotations
@@ -21,32 +20,32 @@ from replikv.storage.filesystem import File, FileSystem
 __all__ = ["SYNC_BYTES", "ChunkFileReader", "ChunkFileWriter", "ChunkFormat"]
 
 SYNC_BYTES: Final = 1 << 20
-"""A file is synced in steps of this size, so that a sync of the log never waits for a whole file to be flushed."""
+"""The number of bytes written between syncs, so that a log sync never waits for a whole chunk file to be flushed."""
 
-_HEADER: Final = struct.Struct(">8sII")  # magic, format, bytes of the body that follows; then a checksum
+_HEADER: Final = struct.Struct(">8sII")  # magic, format version, body length; followed by the body and a checksum
 _CHECKSUM: Final = struct.Struct(">I")
-_BLOCK: Final = struct.Struct(">BII")  # kind, bytes of what follows, checksum chained to the one before
+_BLOCK: Final = struct.Struct(">BII")  # kind, data length, checksum chained to the previous one
 _CHUNK: Final = 1
 _TRAILER: Final = 2
-_COUNTS: Final = struct.Struct(">QQ")  # the beginning of the trailer: the number of chunks, and the sum of their bytes
+_COUNTS: Final = struct.Struct(">QQ")  # the start of the trailer: the number of chunks and their total size
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ChunkFormat:
-    """The kind of a chunk file: snapshot or backup."""
+    """The parameters of one chunk file type, either snapshot or backup."""
 
     magic: bytes
     version: int
     name: str
-    """The name of the kind in error messages."""
+    """The name of the file type, for error messages."""
     advice: str
-    """What to do if a file is damaged, for the error message."""
+    """The advice that error messages give when a file is damaged."""
     extra_bytes: int = 0
     """The length of the data that follows the counts in the trailer."""
 
 
 class ChunkFileWriter:
-    """Writes one file under a temporary name. The caller renames it after :meth:`finish`."""
+    """Writes a chunk file under a temporary name. The caller renames the file after :meth:`finish`."""
 
     def __init__(self, filesystem: FileSystem, path: Path, file_format: ChunkFormat, body: bytes) -> None:
         self.path = path
@@ -65,7 +64,7 @@ class ChunkFileWriter:
 
     @property
     def size(self) -> int:
-        """The bytes that were written so far."""
+        """The number of bytes written so far."""
         return self._offset
 
     def write(self, chunk: bytes) -> None:
@@ -75,8 +74,9 @@ class ChunkFileWriter:
         self._chunk_bytes += len(chunk)
 
     def finish(self, extra: bytes = b"") -> None:
-        """Write the trailer and make the content durable, but not the name. Closes the file, because Windows does not
-        rename open files.
+        """Write the trailer and sync the file's contents, but not its directory entry.
+
+        The file is then closed, because Windows cannot rename open files.
         """
         assert len(extra) == self._format.extra_bytes
         self._put(self._block(_TRAILER, _COUNTS.pack(self._chunks, self._chunk_bytes) + extra))
@@ -85,13 +85,13 @@ class ChunkFileWriter:
         file.close()
 
     def close(self) -> None:
-        """End the writing and keep the file."""
+        """Stop writing and keep the file."""
         if self._file is not None:
             self._file.close()
             self._file = None
 
     def discard(self) -> None:
-        """Delete the file, unless :meth:`close` was called. Errors of the disk are ignored."""
+        """Delete the file, unless :meth:`close` was called. Disk errors are ignored."""
         if self._file is not None:
             self.close()
             with contextlib.suppress(StorageError):
@@ -116,14 +116,14 @@ class ChunkFileWriter:
 
 
 class ChunkFileReader:
-    """Reads one file, and closes it. Raises CorruptionError for damage, and StorageError for a newer format."""
+    """Reads and closes a chunk file. Raises CorruptionError if it is damaged, and StorageError for a newer format."""
 
     def __init__(self, file: File, path: Path, file_format: ChunkFormat) -> None:
         self._file = file
         self._path = path
         self._format = file_format
         self.extra = b""
-        """The data that follows the counts in the trailer. Set once the last chunk was read."""
+        """The data that follows the counts in the trailer. It is set once the last chunk has been read."""
         try:
             self.size = file.size()
             self.body = self._read_header()
@@ -132,11 +132,11 @@ class ChunkFileReader:
             raise
 
     def close(self) -> None:
-        """Close the file. A second call does nothing."""
+        """Close the file. This method is idempotent."""
         self._file.close()
 
     def chunks(self) -> Iterator[bytes]:
-        """The chunks, with their checksums verified. That none is missing is known only after the last one."""
+        """Yield the chunks, verifying their checksums. Completeness is only confirmed after the last chunk."""
         offset, checksum = self._offset, self._checksum
         count = total = 0
         while True:
@@ -153,7 +153,7 @@ class ChunkFileReader:
         self._offset_of_trailer = offset
 
     def corruption_error(self, offset: int, problem: str) -> CorruptionError:
-        """The error for damage at an offset."""
+        """Build the CorruptionError for damage at ``offset``."""
         return CorruptionError(
             f"the {self._format.name} {self._path} is damaged at byte {offset}: {problem}; {self._format.advice}",
             str(self._path),
@@ -161,7 +161,7 @@ class ChunkFileReader:
         )
 
     def trailer_error(self, problem: str) -> CorruptionError:
-        """The error for damage in the trailer. Call it only after the trailer was read."""
+        """Build the CorruptionError for a damaged trailer. Call this only after the trailer has been read."""
         return self.corruption_error(self._offset_of_trailer, problem)
 
     def _read_header(self) -> bytes:

@@ -1,6 +1,6 @@
-"""The storage of a peer with a data directory: the identity, a write-ahead log and snapshots.
+"""On-disk storage for a peer with a data directory: its identity, write-ahead log and snapshots.
 
-The modules ``meta``, ``wal`` and ``snapshotter`` write and read them. ``recovered`` combines them at the start.
+The ``meta``, ``wal`` and ``snapshotter`` modules read and write these files, and ``assembly`` combines them at startup.
 """
 
 from __future__ import annotations
@@ -42,13 +42,13 @@ _DEFAULTS: Final = Settings()
 
 
 class DiskStorage(Storage):
-    """Opens the directory, creates it if it is missing, and holds its lock until :meth:`close`.
+    """Storage in a data directory, which is created if necessary and stays locked until :meth:`close`.
 
-    ``segment_bytes`` is the length of a log segment. With ``prepare_ahead``, a background thread fills the next segment
-    with zeros before it is needed. Simulations turn it off, so that the order of calls is reproducible.
+    ``segment_bytes`` is the size of a log segment. With ``prepare_ahead``, a background thread zero-fills the next
+    segment before it is needed. Simulations disable this to keep the order of calls reproducible.
 
-    Raises DataDirInUseError if the directory is open already, CorruptionError for damage, and StorageError if the
-    directory is not writable or a newer version wrote it.
+    Raises DataDirInUseError if the directory is already open, CorruptionError if it is damaged, and StorageError if it
+    is not writable or was written by a newer release.
     """
 
     def __init__(
@@ -86,7 +86,7 @@ class DiskStorage(Storage):
             raise
 
     def draw_incarnation(self) -> str:
-        """As :meth:`Storage.draw_incarnation`. ``DIR/incarnation`` keeps it until the storage is initialized."""
+        """Implement :meth:`Storage.draw_incarnation`. The value is kept in ``DIR/incarnation`` until initialization."""
         incarnation = read_incarnation(self._filesystem, self._directory)
         if incarnation is None:
             incarnation = self._new_id()
@@ -94,15 +94,15 @@ class DiskStorage(Storage):
         return incarnation
 
     def initialize(self, identity: Identity, snapshot: SnapshotMetadata) -> None:
-        """As :meth:`Storage.initialize`. If the index of the snapshot is above 0, its file must be committed before.
+        """Implement :meth:`Storage.initialize`. If the snapshot's index is above 0, its file must be committed first.
 
-        After StorageFullError, the same call may be repeated. A crash at any point leaves an empty storage.
+        The call can be retried after StorageFullError. A crash at any point leaves the storage empty.
         """
         if self.identity is not None:
             raise InternalError(f"{self._directory} belongs to {self.identity.node_id} already")
         self._expect_durable(snapshot)
         if snapshot.index > 0 and read_incarnation(self._filesystem, self._directory) is None:
-            # Without this file, a crash before ``meta`` is written would look like the loss of ``meta``.
+            # Without this file, a crash before ``meta`` is written would look as if ``meta`` had been lost.
             write_incarnation(self._filesystem, self._directory, identity.incarnation)
         self._snapshots.remove_after(snapshot.index)
         hard_state = HardState(snapshot.term, NO_NODE, snapshot.index)
@@ -131,18 +131,20 @@ class DiskStorage(Storage):
 
     @property
     def abandoned(self) -> bool:
-        """As :attr:`Storage.abandoned`."""
+        """See :attr:`Storage.abandoned`."""
         return self.identity is not None and INCARNATION_NAME in self._filesystem.list_directory(self._directory)
 
     def mark_outdated(self) -> None:
-        """As :meth:`Storage.mark_outdated`."""
+        """Implement :meth:`Storage.mark_outdated`."""
         if self.identity is not None and not self.outdated:
             write_outdated(self._filesystem, self._directory, self.identity.incarnation)
             self.outdated = True
 
     def clear(self) -> None:
-        """As :meth:`Storage.clear`. ``meta`` is deleted first: a directory without it, but with a drawn incarnation, is
-        empty. :meth:`initialize` deletes the rest.
+        """Implement :meth:`Storage.clear`.
+
+        ``meta`` is deleted first, because a directory with an ``incarnation`` file but no ``meta`` counts as empty.
+        :meth:`initialize` deletes the remaining files.
         """
         self.draw_incarnation()
         self._filesystem.unlink(self._directory / META_NAME)
@@ -155,7 +157,7 @@ class DiskStorage(Storage):
         self._snapshots.remove_after(-1)
 
     def move(self, address: str, listen: str) -> None:
-        """As :meth:`Storage.move`."""
+        """Implement :meth:`Storage.move`."""
         if self.identity is None:
             raise InternalError(f"{self._directory} was moved before it was initialized")
         identity = dataclasses.replace(self.identity, address=address, listen=listen)
@@ -163,27 +165,30 @@ class DiskStorage(Storage):
         self.identity = identity
 
     def write(self, writes: Sequence[Write]) -> None:
-        """As :meth:`Storage.write`. All writes together take one frame, one ``pwrite`` and one ``fdatasync``."""
+        """Implement :meth:`Storage.write`. The whole batch uses one frame, one ``pwrite`` and one ``fdatasync``."""
         self._log_for(writes).write(writes)
 
     def begin(self, writes: Sequence[Write]) -> bool:
-        """As :meth:`Storage.begin`."""
+        """Implement :meth:`Storage.begin`."""
         return self.ring is not None and self._log_for(writes).begin(writes, self.ring)
 
     def finish(self) -> bool:
-        """As :meth:`Storage.finish`."""
+        """Implement :meth:`Storage.finish`."""
         return self._initialized().finish()
 
     def create_snapshot(self, metadata: SnapshotMetadata) -> SnapshotWriter:
-        """As :meth:`Storage.create_snapshot`. Also works on an empty storage, to :meth:`initialize` it from there."""
+        """Implement :meth:`Storage.create_snapshot`.
+
+        This also works on an empty storage, which can then be initialized from the snapshot.
+        """
         return self._snapshots.create(metadata)
 
     def open_snapshot(self, index: int) -> contextlib.AbstractContextManager[tuple[SnapshotMetadata, Iterator[bytes]]]:
-        """As :meth:`Storage.open_snapshot`. Raises InternalError if there is none."""
+        """Implement :meth:`Storage.open_snapshot`. Raises InternalError if there is no such snapshot."""
         return self._snapshots.open(index)
 
     def release(self, index: int) -> None:
-        """As :meth:`Storage.release`. Deletes whole segments, but never the last one.
+        """Implement :meth:`Storage.release`. Only whole segments are deleted, and never the last segment.
 
         Raises InternalError if no durable snapshot covers the entries.
         """
@@ -194,8 +199,10 @@ class DiskStorage(Storage):
         wal.release(index)
 
     def check(self) -> None:
-        """As :meth:`Storage.check`. Checks the lock file, which shows whether the directory was moved, and the files
-        that the next start needs.
+        """Implement :meth:`Storage.check`.
+
+        This checks the lock file, which reveals whether the directory was moved, and the files needed for the next
+        startup.
         """
         missing = [] if self._lock.is_at_path() else [self._directory / "lock"]
         if not missing and self.identity is not None:
@@ -211,15 +218,15 @@ class DiskStorage(Storage):
 
     @property
     def snapshot_bytes(self) -> int:
-        """As :attr:`Storage.snapshot_bytes`."""
+        """See :attr:`Storage.snapshot_bytes`."""
         return self._snapshots.newest_bytes
 
     def free_bytes(self) -> int | None:
-        """As :meth:`Storage.free_bytes`."""
+        """Implement :meth:`Storage.free_bytes`."""
         return self._filesystem.free_bytes(self._directory)
 
     def close(self) -> None:
-        """As :meth:`Storage.close`."""
+        """Implement :meth:`Storage.close`."""
         if self._wal is not None:
             self._wal.close()
         if self.ring is not None:
@@ -243,7 +250,7 @@ class DiskStorage(Storage):
         return lock
 
     def _check_writable(self, directory: Path) -> None:
-        """Without this, a missing permission would show only when the first segment is full."""
+        """Probe for write permission, so that a problem shows up now rather than when the first segment fills up."""
         probe = directory / f"probe{TEMPORARY_SUFFIX}"
         self._filesystem.open(probe, create=True).close()
         self._filesystem.unlink(probe)
@@ -283,7 +290,7 @@ class DiskStorage(Storage):
         self.identity = identity
 
     def _log_for(self, writes: Sequence[Write]) -> Wal:
-        """The log, ready for these writes."""
+        """Return the write-ahead log, prepared for these writes."""
         wal = self._initialized()
         for write in writes:
             if write.snapshot is not None:

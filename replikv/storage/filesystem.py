@@ -1,9 +1,9 @@
-"""The file system interface, through which storage does all its reads and writes.
+"""The file system interface that storage uses for all reads and writes.
 
-:class:`OsFileSystem` is the real one. Tests replace it by a simulated disk, where they inject faults. In both, only
-``fdatasync`` and ``fsync`` make the bytes of a file durable, and only ``sync_directory`` makes names durable.
-Each OSError becomes a ``StorageError`` that names the file and says what to do, or a ``StorageFullError`` if the disk
-is full.
+:class:`OsFileSystem` is the real implementation. Tests replace it with a simulated disk that injects faults. In both,
+only ``fdatasync`` and ``fsync`` make file contents durable, and only ``sync_directory`` makes directory entries
+durable. Every OSError is converted to a ``StorageError`` that names the file and says what to do, or to a
+``StorageFullError`` if the disk is full.
 """
 
 from __future__ import annotations
@@ -39,10 +39,11 @@ __all__ = [
 T = TypeVar("T")
 
 SECTOR_BYTES: Final = 512
-"""The unit that a disk writes atomically. etcd and SQLite assume 512, too; disks with sectors of 4096 promise more."""
+"""The number of bytes that a disk writes atomically. etcd and SQLite also assume 512. Disks with 4096-byte sectors give
+a stronger guarantee."""
 
 TEMPORARY_SUFFIX: Final = ".tmp"
-"""The suffix of unfinished files. No acknowledged data is in them, and the next start removes them."""
+"""The suffix of unfinished files. They contain no acknowledged data and are removed at the next startup."""
 
 _FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 _NO_DESCRIPTOR: Final = frozenset({errno.EMFILE, errno.ENFILE})
@@ -50,51 +51,51 @@ _DENIED: Final = frozenset({errno.EACCES, errno.EPERM})
 _WRONG_PATH: Final = frozenset({errno.ENOENT, errno.ENOTDIR, errno.EEXIST, errno.EISDIR, errno.ENAMETOOLONG})
 
 DESCRIPTOR_WAIT_S: Final = 5.0
-"""How long to wait until the process has a free file descriptor to open a directory."""
+"""How long to wait for a free file descriptor when opening a directory."""
 DESCRIPTOR_RETRY_S: Final = 0.05
 
 
 class File(abc.ABC):
-    """An open file, read and written at offsets. ``fdatasync`` makes the written bytes durable, but not the name."""
+    """An open file with positional I/O. ``fdatasync`` makes its contents durable, but not its directory entry."""
 
     @abc.abstractmethod
     def size(self) -> int:
-        """The length in bytes."""
+        """Return the file size in bytes."""
 
     @abc.abstractmethod
     def pread(self, length: int, offset: int) -> bytes:
-        """``length`` bytes from ``offset``; fewer only at the end of the file."""
+        """Read ``length`` bytes at ``offset``. Fewer bytes are returned only at the end of the file."""
 
     @abc.abstractmethod
     def pwrite(self, data: bytes | bytearray, offset: int) -> None:
-        """Write all of ``data``. If this raises, any part of the data may have been written."""
+        """Write all of ``data`` at ``offset``. If this raises, any part of the data may have been written."""
 
     @abc.abstractmethod
     def fdatasync(self) -> None:
-        """Make the bytes durable. After an error it is unknown which are: never sync the same file again."""
+        """Make the contents durable. After an error their durability is unknown, so never sync the same file again."""
 
     @abc.abstractmethod
     def fsync(self) -> None:
-        """Make the bytes and the length durable. For errors, see ``fdatasync``."""
+        """Make the contents and the file size durable. See ``fdatasync`` for how to handle errors."""
 
     @abc.abstractmethod
     def is_at_path(self) -> bool:
-        """Whether the path that the file was opened by still leads to it. True if that cannot be found out."""
+        """Return whether the original path still refers to this file, or True if that cannot be determined."""
 
     @abc.abstractmethod
     def try_lock(self) -> bool:
-        """Lock the file until it is closed. False if it is locked already, by another process or by this one."""
+        """Lock the file until it is closed. Return False if this or another process already holds the lock."""
 
     @abc.abstractmethod
     def close(self) -> None:
-        """Close the file. A second call does nothing."""
+        """Close the file. This method is idempotent."""
 
 
 class FileSystem(abc.ABC):
-    """Opens, renames and removes files. A change of names is durable once their directory was synced."""
+    """Opens, renames and removes files. Changes to directory entries are durable once the directory is synced."""
 
     open_files_are_pinned: bool = False
-    """Whether open files, and the directories above them, can be neither renamed nor removed (as on Windows)."""
+    """Whether open files and their parent directories cannot be renamed or removed, as on Windows."""
 
     @abc.abstractmethod
     def open(self, path: Path, *, create: bool = False) -> File:
@@ -102,38 +103,39 @@ class FileSystem(abc.ABC):
 
     @abc.abstractmethod
     def rename(self, source: Path, target: Path) -> None:
-        """Rename a file within its directory. A file that has the new name is replaced."""
+        """Rename a file within its directory, replacing any existing file with the target name."""
 
     @abc.abstractmethod
     def unlink(self, path: Path) -> None:
-        """Remove a file. If it is open, it stays readable; with ``open_files_are_pinned`` this fails instead."""
+        """Remove a file. An open file remains readable, except with ``open_files_are_pinned``, where the call fails."""
 
     @abc.abstractmethod
     def list_directory(self, path: Path) -> list[str]:
-        """The names in the directory, sorted."""
+        """Return the sorted names of the directory's entries."""
 
     def exists(self, path: Path) -> bool:
-        """Whether a file or directory has this name. True if that cannot be found out."""
+        """Return whether the file or directory exists, or True if that cannot be determined."""
         return path.name in self.list_directory(path.parent)
 
     @abc.abstractmethod
     def free_bytes(self, path: Path) -> int | None:
-        """Free bytes on the disk of the directory. None if that cannot be found out."""
+        """Return the free space in bytes on the directory's disk, or None if it cannot be determined."""
 
     @abc.abstractmethod
     def make_directory(self, path: Path) -> None:
-        """Create the directory and its parents, durably, unless they exist."""
+        """Durably create the directory and any missing parents."""
 
     @abc.abstractmethod
     def sync_directory(self, path: Path) -> None:
-        """Make the names in the directory durable.
+        """Make the directory's entries durable.
 
-        An error is never a StorageFullError: it is unknown which names are durable, so a retry would prove nothing.
+        This never raises StorageFullError. After a failure it is unknown which entries are durable, so a successful
+        retry would prove nothing.
         """
 
 
 class OsFile(File):
-    """A file of the operating system."""
+    """A real file, accessed through a file descriptor."""
 
     def __init__(self, path: Path, descriptor: int) -> None:
         self.path = path
@@ -141,14 +143,14 @@ class OsFile(File):
         register_at_fork(self)
 
     def size(self) -> int:
-        """As :meth:`File.size`."""
+        """Implement :meth:`File.size`."""
         try:
             return os.fstat(self._descriptor).st_size
         except OSError as error:
             raise storage_error("read the size of", self.path, error) from error
 
     def pread(self, length: int, offset: int) -> bytes:
-        """As :meth:`File.pread`."""
+        """Implement :meth:`File.pread`."""
         parts: list[bytes] = []
         try:
             while length > 0:
@@ -163,7 +165,7 @@ class OsFile(File):
         return parts[0] if len(parts) == 1 else b"".join(parts)
 
     def pwrite(self, data: bytes | bytearray, offset: int) -> None:
-        """As :meth:`File.pwrite`."""
+        """Implement :meth:`File.pwrite`."""
         try:
             written = system_calls.write_at(self._descriptor, data, offset)
             while written < len(data):
@@ -172,35 +174,35 @@ class OsFile(File):
             raise storage_error("write to", self.path, error) from error
 
     def fdatasync(self) -> None:
-        """As :meth:`File.fdatasync`."""
+        """Implement :meth:`File.fdatasync`."""
         try:
             system_calls.sync_data(self._descriptor)
         except OSError as error:
             raise storage_error("sync", self.path, error) from error
 
     def fsync(self) -> None:
-        """As :meth:`File.fsync`."""
+        """Implement :meth:`File.fsync`."""
         try:
             system_calls.sync(self._descriptor)
         except OSError as error:
             raise storage_error("sync", self.path, error) from error
 
     def begin_write(self, ring: IoUring, data: bytearray, offset: int) -> bool:
-        """As :meth:`IoUring.begin`."""
+        """Start a background write. See :meth:`IoUring.begin`."""
         try:
             return ring.begin(self._descriptor, data, offset)
         except OSError as error:
             raise storage_error("write to", self.path, error) from error
 
     def end_write(self, ring: IoUring) -> bool:
-        """As :meth:`IoUring.end`."""
+        """Collect the result of a background write. See :meth:`IoUring.end`."""
         try:
             return ring.end()
         except OSError as error:
             raise storage_error("sync", self.path, error) from error
 
     def is_at_path(self) -> bool:
-        """As :meth:`File.is_at_path`."""
+        """Implement :meth:`File.is_at_path`."""
         try:
             return os.path.samestat(os.stat(self.path), os.fstat(self._descriptor))
         except (FileNotFoundError, NotADirectoryError):
@@ -209,30 +211,30 @@ class OsFile(File):
             return True
 
     def try_lock(self) -> bool:
-        """As :meth:`File.try_lock`."""
+        """Implement :meth:`File.try_lock`."""
         try:
             return system_calls.try_lock(self._descriptor)
         except OSError as error:
             raise storage_error("lock", self.path, error) from error
 
     def close(self) -> None:
-        """As :meth:`File.close`."""
+        """Implement :meth:`File.close`."""
         descriptor, self._descriptor = self._descriptor, -1
         if descriptor >= 0:
             os.close(descriptor)
 
     def _after_fork_in_child(self) -> None:
-        """Called in a forked child. Closes its copy of the descriptor; the parent keeps the lock."""
+        """Close a forked child's copy of the descriptor. The parent keeps the lock."""
         self.close()
 
 
 class OsFileSystem(FileSystem):
-    """The file system of the operating system."""
+    """The real file system."""
 
     open_files_are_pinned = system_calls.OPEN_FILES_ARE_PINNED
 
     def open(self, path: Path, *, create: bool = False) -> File:
-        """As :meth:`FileSystem.open`."""
+        """Implement :meth:`FileSystem.open`."""
         flags = os.O_RDWR | system_calls.BINARY | (os.O_CREAT if create else 0)
         try:
             return OsFile(path, os.open(path, flags, 0o600))
@@ -240,35 +242,35 @@ class OsFileSystem(FileSystem):
             raise storage_error("open", path, error) from error
 
     def free_bytes(self, path: Path) -> int | None:
-        """As :meth:`FileSystem.free_bytes`. Quotas are not counted."""
+        """Implement :meth:`FileSystem.free_bytes`. Disk quotas are not taken into account."""
         try:
             return shutil.disk_usage(path).free
         except OSError:
             return None
 
     def rename(self, source: Path, target: Path) -> None:
-        """As :meth:`FileSystem.rename`."""
+        """Implement :meth:`FileSystem.rename`."""
         try:
             source.replace(target)
         except OSError as error:
             raise storage_error(f"rename {source} to", target, error) from error
 
     def unlink(self, path: Path) -> None:
-        """As :meth:`FileSystem.unlink`."""
+        """Implement :meth:`FileSystem.unlink`."""
         try:
             path.unlink()
         except OSError as error:
             raise storage_error("remove", path, error) from error
 
     def list_directory(self, path: Path) -> list[str]:
-        """As :meth:`FileSystem.list_directory`."""
+        """Implement :meth:`FileSystem.list_directory`."""
         try:
             return sorted(_wait_for_descriptor(os.listdir, path))
         except OSError as error:
             raise storage_error("list", path, error) from error
 
     def exists(self, path: Path) -> bool:
-        """As :meth:`FileSystem.exists`. Takes no file descriptor."""
+        """Implement :meth:`FileSystem.exists`. This does not need a file descriptor."""
         try:
             os.stat(path)
         except (FileNotFoundError, NotADirectoryError):
@@ -278,10 +280,10 @@ class OsFileSystem(FileSystem):
         return True
 
     def make_directory(self, path: Path) -> None:
-        """As :meth:`FileSystem.make_directory`."""
+        """Implement :meth:`FileSystem.make_directory`."""
         missing: list[Path] = []
         try:
-            while not path.is_dir() and path != path.parent:  # a drive may be missing
+            while not path.is_dir() and path != path.parent:  # even the drive may not exist
                 missing.append(path)
                 path = path.parent
             for path in reversed(missing):
@@ -293,7 +295,7 @@ class OsFileSystem(FileSystem):
             raise storage_error("make the directory", path, error) from error
 
     def sync_directory(self, path: Path) -> None:
-        """As :meth:`FileSystem.sync_directory`."""
+        """Implement :meth:`FileSystem.sync_directory`."""
         try:
             _wait_for_descriptor(system_calls.sync_directory, path)
         except OSError as error:
@@ -301,10 +303,10 @@ class OsFileSystem(FileSystem):
 
 
 class ReadOnlyFileSystem(OsFileSystem):
-    """The file system of the operating system, read-only: needs no write permission, and rejects every change."""
+    """A read-only view of the real file system. It needs no write permission and rejects all changes."""
 
     def open(self, path: Path, *, create: bool = False) -> File:
-        """As :meth:`FileSystem.open`, for reading only."""
+        """Implement :meth:`FileSystem.open`,. The file is opened read-only."""
         if create:
             raise InternalError(f"cannot create {path}: this file system is read-only")
         try:
@@ -313,19 +315,19 @@ class ReadOnlyFileSystem(OsFileSystem):
             raise storage_error("open", path, error) from error
 
     def rename(self, source: Path, target: Path) -> None:
-        """Raises InternalError, as every call that would change something."""
+        """Raise InternalError, because the file system is read-only."""
         raise InternalError(f"cannot rename {source} to {target}: this file system is read-only")
 
     def unlink(self, path: Path) -> None:
-        """As :meth:`rename`."""
+        """Raise InternalError, because the file system is read-only."""
         raise InternalError(f"cannot remove {path}: this file system is read-only")
 
     def make_directory(self, path: Path) -> None:
-        """As :meth:`rename`."""
+        """Raise InternalError, because the file system is read-only."""
         raise InternalError(f"cannot create the directory {path}: this file system is read-only")
 
     def sync_directory(self, path: Path) -> None:
-        """As :meth:`rename`."""
+        """Raise InternalError, because the file system is read-only."""
         raise InternalError(f"cannot sync {path}: this file system is read-only")
 
 
@@ -337,9 +339,9 @@ def remove_temporaries(filesystem: FileSystem, directory: Path) -> None:
 
 
 def _wait_for_descriptor(call: Callable[[Path], T], path: Path) -> T:
-    """Call a function that opens a directory. While no file descriptor is free, wait and try again.
+    """Call a function that opens a directory, retrying while the process is out of file descriptors.
 
-    The caller may be in the middle of a change of names, which cannot be given up half-way.
+    The caller may be partway through changing directory entries, which cannot be abandoned halfway.
     """
     deadline = time.monotonic() + DESCRIPTOR_WAIT_S
     while True:
@@ -352,7 +354,7 @@ def _wait_for_descriptor(call: Callable[[Path], T], path: Path) -> T:
 
 
 def storage_error(attempt: str, path: Path, error: OSError) -> StorageError:
-    """The StorageError for an OSError. It says what was attempted, with which file, and what to do."""
+    """Convert an OSError to a StorageError that names the operation and the file, and says what to do."""
     reason = f"cannot {attempt} {path}: {error.strerror or error}"
     if error.errno in _FULL:
         return StorageFullError(f"{reason}; free some space on that disk. No data was lost")
@@ -382,7 +384,7 @@ def storage_error(attempt: str, path: Path, error: OSError) -> StorageError:
 
 
 def directory_sync_error(path: Path, error: OSError) -> StorageError:
-    """The StorageError for a failed sync of a directory. It is fatal even if the disk is full."""
+    """Build the StorageError for a failed directory sync, which is fatal even if the cause is a full disk."""
     if error.errno in _FULL | _NO_DESCRIPTOR:
         return StorageError(
             f"cannot sync the directory {path}: {error.strerror or error}; a failed sync is not repeated: remove the"

@@ -1,20 +1,20 @@
-"""Frames of the write-ahead log, and the decision whether an invalid frame is torn or damaged.
+"""Encodes write-ahead log frames, and tells torn frames from damaged ones.
 
-A torn frame is an incomplete last write, which was never acknowledged: it is cut off. A damaged frame was durable, and
-has changed since: it is an error. The decision rests on three rules:
+A torn frame is an incomplete final write that was never acknowledged, so it is truncated. A damaged frame was durable
+but has since changed, which is an error. Telling them apart relies on three rules:
 
-1. A frame is exactly what one sync covered. Frame n + 1 is begun only after frame n is synced.
-2. Frames start at a sector and fill whole sectors. The first byte of each of their sectors is a mark that is not zero.
-   The space behind the last frame is zero. So a sector is all zero if and only if it was never written.
-3. Each frame contains a sequence number and the checksum of the frame before it.
+1. A frame is exactly the data covered by one sync. Frame n + 1 is written only after frame n is synced.
+2. Frames are sector-aligned and fill whole sectors. The first byte of each sector is a nonzero marker, and the space
+   after the last frame is zeroed. A sector is therefore all zeros if and only if it was never written.
+3. Each frame contains a sequence number and the previous frame's checksum.
 
-Hence :func:`classify_tail` decides, where no valid frame begins. If all that follows is zero, the log ends there.
-Otherwise an invalid frame begins there. If a later frame exists, the invalid one was synced (rule 1), so it is damaged.
-If it is the last frame, it is torn if one of its sectors was never written, and damaged if all of them were.
+:func:`classify_tail` applies these rules at the first offset with no valid frame. If only zeros follow, the log ends
+there. Otherwise, an invalid frame starts there. If a later frame exists, the invalid frame was synced (rule 1), so it
+is damaged. If it is the last frame, it is torn if any of its sectors was never written, and damaged otherwise.
 
-The marks replace bytes of the frame. The replaced bytes follow the payload, as in the update sequence of NTFS. That
-takes two strided copies; to lay out each sector by itself would cost more than the checksum of the whole frame.
-``docs/format.md`` has the layout.
+The markers overwrite bytes of the frame, and the displaced bytes are stored after the payload, much like the NTFS
+update sequence array. This costs two strided copies, whereas laying out each sector individually would cost more than
+checksumming the whole frame. See ``docs/format.md`` for the layout.
 """
 
 from __future__ import annotations
@@ -30,15 +30,15 @@ from replikv.storage.filesystem import SECTOR_BYTES
 __all__ = ["FIRST_SEQUENCE", "Frame", "Tail", "classify_tail", "decode_frame", "encode_frame", "frame_bytes"]
 
 FIRST_SEQUENCE: Final = 1
-"""The sequence number of the first frame of a log. Its field for the checksum of the frame before is 0."""
+"""The sequence number of a log's first frame, whose previous-checksum field is 0."""
 
-# The two marks differ in every bit: damage of fewer than eight bits cannot turn one into the other.
+# The two markers differ in every bit, so flipping fewer than eight bits cannot turn one into the other.
 _FIRST: Final = b"\xa5"
 _CONTINUED: Final = b"\x5a"
 _MAGIC: Final = b"\xa5rkF"
-# magic (its first byte is the first sector's mark), payload bytes, sequence, checksum of the frame before
+# magic (whose first byte is the first sector's marker), payload length, sequence number, previous frame's checksum
 _FIXED: Final = struct.Struct(">4sIQI")
-# checksum of those fields and the payload, checksum of everything before it in the header
+# Used twice: a checksum of those fields and the payload, then a checksum of all preceding header bytes.
 _CHECKSUM: Final = struct.Struct(">I")
 HEADER_BYTES: Final = _FIXED.size + 2 * _CHECKSUM.size
 _PAYLOAD_PER_SECTOR: Final = SECTOR_BYTES - 1
@@ -51,27 +51,27 @@ class Frame(NamedTuple):
     payload: bytes
     checksum: int
     end: int
-    """The offset where the next frame begins."""
+    """The offset at which the next frame starts."""
 
 
 class Tail(enum.Enum):
-    """What was found at an offset where no valid frame begins."""
+    """The classification of the data that follows a segment's last valid frame."""
 
     CLEAN = "clean"
-    """Only zeros: the log ends here."""
+    """Only zeros follow, so the log ends here."""
     TORN = "torn"
-    """A write that was interrupted, and never acknowledged."""
+    """An interrupted write that was never acknowledged."""
     DAMAGED = "damaged"
-    """Bytes that were durable and have changed."""
+    """Data that was durable but has since changed."""
 
 
 def frame_bytes(payload_bytes: int) -> int:
-    """The bytes on disk of a frame with a payload of this length: a multiple of the sector."""
+    """Return the on-disk size of a frame with this payload length. It is always a multiple of the sector size."""
     return -(-(HEADER_BYTES - 1 + payload_bytes) // _PAYLOAD_PER_SECTOR) * SECTOR_BYTES
 
 
 def encode_frame(fragments: Iterable[bytes], sequence: int, previous: int) -> tuple[bytearray, int]:
-    """The bytes of a frame whose payload is the parts joined, and its checksum."""
+    """Join the fragments into one payload, and return the encoded frame and its checksum."""
     payload = b"".join(fragments)
     fixed = _FIXED.pack(_MAGIC, len(payload), sequence, previous)
     checksum = zlib.crc32(payload, zlib.crc32(fixed))
@@ -88,7 +88,9 @@ def encode_frame(fragments: Iterable[bytes], sequence: int, previous: int) -> tu
 
 
 def decode_frame(data: bytes, offset: int, sequence: int, previous: int) -> Frame | None:
-    """The frame at the offset. None unless it is valid, has this sequence number, and follows a frame with the checksum
+    """Decode the frame at ``offset``.
+
+    Returns None unless the frame is valid, has the given sequence number, and follows a frame whose checksum is
     ``previous``.
     """
     length = _payload_length(data, offset, sequence, previous)
@@ -109,22 +111,23 @@ def decode_frame(data: bytes, offset: int, sequence: int, previous: int) -> Fram
 
 
 def classify_tail(data: bytes, offset: int, sequence: int, previous: int) -> Tail:
-    """What the *last* segment contains from the offset on, where :func:`decode_frame` found no frame.
+    """Classify the rest of the *last* segment, starting at the offset where :func:`decode_frame` found no frame.
 
-    In an earlier segment, ``TORN`` means damage, too: the next segment is begun only after all frames are synced.
+    In an earlier segment, ``TORN`` also means damage, because a new segment is started only after all frames are
+    synced.
     """
     if _is_zero(data[offset:]):
         return Tail.CLEAN
     marks = data[offset::SECTOR_BYTES]
     written = [number for number in range(len(marks)) if not _is_zero(_sector(data, offset, number))]
-    # A later frame exists, or bytes that replikv never wrote.
+    # Either a later frame exists, or there are bytes that replikv never wrote.
     if any(marks[number] != _CONTINUED[0] for number in written if number > 0):
         return Tail.DAMAGED
     if written[0] != 0:
         return Tail.TORN
     length = _payload_length(data, offset, sequence, previous)
     if length is None:
-        # A sector is written atomically, so the header was complete once, and has changed.
+        # Sector writes are atomic, so the header was once complete and has since changed.
         return Tail.DAMAGED
     sectors = frame_bytes(length) // SECTOR_BYTES
     torn = len(written) < sectors and written[-1] < sectors
@@ -132,7 +135,7 @@ def classify_tail(data: bytes, offset: int, sequence: int, previous: int) -> Tai
 
 
 def _payload_length(data: bytes, offset: int, sequence: int, previous: int) -> int | None:
-    """The payload length in the header; None unless the header is valid, is the expected one, and the frame fits."""
+    """Return the header's payload length, or None if the header is invalid or unexpected, or the frame is truncated."""
     if len(data) - offset < SECTOR_BYTES:
         return None
     header = data[offset : offset + HEADER_BYTES]

@@ -1,7 +1,7 @@
-"""The names of the files in a backup location, and what follows from them: the newest, the owner, the obsolete ones.
+"""File naming in a backup location. The names determine the newest backup, the owner, and which files are obsolete.
 
-A location belongs to one cluster at a time, for one *epoch*. A cluster that is restored from it begins the next epoch
-with an empty *claim* file. No file is ever overwritten, so peers need no lock to write side by side.
+A location belongs to one cluster at a time, for one *epoch*. A cluster restored from the location starts the next epoch
+by writing an empty *claim* file. No file is ever overwritten, so peers can write concurrently without a lock.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Final, NamedTuple, Self
 __all__ = ["Generation", "first_epoch", "generations_in", "newest_backup", "obsolete"]
 
 EPOCHS_KEPT: Final = 3
-"""The backups of this many earlier epochs are left alone."""
+"""The number of earlier epochs whose backups are retained."""
 
 ABANDONED_AFTER: Final = timedelta(days=1)
 """The age at which an unfinished upload is deleted."""
@@ -25,22 +25,25 @@ _UNFINISHED: Final = re.compile(r"(.+)\.[0-9a-f]{8}\.tmp")
 
 
 class Generation(NamedTuple):
-    """One file. The greatest is the newest, and its cluster owns the location; clocks only break ties."""
+    """A backup or claim file. The one that sorts last is the newest, and its cluster owns the location.
+
+    Timestamps only break ties.
+    """
 
     epoch: int
     origin: str
     position: int
-    """The replica's position; 0 for a claim."""
+    """The position of the replica that was backed up, or 0 for a claim file."""
     created: datetime
 
     @classmethod
     def now(cls, epoch: int, origin: str, position: int = 0) -> Self:
-        """A generation that is written now."""
+        """Create a generation stamped with the current time."""
         return cls(epoch, origin, position, datetime.now(UTC).replace(microsecond=0))
 
     @property
     def name(self) -> str:
-        """Its file name. Names sort as generations do."""
+        """The file name. File names sort in the same order as generations."""
         kind = "backup" if self.position else "claim"
         return f"{self.epoch:06}-{self.origin}-{self.position:020}-{self.created:{_TIME}}.{kind}"
 
@@ -57,24 +60,25 @@ def _parse(name: str) -> Generation | None:
 
 
 def generations_in(names: Iterable[str]) -> list[Generation]:
-    """The generations among these file names, oldest first. Other files are ignored."""
+    """Parse the file names into generations, oldest first, ignoring unrelated files."""
     return sorted(filter(None, map(_parse, names)))
 
 
 def newest_backup(generations: Iterable[Generation]) -> Generation | None:
-    """The generation to restore."""
+    """Return the generation to restore from, or None if there is no backup."""
     return max((each for each in generations if each.position), default=None)
 
 
 def first_epoch(generations: Iterable[Generation], origin: str) -> int:
-    """The epoch in which this cluster came to the location. It must have a generation there."""
+    """Return the first epoch in which this cluster wrote to the location. It must have at least one file there."""
     return min(each.epoch for each in generations if each.origin == origin)
 
 
 def obsolete(names: Sequence[str], written: Generation, kept: int) -> list[str]:
-    """The files that a cluster deletes after it has written a backup.
+    """Return the files that a cluster should delete after writing a backup.
 
-    It thins out the backups of its own epoch. Those of other epochs stay whole, until ``EPOCHS_KEPT`` later ones exist.
+    The cluster thins out the backups of its own epoch. Backups from another epoch are all kept until ``EPOCHS_KEPT``
+    later epochs exist.
     """
     older = [each for each in generations_in(names) if each < written]
     own = [written, *(each for each in reversed(older) if each.position and each[:2] == written[:2])]

@@ -1,19 +1,20 @@
-"""``DIR/leases``: the ids of the leases that ``async with`` blocks of the running process hold.
+"""The ``DIR/leases`` file, which records the leases held by ``async with`` blocks in the running process.
 
-A killed process cannot revoke its leases. So it notes them here, and the peer revokes them at its next start. By then
-the former process has ended, because the new one could lock the directory. Leases of ``grant_lease`` are not noted: the
-application keeps their ids, and may want them to outlive the process.
+A killed process cannot revoke its leases, so it records them here and the peer revokes them at its next startup. The
+previous process must have exited by then, because the new process was able to lock the directory. Leases from
+``grant_lease`` are not recorded, because the application keeps their ids and may want them to outlive the process.
 
-The file is never synced: a killed process loses nothing that it has written. If notes are lost, the leases expire by
-themselves; that takes longer, but is safe.
+The file is never synced, since killing a process does not lose data that it has already written. If the file is lost,
+the leases simply expire, which is slower but safe.
 
-Notes must not be used while the process that wrote them lives. So the file begins with a hash over the device and inode
-of the lock file, and the boot id of the machine. A running process keeps the lock file open and locked, and no other
-file gets its inode. So a process that holds the lock on the same inode, since the same boot, is the only one. In a copy
-of the directory, on another machine and after a reboot, the hash differs, and the notes are ignored.
+The records must not be used while the process that wrote them is alive. The file therefore starts with a hash of the
+lock file's device and inode and the host's boot id. A running process keeps the lock file open and locked, so its inode
+cannot be reused. A process that locks the same inode during the same boot is thus the only one using the directory. In
+a cloned directory, on another host or after a reboot, the hash differs and the records are ignored.
 
-Nor must notes be used in another cluster, which grants the same ids again. For a peer with its own directory, the hash
-includes the incarnation. A worker gets a new incarnation at each start, so the file ``origin`` names the cluster.
+The records must not be used in a different cluster either, because it grants the same lease ids. For a peer with its
+own directory, the hash includes the incarnation. A worker gets a new incarnation at every startup, so the ``origin``
+file identifies its cluster instead.
 """
 
 from __future__ import annotations
@@ -31,15 +32,15 @@ __all__ = ["NAME", "LeaseNotes"]
 NAME: Final = "leases"
 ORIGIN_NAME: Final = "origin"
 PRUNE_THRESHOLD: Final = 64
-"""How many leases are added before the notes are searched for leases that no longer exist."""
+"""The number of leases that can be added before the records of nonexistent leases are pruned."""
 _FINGERPRINT_BYTES: Final = 16
 _LEASE: Final = struct.Struct(">Q")
 
 
 class LeaseNotes:
-    """The notes of this process, and those that the former one left. Use it only while the directory is locked.
+    """The leases recorded by this process and by its predecessor. Use this only while the directory is locked.
 
-    All methods but ``discard`` block, so they run in a thread, one at a time. They never raise OSError: notes that
+    All methods except ``discard`` block, so they run in a thread, one at a time. They never raise OSError. Records that
     cannot be written are skipped.
     """
 
@@ -48,17 +49,17 @@ class LeaseNotes:
         self.incarnation = incarnation
         self._fingerprint = _fingerprint(directory / "lock", incarnation)
         self.previous = self._read()
-        """The leases that former processes held when they ended. They may still exist."""
-        # Lease -> its place in the file; and the places that can be used again.
+        """The leases that earlier processes held when they exited. These leases may still exist."""
+        # _slots maps each lease to its slot in the file, and _free lists the slots that can be reused.
         self._slots = {lease: slot for slot, lease in enumerate(self.previous)}
         self._free: list[int] = []
         self._prune_at = 2 * len(self.previous) + PRUNE_THRESHOLD
         self._write()
 
     def claim(self, origin: str, *, trust_unnamed: bool) -> None:
-        """Record which cluster the notes belong to from now on, and drop former ones that belong to another.
+        """Record which cluster the leases belong to, and drop earlier records from a different cluster.
 
-        ``trust_unnamed``: whether to keep the notes of an earlier version, which did not name the cluster.
+        ``trust_unnamed`` says whether to keep records from an earlier release, which did not identify the cluster.
         """
         path = self._path.with_name(ORIGIN_NAME)
         try:
@@ -76,14 +77,14 @@ class LeaseNotes:
             path.write_bytes(origin.encode())
 
     def pass_to(self, incarnation: str) -> None:
-        """Keep the notes for the new incarnation of a peer that has rejoined its cluster."""
+        """Carry the records over to the new incarnation of a peer that has rejoined its cluster."""
         self.incarnation = incarnation
         with contextlib.suppress(OSError):
             self._fingerprint = _fingerprint(self._path.with_name("lock"), incarnation)
         self._write()
 
     def add(self, lease: int, granted: Collection[int]) -> None:
-        """Note a lease that a block holds from now on. ``granted`` are all leases of the cluster."""
+        """Record a lease that an ``async with`` block now holds. ``granted`` contains all of the cluster's leases."""
         if len(self._slots) >= self._prune_at:
             for noted in [noted for noted in list(self._slots) if noted not in granted]:
                 self.discard(noted)
@@ -99,16 +100,19 @@ class LeaseNotes:
             pass
 
     def discard(self, lease: int) -> None:
-        """Drop the note of a lease that no longer exists. Does not block: the file keeps the id until its place is used
-        again, which is harmless, because the cluster never grants an id twice.
+        """Forget a lease that no longer exists, without blocking.
+
+        The id stays in the file until its slot is reused. This is harmless, because a cluster never grants an id twice.
         """
         slot = self._slots.pop(lease, None)
         if slot is not None:
             self._free.append(slot)
 
     def close(self, running: Collection[int]) -> None:
-        """Write the file for the last time, when the peer stops. ``running`` are leases whose blocks still run: their
-        notes are dropped, because the process may go on without the peer.
+        """Write the file one last time, when the peer stops.
+
+        ``running`` contains the leases whose ``async with`` blocks are still running. Their records are dropped,
+        because the process may keep running without the peer.
         """
         for lease in running:
             self.discard(lease)
@@ -126,7 +130,7 @@ class LeaseNotes:
         return tuple(dict.fromkeys(leases))
 
     def _write(self) -> None:
-        """Write a new file with the leases that are noted now, or remove the file if there are none."""
+        """Rewrite the file with the currently recorded leases, or remove it if there are none."""
         leases = list(self._slots)
         self._slots = {lease: slot for slot, lease in enumerate(leases)}
         self._free = []
@@ -138,11 +142,11 @@ class LeaseNotes:
 
 
 def _fingerprint(lock: Path, incarnation: str) -> bytes:
-    """A hash that changes with the lock file, with each boot, and when the directory is cleared and used again."""
+    """Return a hash that changes if the lock file is replaced, the host reboots, or the directory is reinitialized."""
     try:
         boot = Path("/proc/sys/kernel/random/boot_id").read_text("ascii")
     except OSError:
-        boot = platform.node()  # systems without a boot id: at least a copy on another machine is recognized
+        boot = platform.node()  # without a boot id, the host name at least detects a copy on another host
     status = lock.stat()
     facts = f"{boot.strip()} {status.st_dev} {status.st_ino} {incarnation}"
     return hashlib.blake2b(facts.encode(), digest_size=_FINGERPRINT_BYTES).digest()

@@ -1,4 +1,4 @@
-"""Where continuous backups are kept: a directory, or a URL that fsspec can open."""
+"""Destinations for continuous backups: a directory, or any URL that fsspec can open."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ __all__ = ["BackupLocation"]
 
 
 class BackupLocation:
-    """A flat collection of files. The constructor does no I/O; the methods block, and raise StorageError.
+    """A flat collection of backup files. The constructor does no I/O. The methods block and may raise StorageError.
 
-    Raises ConfigurationError if the location is malformed, or needs a package that is not installed.
+    Raises ConfigurationError if the location is malformed or requires a package that is not installed.
     """
 
     def __init__(self, location: object) -> None:
@@ -37,20 +37,20 @@ class BackupLocation:
             """The location as shown in messages, without credentials."""
             self._remote = _remote(text, self.name)
             self.path = Path(self.name)
-        elif re.match(r"[a-z][a-z0-9]+:/", text):  # what pathlib makes of a URL
+        elif re.match(r"[a-z][a-z0-9]+:/", text):  # a URL whose double slash pathlib has collapsed
             raise ConfigurationError(f"backup={text!r} looks like a URL with a slash missing: pass a URL as a str")
         else:
             self.path = Path(os.path.expanduser(text)).absolute()
             self.name = str(self.path)
         self.files: FileSystem = self._remote or OsFileSystem()
-        """Reads and writes the files below ``path``."""
+        """The file system used to read and write the files under ``path``."""
 
     def names(self) -> list[str]:
-        """The names of its files. Some URL protocols report a missing location as empty: see :meth:`touch`."""
+        """Return the names of the files. Some URL protocols report a missing location as empty; see :meth:`touch`."""
         if self._remote is not None:
             return self._remote.list_directory(self.path)
         try:
-            # Missing parents are not created: they are more likely a typo, or a volume that is not mounted.
+            # Do not create missing parents, which more likely indicate a typo or an unmounted volume.
             self.path.mkdir(exist_ok=True)
             return os.listdir(self.path)
         except OSError as exc:
@@ -58,14 +58,14 @@ class BackupLocation:
             raise StorageError(f"cannot read the directory {self.path}: {reason}") from exc
 
     def touch(self, name: str) -> None:
-        """Create an empty file, durably, and check that it is listed."""
+        """Durably create an empty file, and check that it appears in the directory listing."""
         self.files.open(self.path / name, create=True).close()
         self.files.sync_directory(self.path)
         if name not in self.names():
             raise StorageError(f"{self.name} does not list a file that was just written to it")
 
     def remove(self, name: str) -> None:
-        """Delete a file, unless another peer already has."""
+        """Delete a file, unless another peer has already deleted it."""
         try:
             self.files.unlink(self.path / name)
         except StorageError:
@@ -73,7 +73,7 @@ class BackupLocation:
                 raise
 
     def read(self, name: str) -> BackupReader:
-        """Open a backup."""
+        """Open a backup for reading."""
         path = self.path / name
         return BackupReader(path, None if self._remote is None else self._remote.open(path))
 
@@ -82,6 +82,6 @@ def _remote(url: str, name: str) -> RemoteFileSystem:
     extra, package = ("s3", "s3fs") if url.startswith(("s3://", "s3a://")) else ("backup", "fsspec")
     if importlib.util.find_spec(package) is None:
         raise ConfigurationError(f"the backup location {name} needs the package {package}: install replikv[{extra}]")
-    from replikv.storage.remote import RemoteFileSystem  # noqa: PLC0415  # it needs the extra
+    from replikv.storage.remote import RemoteFileSystem  # noqa: PLC0415  # requires an optional extra
 
     return RemoteFileSystem(url, name)

@@ -1,4 +1,4 @@
-"""The storage of a peer without a data directory. It lasts as long as the process."""
+"""In-memory storage for a peer without a data directory. Its contents are lost when the process exits."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ __all__ = ["VolatileStorage"]
 
 
 class VolatileStorage(Storage):
-    """Keeps the log in ``image`` only, and the newest snapshot as a tuple of chunks. No call blocks."""
+    """Storage that keeps the log only in ``image``, and the newest snapshot as a tuple of chunks. It never blocks."""
 
     blocking = False
 
@@ -27,20 +27,20 @@ class VolatileStorage(Storage):
         self._snapshot: tuple[SnapshotMetadata, tuple[bytes, ...]] | None = None
 
     def draw_incarnation(self) -> str:
-        """As :meth:`Storage.draw_incarnation`."""
+        """Implement :meth:`Storage.draw_incarnation`."""
         if self.identity is not None and self.identity.incarnation == self._incarnation:
             self._incarnation = self._new_id()
         return self._incarnation
 
     def clear(self) -> None:
-        """As :meth:`Storage.clear`."""
+        """Implement :meth:`Storage.clear`."""
         self.draw_incarnation()
         self.identity = None
         self.image = MemoryStorage()
         self._snapshot = None
 
     def initialize(self, identity: Identity, snapshot: SnapshotMetadata) -> None:
-        """As :meth:`Storage.initialize`. If the index of the snapshot is above 0, its data must be committed before."""
+        """Implement :meth:`Storage.initialize`. If the snapshot's index is above 0, it must be committed first."""
         if self.identity is not None:
             raise InternalError(f"this storage belongs to {self.identity.node_id} already")
         self._expect_covered(snapshot.index)
@@ -49,13 +49,13 @@ class VolatileStorage(Storage):
         self.identity = identity
 
     def move(self, address: str, listen: str) -> None:
-        """As :meth:`Storage.move`."""
+        """Implement :meth:`Storage.move`."""
         if self.identity is None:
             raise InternalError("this storage was moved before it was initialized")
         self.identity = dataclasses.replace(self.identity, address=address, listen=listen)
 
     def write(self, writes: Sequence[Write]) -> None:
-        """As :meth:`Storage.write`. Only checks the writes, because the caller applies them to the image."""
+        """Implement :meth:`Storage.write`. The writes are only validated, as the caller applies them to the image."""
         if self.identity is None:
             raise InternalError("this storage was written to before it was initialized")
         for write in writes:
@@ -63,12 +63,12 @@ class VolatileStorage(Storage):
                 self._expect_covered(write.snapshot.index)
 
     def create_snapshot(self, metadata: SnapshotMetadata) -> SnapshotWriter:
-        """As :meth:`Storage.create_snapshot`."""
+        """Implement :meth:`Storage.create_snapshot`."""
         return _Writer(self, metadata)
 
     @contextlib.contextmanager
     def open_snapshot(self, index: int) -> Iterator[tuple[SnapshotMetadata, Iterator[bytes]]]:
-        """As :meth:`Storage.open_snapshot`. Raises InternalError if there is none."""
+        """Implement :meth:`Storage.open_snapshot`. Raises InternalError if there is no such snapshot."""
         if self._snapshot is None or self._snapshot[0].index < index:
             raise InternalError(f"no snapshot at or after {index}")
         metadata, chunks = self._snapshot
@@ -76,15 +76,15 @@ class VolatileStorage(Storage):
 
     @property
     def snapshot_bytes(self) -> int:
-        """As :attr:`Storage.snapshot_bytes`. O(chunks)."""
+        """See :attr:`Storage.snapshot_bytes`. The cost is linear in the number of chunks."""
         return 0 if self._snapshot is None else sum(map(len, self._snapshot[1]))
 
     def release(self, index: int) -> None:
-        """As :meth:`Storage.release`. Only checks the index, because the caller compacts the image."""
+        """Implement :meth:`Storage.release`. The index is only validated, as the caller compacts the image."""
         self._expect_covered(index)
 
     def close(self) -> None:
-        """As :meth:`Storage.close`. Does nothing."""
+        """Implement :meth:`Storage.close`. There is nothing to release."""
 
     def _publish(self, metadata: SnapshotMetadata, chunks: tuple[bytes, ...]) -> None:
         if self._snapshot is None or metadata.index >= self._snapshot[0].index:

@@ -1,6 +1,7 @@
-"""``DIR/meta``: the identity of the peer that the directory belongs to. One line of JSON, and one with its checksum.
+"""The ``DIR/meta`` file, which identifies the directory's owner in one line of JSON followed by a checksum line.
 
-The file is written last, once everything else is durable. If it is lost later, the log has the identity (``assembly``).
+The file is written last, once everything else is durable. If it is later lost, the identity is recovered from the log
+(see ``assembly``).
 """
 
 from __future__ import annotations
@@ -32,15 +33,15 @@ __all__ = [
 
 META_NAME: Final = "meta"
 INCARNATION_NAME: Final = "incarnation"
-"""The file with the incarnation of a peer that has begun to join and has no ``meta`` yet."""
+"""The name of the file that holds the incarnation of a joining peer that has no ``meta`` file yet."""
 OUTDATED_NAME: Final = "outdated"
-"""The file with an incarnation whose data went back in time. It stays until the peer has joined again."""
+"""The name of the file that records an incarnation affected by a disk rollback. It is kept until the peer rejoins."""
 FORMAT: Final = 1
-"""The version of all files in the directory. In every version, ``meta`` is a line of JSON and one with its checksum."""
+"""The format version of the whole directory. In every version, ``meta`` is a JSON line followed by a checksum line."""
 
 
 def read_meta(filesystem: FileSystem, directory: Path) -> Identity | None:
-    """The identity in the directory, or None. Raises CorruptionError, and StorageError for a newer format."""
+    """Return the stored identity, or None. Raises CorruptionError, or StorageError if the format is too new."""
     if META_NAME not in filesystem.list_directory(directory):
         return None
     line = _read(filesystem, directory, META_NAME)
@@ -59,51 +60,51 @@ def read_meta(filesystem: FileSystem, directory: Path) -> Identity | None:
 
 
 def write_meta(filesystem: FileSystem, directory: Path, identity: Identity) -> None:
-    """Write the file, durably and atomically."""
+    """Write the ``meta`` file durably and atomically."""
     line = json.dumps({"format": FORMAT, **dataclasses.asdict(identity)}, separators=(",", ":")).encode()
     _write(filesystem, directory, META_NAME, line)
 
 
 def read_incarnation(filesystem: FileSystem, directory: Path) -> str | None:
-    """The incarnation that was drawn for the directory, or None. Raises CorruptionError."""
+    """Return the incarnation reserved for the next initialization, or None. Raises CorruptionError."""
     if INCARNATION_NAME not in filesystem.list_directory(directory):
         return None
     return _read(filesystem, directory, INCARNATION_NAME).decode(errors="replace")
 
 
 def write_incarnation(filesystem: FileSystem, directory: Path, incarnation: str) -> None:
-    """Write the file, durably and atomically."""
+    """Write the ``incarnation`` file durably and atomically."""
     _write(filesystem, directory, INCARNATION_NAME, incarnation.encode())
 
 
 def remove_incarnation(filesystem: FileSystem, directory: Path) -> None:
-    """Delete the file, because ``meta`` has the incarnation now. If the disk is full, the next start deletes it."""
+    """Delete the ``incarnation`` file, which ``meta`` supersedes. On a full disk, this is left to the next startup."""
     if INCARNATION_NAME in filesystem.list_directory(directory):
         with contextlib.suppress(StorageFullError):
             filesystem.unlink(directory / INCARNATION_NAME)
 
 
 def read_outdated(filesystem: FileSystem, directory: Path) -> str | None:
-    """The incarnation that is outdated, or None. Raises CorruptionError."""
+    """Return the incarnation that was marked as outdated, or None. Raises CorruptionError."""
     if OUTDATED_NAME not in filesystem.list_directory(directory):
         return None
     return _read(filesystem, directory, OUTDATED_NAME).decode(errors="replace")
 
 
 def write_outdated(filesystem: FileSystem, directory: Path, incarnation: str) -> None:
-    """Write the file, durably and atomically."""
+    """Write the ``outdated`` file durably and atomically."""
     _write(filesystem, directory, OUTDATED_NAME, incarnation.encode())
 
 
 def remove_outdated(filesystem: FileSystem, directory: Path) -> None:
-    """Delete the file. If it stays, it does no harm: ``meta`` has another incarnation now."""
+    """Delete the ``outdated`` file. A leftover file is harmless, because ``meta`` now has a different incarnation."""
     if OUTDATED_NAME in filesystem.list_directory(directory):
         with contextlib.suppress(StorageFullError):
             filesystem.unlink(directory / OUTDATED_NAME)
 
 
 def _read(filesystem: FileSystem, directory: Path, name: str) -> bytes:
-    """The first line of a file. Raises CorruptionError unless the second line is its checksum."""
+    """Return the first line of a file. Raises CorruptionError unless the second line is its checksum."""
     path = directory / name
     file = filesystem.open(path)
     try:
@@ -118,7 +119,7 @@ def _read(filesystem: FileSystem, directory: Path, name: str) -> bytes:
 
 def _write(filesystem: FileSystem, directory: Path, name: str, line: bytes) -> None:
     temporary = directory / f"{name}{TEMPORARY_SUFFIX}"
-    # Do not reuse the file of an attempt that failed: it may be longer, and a second sync of it would prove nothing.
+    # Do not reuse a file left by a failed attempt. It may be longer, and syncing it a second time would prove nothing.
     if temporary.name in filesystem.list_directory(directory):
         filesystem.unlink(temporary)
     file = filesystem.open(temporary, create=True)

@@ -1,4 +1,4 @@
-"""Ownership of the files that a command writes into a data directory, when root runs the command for another user."""
+"""Preserves file ownership when root runs a command that writes to another user's data directory."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ __all__ = ["preserve_ownership"]
 
 @contextlib.contextmanager
 def preserve_ownership(directory: Path) -> Iterator[None]:
-    """When the process runs as root: after the block, give all files in the directory to the directory's owner.
+    """When running as root, transfer all files in the directory to the directory's owner as the ``with`` block exits.
 
-    So the peer, which runs as that user, can open them. If the block creates the directory, the owner of the nearest
-    parent that existed before gets it. Does nothing for other users than root. Raises StorageError.
+    This lets the peer, which runs as that user, open the files. If the block creates the directory, the owner of the
+    nearest existing parent is used. Does nothing for users other than root. Raises StorageError.
     """
     if user_id() != 0:
         yield
@@ -35,7 +35,10 @@ def preserve_ownership(directory: Path) -> Iterator[None]:
 
 
 def _change_owner(directory: Path, user: int, group: int) -> None:
-    """Uses directory descriptors and follows no symbolic links: the user may change names in there meanwhile."""
+    """Change the owner recursively, using directory descriptors and never following symbolic links.
+
+    Both precautions are needed because the user may rename or replace entries concurrently.
+    """
     try:
         for _, names, files, handle in os.fwalk(directory, follow_symlinks=False):
             if "lost+found" in names:  # belongs to the file system, if the directory is a mount point

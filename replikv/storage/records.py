@@ -1,4 +1,4 @@
-"""The payload of frames of the write-ahead log: typed records. Each has its length, so that a reader can skip it."""
+"""The typed records that make up a write-ahead log frame's payload. Each is length-prefixed so readers can skip it."""
 
 from __future__ import annotations
 
@@ -22,39 +22,40 @@ __all__ = [
     "pack_snapshot",
 ]
 
-_RECORD: Final = struct.Struct(">BI")  # kind, bytes of what follows
+_RECORD: Final = struct.Struct(">BI")  # kind, body length
 _ENTRY: Final = struct.Struct(">QQB")  # index, term, kind; the data follows
-_ENTRY_RECORD: Final = struct.Struct(">BIQQB")  # both of the above in one step: this is the hot path
+_ENTRY_RECORD: Final = struct.Struct(">BIQQB")  # both of the above in one struct, for the hot path
 _HARD_STATE: Final = struct.Struct(">QQ")  # term, commit; the vote follows in UTF-8
 _SNAPSHOT: Final = struct.Struct(">QQ")  # index, term; then Membership.encode()
 
 
 class RecordKind(enum.IntEnum):
-    """The numbers are part of the disk format: never change one."""
+    """The record types. Their numeric values are part of the on-disk format and must never change."""
 
     IDENTITY = 1
-    """The peer that the log belongs to, see ``assembly.encode_owner``. The first record of every segment."""
+    """Identifies the peer that owns the log (see ``assembly.encode_owner``). It is every segment's first record."""
     MARKER = 2
-    """The newest snapshot when the segment was begun. Changes no entries: the log may begin before or after it."""
+    """The newest snapshot at the time the segment was started. It does not affect any entries, and the log may start
+    before or after it."""
     SNAPSHOT = 3
-    """A received snapshot replaces the whole log. The entries that follow continue after its index."""
+    """A received snapshot that replaces the whole log. Subsequent entries continue after its index."""
     ENTRY = 4
-    """An entry. It replaces all entries of the log from its index on."""
+    """A log entry. It replaces all existing entries at or after its index."""
     HARD_STATE = 5
 
 
 class Marker(SnapshotMetadata):
-    """The content of a ``MARKER`` record. Its type distinguishes it from that of a ``SNAPSHOT`` record."""
+    """The contents of a ``MARKER`` record. The subclass distinguishes it from a ``SNAPSHOT`` record."""
 
     __slots__ = ()
 
 
 Record = bytes | Marker | SnapshotMetadata | Entry | HardState
-"""The content of a record; ``bytes`` is the identity."""
+"""A decoded record. An ``IDENTITY`` record decodes to ``bytes``."""
 
 
 def encode_header_records(identity: bytes, marker: SnapshotMetadata, hard_state: HardState) -> list[bytes]:
-    """The first records of a segment. They repeat what is still needed of earlier segments, so these can be deleted."""
+    """Encode a segment's first records, which repeat the state needed so that earlier segments can be deleted."""
     body = pack_snapshot(marker)
     return [
         _RECORD.pack(RecordKind.IDENTITY, len(identity)),
@@ -66,7 +67,7 @@ def encode_header_records(identity: bytes, marker: SnapshotMetadata, hard_state:
 
 
 def encode_writes(writes: Iterable[Write]) -> list[bytes]:
-    """The records of the writes, as parts to be joined. The data of entries is not copied here."""
+    """Encode the writes as records, and return fragments for the caller to join. Entry data is not copied."""
     fragments: list[bytes] = []
     for write in writes:
         if write.snapshot is not None:
@@ -80,7 +81,7 @@ def encode_writes(writes: Iterable[Write]) -> list[bytes]:
 
 
 def decode_records(payload: bytes) -> Iterator[Record]:
-    """The contents of the records in order. Raises ValueError if one is invalid or of an unknown kind."""
+    """Yield the decoded records in order. Raises ValueError if a record is invalid or of an unknown kind."""
     position = 0
     while position < len(payload):
         try:
@@ -95,12 +96,12 @@ def decode_records(payload: bytes) -> Iterator[Record]:
 
 
 def pack_snapshot(snapshot: SnapshotMetadata) -> bytes:
-    """The bytes of snapshot metadata, in records and in the heads of snapshot files."""
+    """Encode snapshot metadata for a log record or a snapshot file header."""
     return _SNAPSHOT.pack(snapshot.index, snapshot.term) + snapshot.membership.encode()
 
 
 def unpack_snapshot(body: bytes) -> tuple[int, int, Membership]:
-    """The reverse of :func:`pack_snapshot`: the fields of SnapshotMetadata or of a subclass."""
+    """Decode the output of :func:`pack_snapshot` into the fields of SnapshotMetadata or a subclass."""
     index, term = _SNAPSHOT.unpack_from(body)
     return index, term, Membership.decode(body[_SNAPSHOT.size :])
 

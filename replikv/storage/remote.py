@@ -1,4 +1,4 @@
-"""The part of the file system interface that backups need, on top of fsspec. Files are written sequentially."""
+"""Implements the subset of the file system interface that backups need, using fsspec. Writes must be sequential."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ BLOCK_BYTES: Final = 8 * 1024 * 1024
 """The size of one upload or download request. S3 needs at least 5 MiB."""
 
 RECONNECT_AFTER_S: Final = 15.0
-"""A client this old is replaced when a call fails, so that new credentials are picked up. Creating one takes a few
-tenths of a second of CPU time, which is too much for every retry."""
+"""The age after which a failed call causes the client to be replaced, so that new credentials are picked up. Creating a
+client takes a few tenths of a second of CPU time, which is too expensive for every retry."""
 
 
 class _Connection(NamedTuple):
@@ -37,17 +37,19 @@ class _Connection(NamedTuple):
     created_at: float
     client: Any
     root: str
-    """The path of the URL."""
+    """The path component of the URL."""
 
 
 _inherited: Final[list[_Connection]] = []
-"""The parent's connections in a forked child. Their sockets are shared, so they must not be used or collected."""
+"""The connections that a forked child inherited. Their sockets are shared with the parent, so they must not be used or
+garbage-collected."""
 
 
 class RemoteFileSystem(FileSystem):
-    """The files directly below a URL. Only the last part of a path counts, and ``name`` stands for the URL in errors.
+    """A file system for the files directly under a URL.
 
-    Raises ConfigurationError if fsspec does not know the protocol.
+    Only the last component of each path is used, and error messages show ``name`` instead of the URL. Raises
+    ConfigurationError if fsspec does not support the protocol.
     """
 
     def __init__(self, url: str, name: str) -> None:
@@ -60,7 +62,7 @@ class RemoteFileSystem(FileSystem):
 
     @contextlib.contextmanager
     def connected(self, action: str) -> Iterator[tuple[Any, str]]:
-        """Yield fsspec's file system and the path of the URL. Turns any error of the client into a StorageError."""
+        """Yield the fsspec file system and the URL's path, converting any client error to a StorageError."""
         connection = self._connection
         try:
             if connection is not None and connection.pid != os.getpid():
@@ -69,7 +71,7 @@ class RemoteFileSystem(FileSystem):
             if connection is None:
                 connection = self._connection = self._connect()
             yield connection.client, connection.root
-        except Exception as exc:  # each protocol has exceptions of its own
+        except Exception as exc:  # each protocol raises its own exception types
             if connection is not None and time.monotonic() > connection.created_at + RECONNECT_AFTER_S:
                 self._connection = None
             reason = " ".join(str(exc).replace(self._url, self._name).split()) or "no details"
@@ -83,21 +85,22 @@ class RemoteFileSystem(FileSystem):
         if self._protocol in ("s3", "s3a"):
             _close_only_when_collected(client)
             if "AWS_RETRY_MODE" not in os.environ:
-                # The default mode retries for up to 15 s, so the caller would time out without learning the reason.
+                # The default mode retries for up to 15 s, so the caller would time out without seeing the underlying
+                # error.
                 client.config_kwargs = {"retries": {"mode": "standard"}, **client.config_kwargs}
         return _Connection(os.getpid(), time.monotonic(), client, root.rstrip("/"))
 
     def open(self, path: Path, *, create: bool = False) -> File:
-        """As :meth:`FileSystem.open`: for writing with ``create``, otherwise for reading."""
+        """Implement :meth:`FileSystem.open`. The file is write-only with ``create``, and read-only otherwise."""
         with self.connected("write to" if create else "read from") as (client, root):
-            if create and not client.async_impl:  # not in object stores, where it would create a bucket
+            if create and not client.async_impl:  # in an object store, this would create a bucket
                 client.makedirs(root, exist_ok=True)
             name = f"{root}/{path.name}"
             size = 0 if create else client.size(name)
             return _RemoteFile(self, client.open(name, "wb" if create else "rb", block_size=BLOCK_BYTES), size)
 
     def rename(self, source: Path, target: Path) -> None:
-        """As :meth:`FileSystem.rename`."""
+        """Implement :meth:`FileSystem.rename`."""
         with self.connected("write to") as (client, root):
             old, new = f"{root}/{source.name}", f"{root}/{target.name}"
             if client.async_impl:
@@ -107,36 +110,37 @@ class RemoteFileSystem(FileSystem):
                 client.mv(old, new)
 
     def unlink(self, path: Path) -> None:
-        """As :meth:`FileSystem.unlink`."""
+        """Implement :meth:`FileSystem.unlink`."""
         with self.connected("delete from") as (client, root):
-            # In s3fs, rm is a bulk request, and ignores the objects that the server refuses to delete.
+            # In s3fs, rm sends a bulk request and silently ignores objects that the server refuses to delete.
             remove = client.rm_file if client.async_impl else client.rm
             remove(f"{root}/{path.name}")
 
     def list_directory(self, path: Path) -> list[str]:  # noqa: ARG002
-        """As :meth:`FileSystem.list_directory`. In an object store, an empty directory does not exist."""
+        """Implement :meth:`FileSystem.list_directory`. Object stores have no empty directories."""
         with self.connected("list") as (client, root):
             client.invalidate_cache()
             try:
                 return sorted(name.rpartition("/")[2] for name in client.ls(root, detail=False))
             except FileNotFoundError as exc:
-                # Some S3 servers create a bucket at the first write, so a misspelled name would pass for an empty one.
+                # Some S3 servers create a bucket on the first write, so a misspelled bucket name would be mistaken for
+                # an empty bucket.
                 if _is_missing_bucket(exc):
                     raise
                 return []
 
     def free_bytes(self, path: Path) -> None:
-        """As :meth:`FileSystem.free_bytes`: unknown."""
+        """Return None, because the free space of a remote location is unknown."""
 
     def make_directory(self, path: Path) -> None:
-        """Nothing to do: :meth:`open` creates the directory."""
+        """Do nothing, because :meth:`open` creates the directory."""
 
     def sync_directory(self, path: Path) -> None:
-        """Nothing to do: the server decides when names are durable."""
+        """Do nothing, because the server controls when directory entries become durable."""
 
 
 class _RemoteFile(File):
-    """Its content is uploaded by the time that ``fsync`` or ``close`` returns. Either ends the writing."""
+    """A remote file. ``fsync`` and ``close`` both complete the upload, after which no more writes are possible."""
 
     def __init__(self, files: RemoteFileSystem, file: Any, size: int) -> None:
         self._files = files
@@ -182,10 +186,10 @@ def _is_missing_bucket(error: FileNotFoundError) -> bool:
 
 
 def _close_only_when_collected(client: Any) -> None:
-    """Restrict the finalizer that s3fs registers for its HTTP session.
+    """Restrict when s3fs's finalizer may close its HTTP session.
 
-    It would also run at exit, possibly before the last backup; in a forked child; and in whichever event loop happens
-    to trigger the garbage collector.
+    By default, the finalizer also runs at exit (possibly before the final backup), in forked children, and in whichever
+    event loop happens to trigger the garbage collector.
     """
     close, loop, alive, pid = client.close_session, client.loop, weakref.ref(client), os.getpid()
 
@@ -199,7 +203,10 @@ def _close_only_when_collected(client: Any) -> None:
 
 
 class _InlineExecutor(ThreadPoolExecutor):
-    """Runs calls at once. Python shuts real executors down before ``atexit``, where the last backup may be written."""
+    """An executor that runs calls synchronously.
+
+    Python shuts down real executors before running ``atexit`` handlers, which may write the final backup.
+    """
 
     def submit(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         future: Future[T] = Future()
@@ -211,18 +218,18 @@ class _InlineExecutor(ThreadPoolExecutor):
 
 
 class _EventLoop(asyncio.SelectorEventLoop):
-    """The loop for fsspec's async clients. It is not fsspec's shared one, whose executor is not ours to replace."""
+    """A private event loop for fsspec's async clients, since we must not replace the executor of its shared loop."""
 
     def __init__(self) -> None:
-        # Not epoll: a forked child would share its state, and could unregister the parent's sockets as it exits.
+        # Avoid epoll, because a forked child would share its state and could unregister the parent's sockets on exit.
         super().__init__(getattr(selectors, "PollSelector", selectors.SelectSelector)())
         self.set_default_executor(_InlineExecutor())
         self.left_open: list[object] = []
-        """Sessions that last until the process exits. aiohttp would print a warning if they were collected."""
+        """HTTP sessions kept alive until the process exits, because aiohttp warns if they are garbage-collected."""
 
 
 @functools.cache
-def _event_loop(pid: int) -> _EventLoop:  # noqa: ARG001  # a forked child needs its own
+def _event_loop(pid: int) -> _EventLoop:  # noqa: ARG001  # a forked child needs its own loop
     loop = _EventLoop()
     threading.Thread(target=loop.run_forever, name="replikv backups", daemon=True).start()
     return loop

@@ -1,6 +1,7 @@
-"""Reads a write-ahead log at the start of a peer, and prepares its end for further writes.
+"""Replays the write-ahead log at startup, and prepares its tail for appending.
 
-:func:`scan_log` only reads, so ``replikv verify`` uses it, too. :func:`open_log_for_append` writes.
+:func:`scan_log` is read-only, so the scanning code is shared with ``replikv verify``. :func:`open_log_for_append`
+modifies the log.
 """
 
 from __future__ import annotations
@@ -23,34 +24,35 @@ _ZEROS: Final = bytes(1 << 20)
 
 
 class Replay:
-    """The state that the records of the log add up to. For an invalid record, the caller adds the file and offset."""
+    """The state built by replaying log records. If a record is invalid, the caller reports the file and offset."""
 
     def __init__(self) -> None:
         self.identity: bytes | None = None
         self.hard_state = HardState()
         self.marker: SnapshotMetadata | None = None
-        """The newest snapshot that the log names. Unless its index is 0, a durable snapshot at or after it exists."""
+        """The newest snapshot that the log refers to. Unless its index is 0, a durable snapshot exists at that index or
+        later."""
         self.initial_snapshot: SnapshotMetadata | None = None
-        """The snapshot at index 0, which has no file, if the log still names it."""
+        """The snapshot at index 0, if the log still refers to it. This snapshot has no file."""
         self.entries: list[Entry] = []
-        """Invariant: their indexes have no gap."""
-        # The last index of the log while it has no entries. It is exact if a SNAPSHOT record set it: then the first
-        # entry follows it. If the head of the first segment set it, the first entry may also have a lower index: it
-        # replaces entries of earlier segments, which are deleted.
+        """The log entries, whose indexes are always contiguous."""
+        # The log's last index while it has no entries. If a SNAPSHOT record set this value, it is exact, and the first
+        # entry must follow it directly. If it came from the first segment's header, the first entry may have a lower
+        # index, because it can replace entries in earlier segments that have been deleted.
         self._floor = 0
         self._exact = False
 
     @property
     def last_index(self) -> int:
-        """The index of the last entry, or where the log begins if it has none."""
+        """The index of the last entry, or the index just before the start of the log if the log is empty."""
         return self.entries[-1].index if self.entries else self._floor
 
     def begin(self, last_index: int) -> None:
-        """Set the last index that the log had when its oldest remaining segment was begun."""
+        """Set the last index that the log had when its oldest remaining segment was started."""
         self._floor = last_index
 
     def add(self, record: Record) -> None:
-        """Apply the next record. Raises ValueError if it cannot follow the earlier ones."""
+        """Apply the next record. Raises ValueError if it is inconsistent with the earlier records."""
         match record:
             case bytes():
                 if self.identity not in (None, record):
@@ -84,7 +86,7 @@ class Replay:
         offset = entry.index - self.entries[0].index
         if offset > len(self.entries):
             raise ValueError(f"entry {entry.index} follows entry {self.last_index}: there is a gap")
-        # An entry replaces all entries from its index on. That may be all entries that are left of the log.
+        # An entry replaces all entries at or after its index, which may be the entire remaining log.
         del self.entries[max(offset, 0) :]
         self.entries.append(entry)
 
@@ -96,23 +98,23 @@ class LogScan:
     replay: Replay = dataclasses.field(default_factory=Replay)
     segments: list[Segment] = dataclasses.field(default_factory=list)
     offset: int = FRAMES_START
-    """Where the valid frames of the last segment end."""
+    """The offset just past the last valid frame in the last segment."""
     last_frame: bytes = b""
-    """The bytes of the last valid frame in the last segment; empty if it has none."""
+    """The bytes of the last segment's last valid frame, or empty if that segment has no frames."""
     tail: Tail = Tail.CLEAN
-    """What the last segment contains from ``offset`` on."""
+    """The classification of the last segment's data after ``offset``."""
     sequence: int = FIRST_SEQUENCE
     """The sequence number of the next frame."""
     previous: int = 0
     """The checksum of the last frame."""
     entries: int = 0
-    """How many entries were read, including those that later entries replace."""
+    """The number of entries read, including those replaced by later entries."""
 
     def read_segment(self, path: Path, data: bytes, *, last: bool) -> None:
-        """Read the next segment, whose whole content is ``data``. Raises CorruptionError."""
+        """Read the next segment, given its entire contents in ``data``. Raises CorruptionError."""
         header = SegmentHeader.decode(path, data)
         if not self.segments:
-            # Earlier segments were deleted. The head has the sequence number and checksum that their frames ended with.
+            # Earlier segments may have been deleted, so take the sequence number and checksum from the header.
             self.sequence, self.previous = header.frame_sequence, header.previous
             self.replay.begin(header.first_index - 1)
         elif header.sequence != (expected := self.segments[-1].header.sequence + 1):
@@ -147,7 +149,7 @@ class LogScan:
 
 
 def scan_log(filesystem: FileSystem, directory: Path) -> LogScan:
-    """Read all segments of the directory, with one in memory at a time. Changes nothing. Raises CorruptionError."""
+    """Read all segments in the directory, one at a time, without modifying them. Raises CorruptionError."""
     scan = LogScan()
     names = segment_names(filesystem.list_directory(directory))
     for number, (_, name) in enumerate(names, start=1):
@@ -162,12 +164,12 @@ def scan_log(filesystem: FileSystem, directory: Path) -> LogScan:
 
 
 def open_log_for_append(filesystem: FileSystem, scan: LogScan) -> File:
-    """Open the last segment for appending at ``scan.offset``. On return, all valid frames are durable, and only zeros
-    follow them.
+    """Open the last segment for appending at ``scan.offset``.
 
-    The last frame is written again, because its sync may have failed, or may never have been called. After a failed
-    sync, the kernel treats the cached pages as clean, and no later sync writes them ("fsyncgate", Rebello et al.,
-    ATC '20).
+    On return, all valid frames are durable and are followed only by zeros.
+
+    The last frame is rewritten, because its sync may have failed or never been attempted. After a failed sync, the
+    kernel marks the cached pages as clean, so no later sync writes them ("fsyncgate", Rebello et al., ATC '20).
     """
     segment = scan.segments[-1]
     file = filesystem.open(segment.path)
@@ -184,13 +186,13 @@ def open_log_for_append(filesystem: FileSystem, scan: LogScan) -> File:
 
 
 def wipe(file: File, start: int, end: int) -> None:
-    """Write zeros from ``start`` to ``end``, without a sync."""
+    """Write zeros from ``start`` to ``end``, without syncing."""
     for offset in range(start, end, len(_ZEROS)):
         file.pwrite(_ZEROS[: end - offset], offset)
 
 
 def sync(file: File) -> None:
-    """Call ``fdatasync``. Any failure is fatal, even a full disk: it is unknown which bytes are durable."""
+    """Call ``fdatasync``. Any failure is fatal, even a full disk, because it is unknown which bytes are durable."""
     try:
         file.fdatasync()
     except StorageFullError as error:
@@ -198,7 +200,7 @@ def sync(file: File) -> None:
 
 
 def failed_sync(error: StorageFullError) -> StorageError:
-    """The fatal error for a disk that was full during a sync."""
+    """Build the fatal error for a sync that failed because the disk was full."""
     return StorageError(f"{error}; a failed sync is not repeated: restart this peer")
 
 

@@ -1,8 +1,8 @@
-"""Segments, the files of the write-ahead log: their names, their heads, and how they are created.
+"""Write-ahead log segment files: naming, headers and allocation.
 
-A segment is filled with zeros, gets its head and is synced, all before it gets its final name. So a segment with an
-invalid head, or with another length than its head says, is damaged, not torn. A segment is begun only after all frames
-of the earlier ones are synced. So only the last segment can have a torn frame.
+A segment is zero-filled, given its header and synced before it is renamed to its final name. A segment with an invalid
+header, or whose size differs from the size in its header, is therefore damaged rather than torn. A new segment is
+started only after all earlier frames are synced, so only the last segment can contain a torn frame.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ __all__ = ["FRAMES_START", "Segment", "SegmentAllocator", "SegmentHeader", "segm
 
 FORMAT: Final = 1
 FRAMES_START: Final = SECTOR_BYTES
-"""The offset of the first frame in a segment. The head takes the sector before it."""
+"""The offset of a segment's first frame. The header occupies the preceding sector."""
 
 _MAGIC: Final = b"replikvW"
-# magic, format, then the fields of SegmentHead; the checksum of all of it follows
+# magic, format version and the fields of SegmentHeader, followed by a checksum of them all
 _HEADER: Final = struct.Struct(">8sIQQQQI")
 _CHECKSUM: Final = struct.Struct(">I")
 _NAME: Final = re.compile(r"([0-9a-f]{16})-([0-9a-f]{16})\.wal")
@@ -35,34 +35,34 @@ _ZEROS: Final = bytes(1 << 20)
 
 
 class SegmentHeader(NamedTuple):
-    """The first sector of a segment."""
+    """The header stored in a segment's first sector."""
 
     sequence: int
-    """The number of the segment. Numbers begin at 1 and have no gaps."""
+    """The segment number. Segments are numbered consecutively from 1."""
     first_index: int
-    """The index of the next entry when the segment was begun. Part of the file name."""
+    """The index of the next entry at the time the segment was started. It is part of the file name."""
     length: int
-    """The length of the file in bytes."""
+    """The file size in bytes."""
     frame_sequence: int
     """The sequence number of the first frame."""
     previous: int
-    """The checksum of the last frame in the segment before."""
+    """The checksum of the previous segment's last frame."""
 
     @property
     def name(self) -> str:
-        """The name of the file."""
+        """The segment's file name."""
         return f"{self.sequence:016x}-{self.first_index:016x}.wal"
 
     def encode(self) -> bytes:
-        """The bytes of the head."""
+        """Encode the header and its checksum."""
         header = _HEADER.pack(_MAGIC, FORMAT, *self)
         return header + _CHECKSUM.pack(zlib.crc32(header))
 
     @classmethod
     def decode(cls, path: Path, data: bytes) -> SegmentHeader:
-        """The head of a segment whose whole content is ``data``.
+        """Decode and validate a segment's header, given the entire file contents in ``data``.
 
-        Raises CorruptionError, and StorageError for a newer format.
+        Raises CorruptionError, or StorageError if the format is too new.
         """
         header = data[: _HEADER.size]
         if len(data) < FRAMES_START or (zlib.crc32(header),) != _CHECKSUM.unpack_from(data, _HEADER.size):
@@ -90,18 +90,18 @@ class SegmentHeader(NamedTuple):
 
 @dataclasses.dataclass(slots=True)
 class Segment:
-    """What the open log remembers of a segment."""
+    """The in-memory record of a segment in an open log."""
 
     path: Path
     header: SegmentHeader
     last_index: int = 0
-    """The highest index of all entries in it, including replaced ones; 0 if it has none."""
+    """The highest entry index in the segment, including replaced entries, or 0 if it has no entries."""
 
 
 class SegmentAllocator:
-    """Creates segments. With ``ahead``, a background thread fills the next one with zeros before it is needed.
+    """Creates segments. With ``ahead``, a background thread zero-fills the next segment before it is needed.
 
-    Only :meth:`prepare` starts the thread, and :meth:`close` waits for its end.
+    Only :meth:`prepare` starts the thread, and :meth:`close` joins it.
     """
 
     def __init__(self, filesystem: FileSystem, directory: Path, segment_bytes: int, *, ahead: bool) -> None:
@@ -111,22 +111,22 @@ class SegmentAllocator:
         self._ahead = ahead
         self._numbers = itertools.count(1)
         self._thread: threading.Thread | None = None
-        # The file that the thread filled. Only the thread may use this attribute until it is joined.
+        # The preallocated file. Until the background thread is joined, only that thread may access this attribute.
         self._prepared: tuple[Path, File] | None = None
         self._closing = threading.Event()
 
     def prepare(self) -> None:
-        """Start to fill the next segment, unless it was started already. :meth:`allocate` reports errors."""
+        """Start preallocating the next segment, unless that has already started. :meth:`allocate` reports errors."""
         if self._ahead and self._thread is None:
             thread = threading.Thread(target=self._prepare, name="replikv-wal-segment", daemon=True)
-            with contextlib.suppress(RuntimeError):  # no thread can be started: take() fills the segment then
+            with contextlib.suppress(RuntimeError):  # if no thread can start, allocate() fills the segment
                 thread.start()
                 self._thread = thread
 
     def allocate(self, header: SegmentHeader, frame_bytes: int) -> tuple[Segment, File]:
-        """Create a segment that has room for a frame of ``frame_bytes``. The length in the head is set here.
+        """Create a segment with room for a frame of ``frame_bytes``, and set the header's ``length`` to match.
 
-        On return, the segment is durable under its final name. After StorageFullError, none of it is left.
+        On return, the segment is durable under its final name. After StorageFullError, nothing is left on disk.
         """
         header = header._replace(length=max(self._bytes, FRAMES_START + _sectors(frame_bytes)))
         temporary, file = self._take_prepared(header.length) or self._fill(header.length)
@@ -134,7 +134,7 @@ class SegmentAllocator:
         try:
             file.pwrite(header.encode(), 0)
             file.fsync()
-            file.close()  # Windows does not rename open files
+            file.close()  # Windows cannot rename open files
             self._filesystem.rename(temporary, path)
         except BaseException:
             self._discard(temporary, file)
@@ -143,7 +143,7 @@ class SegmentAllocator:
         return Segment(path, header), self._filesystem.open(path)
 
     def close(self) -> None:
-        """Wait for the thread, and delete the file that it filled."""
+        """Join the background thread and delete the file that it preallocated."""
         self._closing.set()
         prepared = self._join()
         if prepared is not None:
@@ -151,7 +151,7 @@ class SegmentAllocator:
 
     def _take_prepared(self, length: int) -> tuple[Path, File] | None:
         if length != self._bytes:
-            return None  # for a frame larger than a segment; the prepared file is kept for the next segment
+            return None  # the frame is oversized, so keep the preallocated file for the next segment
         return self._join()
 
     def _join(self) -> tuple[Path, File] | None:
@@ -162,18 +162,19 @@ class SegmentAllocator:
         return prepared
 
     def _prepare(self) -> None:
-        # If this fails, take() fills a segment itself, and reports its own failure.
+        # If this fails, allocate() fills a segment itself and reports any error.
         with contextlib.suppress(StorageError):
             self._prepared = self._fill(self._bytes, paced=True)
 
     def _fill(self, length: int, *, paced: bool = False) -> tuple[Path, File]:
-        """Create a temporary file of zeros. With ``paced``, sync it in steps, so that a sync of the log waits for one
-        step at most.
+        """Create a zero-filled temporary file.
+
+        With ``paced``, the file is synced incrementally, so that a log sync waits for at most one increment.
         """
         temporary = self._directory / f"segment-{next(self._numbers)}{TEMPORARY_SUFFIX}"
         file = self._filesystem.open(temporary, create=True)
-        # A segment longer than usual is made for one frame, which fills it at once. Zeros would double the cost of a
-        # large entry there, so only the last sector is written. The rest of the file reads as zeros anyway.
+        # An oversized segment holds a single frame that fills it immediately. Zero-filling would double the cost of a
+        # large entry, so only the last sector is written. The rest of the file reads as zeros anyway.
         start = 0 if length == self._bytes else length - SECTOR_BYTES
         try:
             for offset in range(start, length, len(_ZEROS)):
@@ -194,7 +195,7 @@ class SegmentAllocator:
 
 
 def segment_names(names: list[str]) -> list[tuple[int, str]]:
-    """The number and name of each segment among the file names, in order."""
+    """Return the number and name of each segment among the file names, in order."""
     matches = ((_NAME.fullmatch(name), name) for name in names)
     return sorted((int(match[1], 16), name) for match, name in matches if match is not None)
 

@@ -1,6 +1,7 @@
-"""Snapshot files. Each is written under a temporary name, and renamed once its content is durable.
+"""Snapshot files. Each is written under a temporary name and renamed once its contents are durable.
 
-So a snapshot under its final name is never torn: any error in it is damage. ``docs/format.md`` has the layout.
+A snapshot with its final name is therefore never torn, and any error in it indicates damage. See ``docs/format.md`` for
+the layout.
 """
 
 from __future__ import annotations
@@ -33,20 +34,20 @@ _NAME: Final = re.compile(r"([0-9a-f]{16})-([0-9a-f]{16})\.snap")
 
 
 class Snapshotter:
-    """The snapshots of one directory. Safe to use from several threads."""
+    """Manages the snapshot files in one directory. This class is thread-safe."""
 
     def __init__(self, filesystem: FileSystem, directory: Path, *, kept: int) -> None:
         self._filesystem = filesystem
         self._directory = directory
         self._kept = max(kept, 1)
         self._numbers = itertools.count(1)
-        # Held while file names change or are looked up. So no snapshot is deleted between lookup and open.
+        # Held while files are renamed, deleted or looked up, so that no snapshot is deleted between lookup and open.
         self._lock = threading.Lock()
-        filesystem.sync_directory(directory)  # after a crash, a visible name may not be durable yet
+        filesystem.sync_directory(directory)  # after a crash, a visible entry may not be durable yet
         remove_temporaries(filesystem, directory)
         self._newest: SnapshotMetadata | None = None
         self.newest_bytes = 0
-        """The size of the newest snapshot; 0 without one."""
+        """The size of the newest snapshot, or 0 if there is none."""
         paths = self._paths()
         if paths:
             with contextlib.closing(SnapshotReader(filesystem, paths[-1])) as reader:
@@ -54,17 +55,17 @@ class Snapshotter:
 
     @property
     def newest(self) -> SnapshotMetadata | None:
-        """The newest durable snapshot."""
+        """The metadata of the newest durable snapshot."""
         return self._newest
 
     def create(self, metadata: SnapshotMetadata) -> SnapshotWriter:
-        """Begin to write a snapshot."""
+        """Start writing a snapshot."""
         temporary = self._directory / f"{_name(metadata)}.{next(self._numbers)}{TEMPORARY_SUFFIX}"
         return _Writer(self, self._filesystem, temporary, metadata)
 
     @contextlib.contextmanager
     def open(self, index: int) -> Iterator[tuple[SnapshotMetadata, Iterator[bytes]]]:
-        """As ``Storage.open_snapshot``."""
+        """Open the newest snapshot. See ``Storage.open_snapshot``."""
         with self._lock:
             if self._newest is None or self._newest.index < index:
                 newest = "there is none" if self._newest is None else f"the newest is at {self._newest.index}"
@@ -74,9 +75,9 @@ class Snapshotter:
             yield reader.metadata, reader.chunks()
 
     def missing(self) -> list[Path]:
-        """The path of the newest snapshot, if its file is no longer in the directory."""
+        """Return a list containing the newest snapshot's path if that file has disappeared, or else an empty list."""
         if not self._lock.acquire(blocking=False):
-            return []  # another thread is changing names: the next check will find out
+            return []  # another thread is renaming or deleting files, so leave it to the next check
         try:
             paths = [] if self._newest is None else [self._directory / _name(self._newest)]
             return [path for path in paths if not self._filesystem.exists(path)]
@@ -84,7 +85,7 @@ class Snapshotter:
             self._lock.release()
 
     def remove_after(self, index: int) -> None:
-        """Delete the snapshots after ``index``. They are left from an initialization that failed."""
+        """Delete the snapshots after ``index``, which are left over from a failed initialization."""
         with self._lock:
             paths = self._paths()
             for path in paths:
@@ -100,15 +101,15 @@ class Snapshotter:
             self._filesystem.sync_directory(self._directory)
             if self._newest is None or metadata.index >= self._newest.index:
                 self._newest, self.newest_bytes = metadata, size
-            # Deleting an old snapshot may fail, because the disk is full, or on Windows because the file is open. That
-            # does not concern the new one, which is durable already. The next snapshot deletes the old one again.
+            # Deleting an old snapshot can fail if the disk is full or, on Windows, if the file is open. This does not
+            # affect the new snapshot, which is already durable. The deletion is retried after the next snapshot.
             temporary_errors = StorageError if self._filesystem.open_files_are_pinned else StorageFullError
             for path in self._paths()[: -self._kept]:
                 with contextlib.suppress(temporary_errors):
                     self._filesystem.unlink(path)
 
     def _paths(self) -> list[Path]:
-        """The snapshot files, the newest last."""
+        """Return the paths of the snapshot files, oldest first."""
         return [self._directory / name for name in snapshot_names(self._filesystem.list_directory(self._directory))]
 
 
@@ -129,11 +130,11 @@ class _Writer(SnapshotWriter):
         self._file.close()
 
     def abort(self) -> None:
-        self._file.discard()  # if this fails, the next start deletes the file
+        self._file.discard()  # if this fails, the file is deleted at the next startup
 
 
 class SnapshotReader:
-    """Reads one snapshot file. Raises CorruptionError, and StorageError for a newer format."""
+    """Reads a snapshot file. Raises CorruptionError, or StorageError if the format is too new."""
 
     def __init__(self, filesystem: FileSystem, path: Path) -> None:
         self._file = ChunkFileReader(filesystem.open(path), path, _FORMAT)
@@ -151,16 +152,16 @@ class SnapshotReader:
         return self._file.size
 
     def close(self) -> None:
-        """Close the file. A second call does nothing."""
+        """Close the file. This method is idempotent."""
         self._file.close()
 
     def chunks(self) -> Iterator[bytes]:
-        """The chunks in order, with their checksums verified."""
+        """Iterate over the chunks in order, verifying their checksums."""
         return self._file.chunks()
 
 
 def snapshot_names(names: list[str]) -> list[str]:
-    """The snapshots among the file names, the newest last."""
+    """Return the file names that belong to snapshots, oldest first."""
     return sorted((name for name in names if _NAME.fullmatch(name)), key=_index)
 
 

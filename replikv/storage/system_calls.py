@@ -1,7 +1,7 @@
-"""System calls for files: those of Linux, and their replacements on macOS and Windows.
+"""Linux file system calls, and their equivalents on macOS and Windows.
 
-Each choice depends on which functions exist, not on the name of the system. ``docs/recovery.md`` says what that means
-for durability. All functions raise OSError; ``filesystem.py`` turns it into StorageError.
+Implementations are chosen by feature detection rather than by platform name. See ``docs/recovery.md`` for the
+durability implications. All functions may raise OSError, which ``filesystem.py`` converts to StorageError.
 """
 
 from __future__ import annotations
@@ -30,14 +30,15 @@ __all__ = [
 ]
 
 BINARY: Final[int] = getattr(os, "O_BINARY", 0)
-"""A flag for each ``os.open``. Without it, Windows converts line ends."""
+"""The flag to pass to every ``os.open`` call so that Windows does not translate line endings."""
 
 OPEN_FILES_ARE_PINNED: Final = fcntl is None
-"""Whether open files, and the directories above them, can be neither renamed nor removed. True on Windows, the only
-system without ``fcntl``."""
+"""Whether open files and their parent directories cannot be renamed or removed. This is true on Windows, the only
+platform without ``fcntl``."""
 
 _LOCKED_BYTE: Final = 1 << 30
-"""The byte to lock on Windows. Others cannot read a locked byte there, so it lies far behind the end of the file."""
+"""The offset of the byte to lock on Windows. Other processes cannot read a locked byte, so it is far past the end of
+the file."""
 
 _NOT_SUPPORTED: Final = frozenset({errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL})
 
@@ -45,33 +46,34 @@ _NOT_SUPPORTED: Final = frozenset({errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY
 if hasattr(os, "pread"):
 
     def read_at(descriptor: int, length: int, offset: int) -> bytes:
-        """Up to ``length`` bytes from ``offset``."""
+        """Read up to ``length`` bytes at ``offset``."""
         return os.pread(descriptor, length, offset)
 
     def write_at(descriptor: int, data: bytes | bytearray | memoryview, offset: int) -> int:
-        """Write from ``offset`` on; how many bytes were written."""
+        """Write at ``offset``, and return the number of bytes written."""
         return os.pwrite(descriptor, data, offset)
 
 else:
-    # Seek and read are two calls. That is safe, because storage never uses a descriptor in two threads at a time.
+    # Seeking and reading are separate calls. This is safe because storage never uses a descriptor from two threads
+    # concurrently.
 
     def read_at(descriptor: int, length: int, offset: int) -> bytes:
-        """Up to ``length`` bytes from ``offset``."""
+        """Read up to ``length`` bytes at ``offset``."""
         os.lseek(descriptor, offset, os.SEEK_SET)
         return os.read(descriptor, length)
 
     def write_at(descriptor: int, data: bytes | bytearray | memoryview, offset: int) -> int:
-        """Write from ``offset`` on; how many bytes were written."""
+        """Write at ``offset``, and return the number of bytes written."""
         os.lseek(descriptor, offset, os.SEEK_SET)
         return os.write(descriptor, data)
 
 
 def sync(descriptor: int) -> None:
-    """Make the bytes and the length durable.
+    """Make the file's contents and size durable.
 
-    On macOS, ``fsync`` hands them to the drive, which may keep them in its volatile cache and write them in another
-    order (see its manual page). F_FULLFSYNC also makes the drive flush that cache. Some file systems, network shares
-    among them, do not support F_FULLFSYNC: there ``fsync`` must do.
+    On macOS, ``fsync`` only passes the data to the drive, which may keep it in a volatile cache and reorder the writes
+    (see the man page). F_FULLFSYNC also makes the drive flush that cache. On file systems that do not support
+    F_FULLFSYNC, such as network shares, this falls back to ``fsync``.
     """
     full = getattr(fcntl, "F_FULLFSYNC", None)
     if full is not None:
@@ -79,14 +81,14 @@ def sync(descriptor: int) -> None:
             fcntl.fcntl(descriptor, full)
         except OSError as error:
             if error.errno not in _NOT_SUPPORTED:
-                raise  # a failed sync is not repeated, not even with fsync
+                raise  # never retry a failed sync, not even with fsync
         else:
             return
     os.fsync(descriptor)
 
 
 def sync_data(descriptor: int) -> None:
-    """Make the bytes durable."""
+    """Make the file's contents durable."""
     if hasattr(os, "fdatasync"):
         os.fdatasync(descriptor)
     else:
@@ -94,7 +96,7 @@ def sync_data(descriptor: int) -> None:
 
 
 def sync_directory(directory: Path) -> None:
-    """Make the names in the directory durable. Does nothing on Windows, which has no such call."""
+    """Make the directory's entries durable. Does nothing on Windows, which has no such call."""
     if not hasattr(os, "O_DIRECTORY"):
         return
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
@@ -105,7 +107,7 @@ def sync_directory(directory: Path) -> None:
 
 
 def try_lock(descriptor: int) -> bool:
-    """Lock the file until it is closed. False if another descriptor has it locked, also one of this process."""
+    """Lock the file until it is closed. Return False if another descriptor holds the lock, even in this process."""
     try:
         if fcntl is not None:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -121,5 +123,5 @@ def try_lock(descriptor: int) -> bool:
 
 
 def user_id() -> int | None:
-    """The user id that this process runs as. None on Windows, where users have no numeric ids."""
+    """Return the process's effective user id, or None on Windows, which has no numeric user ids."""
     return os.geteuid() if hasattr(os, "geteuid") else None

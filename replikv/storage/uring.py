@@ -1,13 +1,14 @@
-"""Writes in the background, by io_uring of the Linux kernel (5.17 or later).
+"""Background writes using io_uring (Linux 5.17 or later).
 
-A write by a thread wakes that thread and then the event loop, and both wait for Python's interpreter lock. On a fast
-disk, this takes as long as the sync. Here the kernel does the same two calls by itself, and then makes a descriptor
-readable.
+Writing in a thread wakes that thread and then the event loop, and both have to wait for the GIL. On a fast disk, this
+overhead takes as long as the sync. With io_uring, the kernel performs the write and the sync on its own, and then makes
+a descriptor readable.
 
-A process that is killed meanwhile keeps its locks until the write has ended. So the next process on a data directory
-finds the log at rest, as with a thread.
+A process that is killed during a write keeps its locks until the write completes. As with threaded writes, the next
+process to open the data directory therefore never sees a write in progress.
 
-Many containers forbid io_uring. Then, as on other systems, :meth:`IoUring.open` returns None, and a thread writes.
+Many containers forbid io_uring. In that case, as on other platforms, :meth:`IoUring.open` returns None and writes are
+done in a thread.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from replikv.process.forks import register_at_fork
 
 __all__ = ["IoUring"]
 
-# The interface of the kernel, with the names of include/uapi/linux/io_uring.h. io_uring(7) describes it.
+# The kernel interface, using the names from include/uapi/linux/io_uring.h. See io_uring(7).
 _SETUP: Final = 425
 _ENTER: Final = 426
 _PARAMETERS: Final = struct.Struct("=30I")
@@ -37,18 +38,18 @@ _IORING_OP_FSYNC: Final = 3
 _IORING_FSYNC_DATASYNC: Final = 1
 _IOSQE_IO_LINK: Final = 1 << 2
 _IOSQE_ASYNC: Final = 1 << 4
-_IOSQE_CQE_SKIP_SUCCESS: Final = 1 << 6  # no result for the write, unless it fails: then there is none for the sync
+_IOSQE_CQE_SKIP_SUCCESS: Final = 1 << 6  # the write posts a result only on failure, and then the sync posts none
 _IORING_FEAT_CQE_SKIP: Final = 1 << 11
 
 _busy: Final[set[IoUring]] = set()
-"""Those with a write under way. The kernel reads the data until it has ended, whatever becomes of the object."""
+"""The rings with a write in progress. This keeps their buffers alive for as long as the kernel is reading them."""
 
 
 class IoUring:
-    """Writes data to a file and syncs it, one write at a time. ``fileno()`` is readable when the write has ended."""
+    """Writes data to a file and syncs it, one write at a time. ``fileno()`` becomes readable on completion."""
 
     def __init__(self) -> None:
-        """Raises OSError if the kernel does not offer or does not allow this."""
+        """Set up the ring. Raises OSError if the kernel does not support or allow io_uring."""
         self._system_call = ctypes.CDLL(None, use_errno=True).syscall
         parameters = ctypes.create_string_buffer(_PARAMETERS.size)
         self._descriptor = self._call(_SETUP, 2, parameters)
@@ -59,7 +60,7 @@ class IoUring:
             numbers = _PARAMETERS.unpack(parameters)
             if not numbers[5] & _IORING_FEAT_CQE_SKIP:
                 raise OSError(errno.ENOSYS, "the kernel is older than Linux 5.17")
-            # Two rings of numbers share a map: requests for the kernel, and its results.
+            # The submission queue and the completion queue share one memory mapping.
             _, tail, *_, requests = numbers[10:17]
             self._head, self._tail, *_, self._results = (offset // 4 for offset in numbers[20:26])
             self._request_tail = tail // 4
@@ -77,7 +78,7 @@ class IoUring:
 
     @classmethod
     def open(cls) -> IoUring | None:
-        """None if the system does not offer or does not allow this."""
+        """Return a new ring, or None if the system does not support or allow io_uring."""
         if sys.platform != "linux":
             return None
         try:
@@ -86,13 +87,13 @@ class IoUring:
             return None
 
     def fileno(self) -> int:
-        """The descriptor that becomes readable."""
+        """Return the descriptor that becomes readable when a write completes."""
         return self._descriptor
 
     def begin(self, descriptor: int, data: bytearray, offset: int) -> bool:
-        """Write ``data`` at the offset of a file, then sync it. Nobody may change the data before :meth:`end`.
+        """Start writing ``data`` at ``offset``, followed by a sync. Do not modify the data before calling :meth:`end`.
 
-        False, and nothing is written, if the kernel has no memory for it at the moment.
+        Returns False, without writing anything, if the kernel is temporarily out of memory.
         """
         _busy.add(self)
         self._data = data
@@ -115,13 +116,13 @@ class IoUring:
 
     @property
     def ended(self) -> bool:
-        """Whether there is a result for :meth:`end`."""
+        """Whether a result is ready for :meth:`end` to collect."""
         return bool(self._numbers[self._head] != self._numbers[self._tail])
 
     def end(self) -> bool:
-        """Take the result. True: the data is durable. False: not all of it was written, so it was not synced either.
+        """Collect the result. Return True if the data is durable, or False if the write was incomplete and not synced.
 
-        Raises OSError if the sync failed: it is unknown which bytes are durable.
+        Raises OSError if the sync failed, in which case it is unknown which bytes are durable.
         """
         head = self._numbers[self._head]
         request, result = _RESULT.unpack_from(
@@ -136,13 +137,13 @@ class IoUring:
         return True
 
     def wait(self, timeout_s: float) -> bool:
-        """Wait for the result, blocking. False if the time is over."""
+        """Block until the result is ready. Return False on timeout."""
         poll = select.poll()
         poll.register(self._descriptor, select.POLLIN)
         return self.ended or bool(poll.poll(timeout_s * 1000))
 
     def close(self) -> None:
-        """Close the descriptors. A second call does nothing."""
+        """Close the descriptors. This method is idempotent."""
         self._numbers.release()
         while self._maps:
             self._maps.pop().close()
@@ -151,7 +152,7 @@ class IoUring:
             os.close(descriptor)
 
     def _after_fork_in_child(self) -> None:
-        """Called in a forked child. Closes its copies of the descriptors."""
+        """Close a forked child's copies of the descriptors."""
         _busy.discard(self)
         self.close()
 

@@ -1,7 +1,7 @@
-"""``replikv verify``: reads a whole data directory, lists its content and all damage, and changes nothing.
+"""Implements ``replikv verify``, which reports a data directory's contents and any damage without modifying it.
 
-The start of a peer stops at the first damage. This module continues after it: the head of each segment shows where its
-frames begin, and each snapshot can be read by itself.
+A starting peer stops at the first damage it finds. This module continues past damage, which is possible because each
+segment header says where its frames start, and each snapshot can be read independently.
 """
 
 from __future__ import annotations
@@ -27,73 +27,73 @@ __all__ = ["SegmentReport", "SnapshotReport", "TornWrite", "Verification", "veri
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class SegmentReport:
-    """The readable part of a segment of the log."""
+    """A summary of the readable part of a log segment."""
 
     path: Path
     bytes: int
     frames: int = 0
     entries: int = 0
-    """The number of entries, including those that later entries replace."""
+    """The number of entries, including those replaced by later entries."""
     last_index: int = 0
-    """The highest index of these entries; 0 if there are none."""
+    """The highest entry index in the segment, or 0 if it has no entries."""
     used_bytes: int = 0
     """The offset where the last frame ends."""
 
 
 @dataclasses.dataclass(slots=True)
 class SnapshotReport:
-    """The readable part of a snapshot."""
+    """A summary of the readable part of a snapshot."""
 
     path: Path
     metadata: SnapshotMetadata | None = None
-    """None if the head is damaged."""
+    """The snapshot's metadata, or None if its header is damaged."""
     chunks: int = 0
     chunk_bytes: int = 0
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class TornWrite:
-    """The last write, if it is incomplete. It was never acknowledged."""
+    """An incomplete final write, which was never acknowledged."""
 
     path: Path
     offset: int
     bytes: int
-    """The length from ``offset`` to the last byte that is not zero."""
+    """The number of bytes from ``offset`` to the last nonzero byte."""
 
 
 @dataclasses.dataclass(slots=True)
 class Verification:
-    """The content of a data directory, and its damage."""
+    """A report on a data directory's contents and any damage found."""
 
     directory: Path
     identity: Identity | None = None
     meta_lost: bool = False
-    """Whether the identity is from the log. The next start writes ``meta`` again."""
+    """Whether the identity was recovered from the log. If so, the next startup recreates ``meta``."""
     incarnation: str | None = None
-    """The incarnation that was drawn for the next initialization, if any."""
+    """The incarnation reserved for the next initialization, if any."""
     segments: list[SegmentReport] = dataclasses.field(default_factory=list)
     snapshots: list[SnapshotReport] = dataclasses.field(default_factory=list)
-    """The newest last."""
+    """One report per snapshot, oldest first."""
     unfinished: list[Path] = dataclasses.field(default_factory=list)
     torn: TornWrite | None = None
     damage: list[CorruptionError] = dataclasses.field(default_factory=list)
-    """Each error has the file and the offset."""
+    """The damage found. Each error includes the file and the offset."""
     recovered: RecoveredState | None = None
-    """The state that a peer starts with. None without an identity, or if damage prevents the start."""
+    """The state that a peer would start with, or None if there is no identity or damage prevents startup."""
 
     @property
     def can_start(self) -> bool:
-        """Whether a peer can start here: nothing is damaged, except older snapshots, which it does not need."""
+        """Whether a peer can start from this directory. Damage is tolerated only in older, unneeded snapshots."""
         needed = self.snapshots[-1].path if self.snapshots else None
         spare = {str(snapshot.path) for snapshot in self.snapshots if snapshot.path != needed}
         return all(error.file in spare for error in self.damage)
 
 
 def verify(directory: Path, filesystem: FileSystem | None = None) -> Verification:
-    """Read everything in the data directory. Damage is not raised, but listed in the result.
+    """Read the entire data directory. Damage is listed in the result rather than raised.
 
-    Raises ConfigurationError if this is not a data directory, DataDirInUseError while a peer uses it, and StorageError
-    for files that cannot be read or that a newer version wrote.
+    Raises ConfigurationError if the path is not a data directory, DataDirInUseError if a peer is using it, and
+    StorageError if a file cannot be read or was written by a newer release.
     """
     filesystem = ReadOnlyFileSystem() if filesystem is None else filesystem
     names = filesystem.list_directory(directory)
@@ -145,7 +145,7 @@ def _recording_damage(report: Verification) -> Iterator[None]:
 
 
 def _read_log(filesystem: FileSystem, directory: Path, report: Verification, *, exists: bool) -> LogScan:
-    """Read every segment. The result covers the last segments that continue each other without damage."""
+    """Read every segment, and return the scan of the final run of consecutive, undamaged segments."""
     scan = LogScan()
     names = filesystem.list_directory(directory) if exists else []
     report.unfinished += [directory / name for name in names if name.endswith(TEMPORARY_SUFFIX)]
@@ -159,8 +159,8 @@ def _read_log(filesystem: FileSystem, directory: Path, report: Verification, *, 
             scan.read_segment(path, data, last=last)
         except CorruptionError as error:
             report.damage.append(error)
-            # The damage may lie between the segments. So read this one again, starting from its own head, to find all
-            # other damage in it.
+            # The damage may lie between two segments, so rescan this segment from its own header to find any other
+            # damage in it.
             scan, before = LogScan(), 0
             try:
                 scan.read_segment(path, data, last=last)

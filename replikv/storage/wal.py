@@ -1,9 +1,9 @@
-"""The write-ahead log. Each write takes one frame, one ``pwrite`` and one ``fdatasync``.
+"""The write-ahead log. Each write uses one frame, one ``pwrite`` and one ``fdatasync``.
 
-The segments were filled with zeros and synced before, so that a sync has no metadata to write.
+Segments are zero-filled and synced in advance, so a sync does not have to write file metadata.
 
-The module ``records`` encodes the content of frames. ``frames`` encodes the frames, and decides whether an invalid one
-is torn or damaged. ``segments`` creates the files, and ``replay`` reads the log at the start.
+The ``records`` module encodes frame contents. ``frames`` encodes the frames and tells torn frames from damaged ones.
+``segments`` creates the files, and ``replay`` reads the log at startup.
 """
 
 from __future__ import annotations
@@ -25,14 +25,15 @@ from replikv.storage.uring import IoUring
 __all__ = ["Wal"]
 
 ASYNC_WRITE_BYTES_MAX = 256 * 1024
-"""How much :meth:`Wal.begin` accepts. It runs in the event loop, and copying more would take over a millisecond."""
+"""The largest payload that :meth:`Wal.begin` accepts. That method runs in the event loop, and copying more would take
+over a millisecond."""
 
 
 class Wal:
     """A log that is open for appending. Use :meth:`create` or :meth:`open` to get one."""
 
     marker: SnapshotMetadata
-    """The newest snapshot, for the head of the next segment. The user of the log sets it."""
+    """The newest snapshot, which is recorded at the start of the next segment. The log's owner keeps it up to date."""
 
     def __init__(
         self,
@@ -53,16 +54,17 @@ class Wal:
         self._hard_state = hard_state
         # The index of the last entry. The next entry must follow it or replace an earlier one.
         self._last_index = marker.index
-        # In order; the last one is open in _file and gets the frames. Empty only until the first call of _cut.
+        # The segments, in order. The last one is open as _file and receives new frames. The list is empty only until
+        # the first call to _cut.
         self._segments: list[Segment] = []
         self._file: File | None = None
-        # The next frame: its offset in the last segment, its sequence number, and the checksum of the frame before it.
+        # The next frame's offset in the last segment, its sequence number, and the previous frame's checksum.
         self._offset = 0
         self._sequence = FIRST_SEQUENCE
         self._previous = 0
-        # A write that failed on a full disk may have left bytes between _offset and here. 0 if there are none.
+        # The end offset of any bytes that a write to a full disk may have left after _offset, or 0 if there are none.
         self._leftover_end = 0
-        # What finish() needs to know: the ring; the frame's length and checksum; its writes, and its last index.
+        # The background write for finish(): the ring, the frame's length and checksum, the writes, and the last index.
         self._inflight: tuple[IoUring, int, int, Sequence[Write], int] | None = None
         self._failure: BaseException | None = None
 
@@ -80,7 +82,7 @@ class Wal:
         marker: SnapshotMetadata,
         hard_state: HardState,
     ) -> Wal:
-        """A new log that begins after ``marker``, durable on return. Deletes the segments of an earlier attempt."""
+        """Durably create a log that starts after ``marker``, deleting any segments left by an earlier attempt."""
         remove_temporaries(filesystem, directory)
         for _, name in segment_names(filesystem.list_directory(directory)):
             filesystem.unlink(directory / name)
@@ -105,12 +107,12 @@ class Wal:
     def open(
         cls, filesystem: FileSystem, directory: Path, *, segment_bytes: int, ahead: bool
     ) -> tuple[Wal, Replay] | None:
-        """The log of the directory and its content. None if it was never written to.
+        """Open the log in the directory, and return it with its replayed contents, or None if it was never written.
 
-        Cuts off a torn last frame, durably. Raises CorruptionError with file and offset for any other difference from
-        what was written.
+        A torn final frame is durably truncated. Any other deviation from what was written raises CorruptionError with
+        the file and offset.
         """
-        filesystem.sync_directory(directory)  # after a crash, a visible name may not be durable yet
+        filesystem.sync_directory(directory)  # after a crash, a visible entry may not be durable yet
         remove_temporaries(filesystem, directory)
         scan = scan_log(filesystem, directory)
         replay = scan.replay
@@ -132,15 +134,15 @@ class Wal:
 
     @property
     def frames_written(self) -> int:
-        """How many frames were ever written to this log, including the first one, which has only its head."""
+        """The total number of frames ever written to this log, including the first, which has only header records."""
         return self._sequence - FIRST_SEQUENCE
 
     # -- writing -------------------------------------------------------------------------------------------------------
 
     def write(self, writes: Sequence[Write]) -> None:
-        """Append the writes as one frame and sync it. Raises the errors of ``Storage.write``.
+        """Append the writes as one frame and sync it. Raises the same errors as ``Storage.write``.
 
-        Raises InternalError, before anything is written, if the entries would leave a gap.
+        If the entries would leave a gap, raises InternalError before writing anything.
         """
         self._check_not_failed()
         last_index = self._last_index_after(writes)
@@ -157,7 +159,10 @@ class Wal:
         self._last_index = last_index
 
     def begin(self, writes: Sequence[Write], ring: IoUring) -> bool:
-        """Begin to append the writes as one frame. False if that takes more, or too long: call :meth:`write`."""
+        """Start appending the writes as one frame in the background.
+
+        Returns False if that would need extra I/O or take too long, in which case the caller must use :meth:`write`.
+        """
         self._check_not_failed()
         last_index = self._last_index_after(writes)
         fragments = encode_writes(writes)
@@ -179,7 +184,7 @@ class Wal:
         return True
 
     def finish(self) -> bool:
-        """End what :meth:`begin` has begun; whether it is durable. If not, call :meth:`write`."""
+        """Complete the write started by :meth:`begin`, and return whether it is durable. If not, call :meth:`write`."""
         assert self._inflight is not None
         assert isinstance(self._file, OsFile)
         (ring, length, checksum, writes, last_index), self._inflight = self._inflight, None
@@ -199,14 +204,14 @@ class Wal:
         return durable
 
     def release(self, index: int) -> None:
-        """Delete the segments that have only entries up to ``index``, but never the last one.
+        """Delete the segments that contain no entries beyond ``index``, except for the last segment.
 
-        If the disk is too full to delete, the segments stay until the next call. Any other failure is final, as for a
-        write: it is unknown which deletions are durable, so further ones could leave a gap.
+        If the disk is too full to delete them, the segments remain until the next call. Any other failure is fatal, as
+        it is for a write, because it is unknown which deletions are durable and further deletions could leave a gap.
         """
         self._check_not_failed()
-        # The first frame of a segment repeats the identity, term and vote. While the last segment has no frame, the
-        # segment before it is needed for them.
+        # A segment's first frame repeats the identity, term and vote. Until the last segment has a frame, the previous
+        # segment is still needed for that state.
         needed = 1 if self._offset > FRAMES_START else 2
         try:
             while len(self._segments) > needed and self._segments[0].last_index <= index:
@@ -215,18 +220,18 @@ class Wal:
                 except StorageFullError:
                     return  # copy-on-write file systems need free space to delete a file
                 del self._segments[0]
-                # Sync after each deletion. Otherwise a crash could undo only the first of two, which would leave a gap.
+                # Sync after each deletion. Otherwise, a crash could undo the first of two deletions and leave a gap.
                 self._filesystem.sync_directory(self._directory)
         except BaseException as error:
             self._failure = error
             raise
 
     def missing(self) -> list[Path]:
-        """The paths of segments that are no longer in the directory."""
+        """Return the paths of any segments that have disappeared from the directory."""
         return [segment.path for segment in self._segments if not self._filesystem.exists(segment.path)]
 
     def close(self) -> None:
-        """Close the files, and end the background thread."""
+        """Close the files and stop the background thread."""
         self._allocator.close()
         if self._file is not None:
             self._file.close()
@@ -260,7 +265,7 @@ class Wal:
         self._appended(len(frame), checksum, writes)
 
     def _appended(self, length: int, checksum: int, writes: Sequence[Write]) -> None:
-        """A frame of this length is durable."""
+        """Update the log's state after a frame of this length has become durable."""
         self._offset += length
         self._sequence, self._previous = self._sequence + 1, checksum
         segment = self._segments[-1]
@@ -273,7 +278,7 @@ class Wal:
             self._allocator.prepare()
 
     def _cut(self, fragments: list[bytes], writes: Sequence[Write]) -> None:
-        """Begin a new segment that has room for the parts."""
+        """Start a new segment with room for the fragments."""
         header = SegmentHeader(
             sequence=self._segments[-1].header.sequence + 1 if self._segments else 1,
             first_index=next((write.entries[0].index for write in writes if write.entries), self._last_index + 1),
@@ -291,7 +296,7 @@ class Wal:
         return encode_header_records(self._identity, self.marker, self._hard_state)
 
     def _wipe_leftover(self) -> None:
-        """Overwrite the bytes of a failed write with zeros. With them, a torn next frame could look damaged."""
+        """Zero out the remains of a failed write, which could otherwise make a later torn frame look damaged."""
         assert self._file is not None
         wipe(self._file, self._offset, self._leftover_end)
         sync(self._file)

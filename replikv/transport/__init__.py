@@ -1,1 +1,1 @@
-"""Transports, which move frames between peers: the base class, one in memory for tests, and one over TCP."""
+"""Transports carry frames between peers. Includes the interface, a TCP transport and an in-memory one for tests."""

@@ -1,4 +1,4 @@
-"""Parses addresses of peers: ``host:port``, with brackets around an IPv6 address."""
+"""Parses peer addresses of the form ``host:port``, where an IPv6 host is enclosed in brackets."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ ANY_HOST: Final = frozenset({"0.0.0.0", "::"})  # noqa: S104  # rejected as an a
 
 
 class Address(NamedTuple):
-    """An address to dial or to listen on: a host name or an IP address, and a port."""
+    """An address to dial or listen on, consisting of a host name or IP address and a port."""
 
     host: str
     port: int
@@ -27,9 +27,9 @@ class Address(NamedTuple):
 
 
 def parse_address(text: str, *, listening: bool = False) -> Address:
-    """Host and port of an address. ``listening`` allows port 0, which stands for any free port.
+    """Parse an address into its host and port. ``listening`` allows port 0, which selects any free port.
 
-    A host name is not resolved here, because it may lead to another machine later. Raises ConfigurationError.
+    Host names are not resolved here, because they may point to a different host later. Raises ConfigurationError.
     """
     if "://" in text:
         rest = text.partition("://")[2].partition("/")[0]
@@ -64,7 +64,7 @@ def _ipv6(text: str, host: str) -> str:
 
 
 def is_ip_address(host: str) -> bool:
-    """Whether the host is an IP address. Otherwise it is a name, which may be resolved differently later."""
+    """Return whether the host is an IP address rather than a name, which could resolve differently later."""
     try:
         ipaddress.ip_address(host)
     except ValueError:
@@ -91,7 +91,7 @@ def _name(text: str, host: str) -> str:
     if not host.isprintable() or any(character in " /@[]?#" for character in host):
         raise ConfigurationError(f"address {text!r} has characters that a host name cannot have: {EXPECTED}")
     try:
-        host.encode("idna")  # getaddrinfo does this first; without this check, its UnicodeError would come at a dial
+        host.encode("idna")  # getaddrinfo does this too, but would raise UnicodeError only when dialing
     except UnicodeError as exc:
         raise ConfigurationError(
             f"address {text!r} has a host name that is invalid in DNS ({exc}): {EXPECTED}"

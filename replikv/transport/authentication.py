@@ -1,15 +1,16 @@
-"""Authentication by a shared secret: two peers prove to each other that they know it, then seal each frame with a MAC.
+"""Shared-secret authentication. Two peers prove that they know the secret, then authenticate each frame with a MAC.
 
-All functions work on bytes, without I/O. ``docs/format.md`` has the layout, ``docs/security.md`` the guarantees.
+All functions operate on bytes and do no I/O. See ``docs/format.md`` for the layout and ``docs/security.md`` for the
+guarantees.
 
-A proof is an HMAC-SHA-256 over a label and the transcript: the bytes of the hello and of the challenge, each with a
-fresh nonce. So a proof is invalid:
+A proof is an HMAC-SHA-256 over a label and the transcript. The transcript consists of the hello and the challenge, each
+of which contains a fresh nonce. A proof is therefore invalid:
 
 - on another connection (replay), because the nonces differ;
 - in the other direction (reflection), because each use of the secret has its own label;
-- with another purpose, node id, protocol version or mechanism (downgrade), because the transcript contains them.
+- with a different purpose, node id, protocol version or mechanism (downgrade), because the transcript contains them.
 
-The keys for the frames are derived in the same way, one for each direction.
+The frame keys, one per direction, are derived in the same way.
 """
 
 from __future__ import annotations
@@ -42,51 +43,55 @@ __all__ = [
 ]
 
 HMAC_SHA256: Final = "hmac-sha256"
-"""The name of the mechanism in the handshake."""
+"""The name that identifies this authentication mechanism in the handshake."""
 
 SECRET_BYTES_MIN: Final = 16
-"""128 bits, if the secret is random. An attacker who has seen a proof can test guesses offline, at any speed, so only
-the number of possible secrets protects it."""
+"""The minimum secret length, which gives 128 bits if the secret is random. An attacker who has seen a proof can test
+guesses offline with no rate limit, so the secret's entropy is its only protection."""
 
 SECRETS_MAX: Final = 4
-"""The largest number of secrets that a peer accepts at the same time. To change a secret, two are needed."""
+"""The maximum number of secrets that a peer accepts at a time. Rotating a secret requires two."""
 
 NONCE_BYTES: Final = 32
 PROOF_BYTES: Final = hashlib.sha256().digest_size
 
 MAC_BYTES: Final = 16
-"""The length of a seal: HMAC-SHA-256, truncated to 128 bits (RFC 2104, section 5). An attacker has one attempt, because
-the first invalid seal ends the connection."""
+"""The length of a frame's MAC, which is HMAC-SHA-256 truncated to 128 bits (RFC 2104, section 5). An attacker gets only
+one attempt, because the first invalid MAC closes the connection."""
 
 _SEQUENCE: Final = struct.Struct(">Q")
 _LENGTH: Final = struct.Struct(">I")
 
 
 SECRET_VARIABLE: Final = "REPLIKV_SECRET"  # noqa: S105  # the name of the variable, not a secret
-"""The environment variable for the secret, used if there is no ``secret=``. It may have several secrets, one a line."""
+"""The environment variable that supplies the secret if ``secret=`` is not given. It may contain several secrets, one
+per line."""
 
 
 class Label(enum.Enum):
-    """The purpose of a tag. Only one side uses each label, at one step. The protocol has them: never change one."""
+    """The domain separation label of an HMAC tag.
+
+    Each label is used by one side at one step. The values are part of the protocol and must never change.
+    """
 
     RESPONDER = b"responder"
     DIALER = b"dialer"
     ADMITTED = b"admitted"
-    """The last proof of the handshake, by the responder."""
+    """The label for the responder's final proof, which completes the handshake."""
     DIALER_REFUSES = b"dialer refuses"
     RESPONDER_REFUSES = b"responder refuses"
     FRAMES_OF_DIALER = b"frames of dialer"
-    """Derives the key for the frames that the dialer sends."""
+    """The label used to derive the key for frames sent by the dialer."""
     FRAMES_OF_RESPONDER = b"frames of responder"
 
 
 def generate_nonce() -> bytes:
-    """Random bytes that are never used twice."""
+    """Return a fresh random nonce."""
     return secrets.token_bytes(NONCE_BYTES)
 
 
 def transcript_of(hello: bytes, challenge: bytes) -> bytes:
-    """A hash of the first frames of both sides, as 32 bytes."""
+    """Return the 32-byte hash of the hello and challenge frames."""
     digest = hashlib.sha256()
     for body in (hello, challenge):
         digest.update(_LENGTH.pack(len(body)) + body)
@@ -94,15 +99,15 @@ def transcript_of(hello: bytes, challenge: bytes) -> bytes:
 
 
 def tag(secret: bytes, label: Label, transcript: bytes, reason: str = "") -> bytes:
-    """A proof or a key, which can be computed only with the secret. A tag of a refusal also covers its ``reason``."""
+    """Compute a proof or a key from the secret. The tag of a refusal also covers its ``reason``."""
     return hmac.digest(secret, b"replikv 1 " + label.value + b"\0" + transcript + reason.encode(), "sha256")
 
 
 class SharedSecret:
-    """The secret of a cluster, or several while it is being changed."""
+    """A cluster's shared secret, or several secrets during rotation."""
 
     def __init__(self, secret: str | bytes | Sequence[str | bytes]) -> None:
-        """Raises ConfigurationError if a secret is too short or has the wrong type."""
+        """Validate the secrets. Raises ConfigurationError if a secret is too short or has the wrong type."""
         alternatives: object = [secret] if isinstance(secret, str | bytes) else secret
         if not isinstance(alternatives, Sequence) or isinstance(alternatives, bytearray | memoryview):
             raise ConfigurationError(f"secret must be str, bytes or a list of those, not {type(secret).__name__}")
@@ -114,7 +119,10 @@ class SharedSecret:
 
     @classmethod
     def from_environment(cls) -> SharedSecret | None:
-        """The secrets in ``REPLIKV_SECRET``; None if it is not set. Raises ConfigurationError, also if it is empty."""
+        """Read the secrets from ``REPLIKV_SECRET``, or return None if the variable is not set.
+
+        Raises ConfigurationError if the value is empty or invalid.
+        """
         text = os.environ.get(SECRET_VARIABLE)
         if text is None:
             return None
@@ -132,20 +140,20 @@ class SharedSecret:
         return f"<{len(self._secrets)} shared secrets>"
 
     def proofs(self, transcript: bytes) -> bytes:
-        """The proofs of the responder, one for each secret that it accepts."""
+        """Return the responder's concatenated proofs, one for each secret that it accepts."""
         return b"".join(tag(secret, Label.RESPONDER, transcript) for secret in self._secrets)
 
     def shared(self, transcript: bytes, proofs: bytes) -> bytes | None:
-        """The first of our secrets for which the responder has sent a valid proof."""
+        """Return the first of our secrets for which the responder sent a valid proof, or None."""
         given = [proofs[start : start + PROOF_BYTES] for start in range(0, len(proofs), PROOF_BYTES)]
         for secret in self._secrets:
             expected = tag(secret, Label.RESPONDER, transcript)
-            if any([hmac.compare_digest(expected, proof) for proof in given[:SECRETS_MAX]]):  # noqa: C419  # all of them
+            if any([hmac.compare_digest(expected, proof) for proof in given[:SECRETS_MAX]]):  # noqa: C419  # check every proof
                 return secret
         return None
 
     def known(self, label: Label, transcript: bytes, proof: bytes, reason: str = "") -> bytes | None:
-        """The one of our secrets that this tag was computed with, or None."""
+        """Return the secret that ``proof`` was computed with, or None if it matches none of our secrets."""
         for secret in self._secrets:
             if hmac.compare_digest(tag(secret, label, transcript, reason), proof):
                 return secret
@@ -171,14 +179,14 @@ def _as_bytes(secret: str | bytes) -> bytes:
 
 
 class MacFrameEncoder:
-    """Adds seals to the frames that one side of a connection sends. Encode the frames in the order of sending."""
+    """Appends a MAC to each outgoing frame of a connection. Frames must be encoded in the order they are sent."""
 
     def __init__(self, key: bytes) -> None:
         self._key = key
         self._count = 0
 
     def encode(self, frames: Iterable[bytes]) -> bytes:
-        """As :func:`encode_frames`, but each frame is followed by its seal."""
+        """Encode the frames like :func:`encode_frames`, appending a MAC to each."""
         key, signed = self._key, []
         for frame in frames:
             signed.append(frame + hmac.digest(key, _SEQUENCE.pack(self._count) + frame, "sha256")[:MAC_BYTES])
@@ -187,7 +195,7 @@ class MacFrameEncoder:
 
 
 class MacFrameDecoder(FrameDecoder):
-    """Splits a stream into frames and checks their seals. So it detects changed, missing, repeated and moved frames."""
+    """Splits a stream into frames and verifies their MACs, to detect altered, lost, replayed or reordered frames."""
 
     def __init__(self, limit: int, key: bytes) -> None:
         super().__init__(limit + MAC_BYTES)
@@ -195,7 +203,7 @@ class MacFrameDecoder(FrameDecoder):
         self._count = 0
 
     def feed(self, data: bytes) -> list[bytes]:
-        """The frames that these bytes complete, without their seals. Raises ProtocolError."""
+        """Return the frames completed by these bytes, with their MACs removed. Raises ProtocolError."""
         return [self._verify(frame) for frame in super().feed(data)]
 
     def _verify(self, signed: bytes) -> bytes:

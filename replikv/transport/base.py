@@ -1,8 +1,8 @@
-"""The interface of transports. A transport moves opaque frames between peers.
+"""The transport interface. A transport carries opaque frames between peers.
 
-Each frame arrives at most once, and in order as long as the connection lasts. Raft needs no more, because it repeats
-messages that were lost. A transport never blocks its caller. A slow peer never delays the frames for another peer. The
-queue for each peer is bounded in bytes.
+Each frame is delivered at most once, and in order for the lifetime of a connection. This is enough for Raft, which
+retransmits lost messages. A transport never blocks its caller, and a slow peer never delays frames for other peers.
+Each peer's queue has a size limit in bytes.
 """
 
 from __future__ import annotations
@@ -20,108 +20,116 @@ __all__ = ["PROTOCOL_MAX", "PROTOCOL_MIN", "Channel", "Hello", "Receiver", "Tran
 
 PROTOCOL_MIN = 1
 PROTOCOL_MAX = 1
-"""The versions of the peer protocol that this release speaks; two peers use the highest that both speak."""
+"""The range of peer protocol versions that this release supports. Two peers use the highest version they share."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Hello:
-    """The description of itself that each side of a connection sends first."""
+    """The identity that each side sends at the start of a connection."""
 
     cluster_id: str
     node_id: str
     incarnation: str
     bound_index: int = 0
-    """The log index at which the membership recorded this incarnation for the node id. Until the sender knows of that
-    record: the index of the membership by which it is a member."""
+    """The log index at which the membership bound this incarnation to the node id. Until the sender has seen that
+    entry, this is the index of the membership that makes it a member."""
     address: str = ""
-    """The address where other peers dial the sender."""
+    """The address at which other peers can dial the sender."""
     protocol_min: int = PROTOCOL_MIN
     protocol_max: int = PROTOCOL_MAX
     attributes: Mapping[str, str] = dataclasses.field(default_factory=dict)
-    """For data of later versions. A receiver ignores those that it does not know."""
+    """Extension data for later releases. A receiver ignores attributes that it does not recognize."""
 
 
 class Channel(abc.ABC):
-    """A separate connection to one peer, for long transfers such as snapshots.
+    """A dedicated connection to one peer, for long transfers such as snapshots.
 
-    Frames arrive complete, once and in order. If that fails, both sides get ``trio.BrokenResourceError``. ``send``
-    waits while the other side is slow. After a cancelled ``send`` or ``receive``, only ``aclose`` may be called.
+    Frames are delivered intact, exactly once and in order. If that is not possible, both sides raise
+    ``trio.BrokenResourceError``. ``send`` applies backpressure when the remote peer is slow. After ``send`` or
+    ``receive`` is cancelled, only ``aclose`` may be called.
     """
 
     hello: Hello | None = None
-    """The hello of the other side, if it answered a :meth:`Transport.call`; otherwise None."""
+    """The remote peer's hello if the channel was opened with :meth:`Transport.call`, and None otherwise."""
 
     @abc.abstractmethod
     async def send(self, frame: bytes) -> None:
-        """Send one frame. Raises trio.BrokenResourceError, trio.ClosedResourceError."""
+        """Send one frame. Raises trio.BrokenResourceError or trio.ClosedResourceError."""
 
     @abc.abstractmethod
     async def receive(self) -> bytes:
-        """The next frame. Raises trio.EndOfChannel after the other side has closed, and trio.BrokenResourceError."""
+        """Return the next frame.
+
+        Raises trio.EndOfChannel once the remote peer has closed the channel, and trio.BrokenResourceError if the
+        channel breaks.
+        """
 
     @abc.abstractmethod
     async def aclose(self) -> None:
-        """Close the channel at once. Never raises."""
+        """Close the channel immediately. Never raises."""
 
 
 class Receiver(Protocol):
-    """The callbacks of a transport, which the peer implements. Those that are not async must return at once."""
+    """The callbacks that a peer provides to its transport. The synchronous callbacks must not block."""
 
     def hello(self) -> Hello:
-        """The current hello of this peer. The transport calls this for each connection."""
+        """Return this peer's current hello. The transport calls this for every connection."""
         ...
 
     def admit(self, hello: Hello) -> str | None:
-        """Decide on a connection: None accepts the other side, a sentence rejects it and says why."""
+        """Decide whether to accept a connection. Return None to accept it, or a reason to reject it."""
         ...
 
     def receive(self, node_id: str, frame: bytes) -> None:
-        """Receive a frame from an admitted peer."""
+        """Handle a frame from an admitted peer."""
         ...
 
     def connected(self, node_id: str) -> None:
-        """The connection that carries our frames to this peer is open."""
+        """Handle the opening of the outbound connection to a peer."""
         ...
 
     def disconnected(self, node_id: str) -> None:
-        """The connection that carries our frames to this peer is closed. Frames in transit may be lost."""
+        """Handle the closing of the outbound connection to a peer. Frames in transit may have been lost."""
         ...
 
     def unreachable(self, node_id: str) -> None:
-        """A dial has found no peer at the address. If that peer leads, an election begins without the timeout.
+        """Handle a dial that found no peer listening. If that peer is the leader, an election starts immediately.
 
-        A transport need not report this. One that does should dial at once when a connection was closed.
+        Reporting this is optional. A transport that does should redial immediately when a connection closes.
         """
         ...
 
     def refused(self, node_id: str, reason: str) -> None:
-        """A peer that we dialed rejected our hello.
+        """Handle the rejection of our hello by a peer that we dialed.
 
-        ``reason`` is the sentence of that peer. But if one side failed to authenticate to the other, it is our own
-        sentence, which begins with "not authenticated". The transport goes on dialing, with long pauses.
+        ``reason`` is the remote peer's message. If either side failed to authenticate, it is instead a local message
+        that starts with "not authenticated". The transport keeps redialing with a long backoff.
         """
         ...
 
     def turned_away(self, hello: Hello, reason: str) -> None:
-        """A peer that dialed us rejected our hello. With a secret or TLS, only authenticated peers cause this call."""
+        """Handle the rejection of our hello by a peer that dialed us.
+
+        With a secret or TLS, this is called only for authenticated peers.
+        """
         ...
 
     async def serve_channel(self, node_id: str, channel: Channel) -> None:
-        """Serve a channel that a member opened. It is closed when this returns or raises trio's resource errors."""
+        """Serve a channel opened by a member. It is closed when this method returns or raises a trio resource error."""
         ...
 
     async def serve_stranger(self, hello: Hello, channel: Channel) -> None:
-        """Serve a channel that a process opened with :meth:`Transport.call`. The process may not be a member.
+        """Serve a channel opened with :meth:`Transport.call` by a process that is not necessarily a member.
 
-        Its hello was authenticated, but ``admit`` was not called. The channel is closed when this returns or raises
-        trio's resource errors. This must end even if the other side sends nothing, because the number of strangers that
-        are served at the same time is limited.
+        The caller's hello has been authenticated, but ``admit`` has not been called. The channel is closed when this
+        method returns or raises a trio resource error. The method must return even if the caller sends nothing, because
+        only a limited number of such calls are served concurrently.
         """
         ...
 
 
 class Transport(abc.ABC):
-    """Moves frames between this peer and others. Each instance serves one peer, and runs once."""
+    """Carries frames between this peer and others. Each instance serves one peer and can be run only once."""
 
     @abc.abstractmethod
     async def run(
@@ -132,26 +140,27 @@ class Transport(abc.ABC):
         settings: Settings,
         task_status: trio.TaskStatus[str] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Listen, dial and deliver until cancelled. Calls ``task_status.started(address)`` once it listens.
+        """Listen, dial and deliver frames until cancelled. Calls ``task_status.started(address)`` once listening.
 
-        ``listen`` is the address to bind. ``started`` gets the bound address, with the actual port if it was 0.
+        ``listen`` is the address to bind. ``started`` receives the bound address, with the actual port if port 0 was
+        requested.
 
         Raises ConfigurationError if the address is invalid, and AddressError if it cannot be bound.
         """
 
     @abc.abstractmethod
     def set_peer(self, node_id: str, address: str | None) -> None:
-        """Keep a connection to the peer at this address from now on. None drops the connection and all queued frames.
+        """Maintain a connection to the peer at this address. Pass None to drop the connection and all queued frames.
 
-        None also closes all connections and channels that the peer has opened to us, so that it notices. If it dials
-        again, ``admit`` is called again. Channels of :meth:`call` stay open, because they do not belong to a member.
+        Passing None also closes all inbound connections and channels from the peer, so that it notices. If it redials,
+        ``admit`` is called again. Channels opened with :meth:`call` stay open, because they do not belong to a member.
         """
 
     def dial_rarely(self, node_id: str, rarely: bool) -> None:  # noqa: B027  # optional: only saves work
-        """Whether the pauses between failed dials of this peer may grow long: it dials this one when it returns."""
+        """Set whether to allow a long reconnect backoff for a peer that will dial us when it comes back."""
 
     def is_connected(self, node_id: str) -> bool:
-        """Whether the connection that carries our frames to the peer is open. By default from :meth:`statistics`."""
+        """Return whether the outbound connection to the peer is open. The default uses :meth:`statistics`."""
         return bool(self.statistics().get(node_id, {}).get("connected"))
 
     def check_address(self, address: str) -> None:  # noqa: B027  # optional: any string may be an address
@@ -159,42 +168,42 @@ class Transport(abc.ABC):
 
     @abc.abstractmethod
     def send(self, node_id: str, frame: bytes) -> bool:
-        """Queue a frame. False if it was dropped: the peer is unknown or not connected, or its queue is full."""
+        """Queue a frame. Return False if it was dropped because the peer is unknown, disconnected or backlogged."""
 
     @abc.abstractmethod
     async def open_channel(self, node_id: str) -> Channel:
-        """Open a channel to a peer. Raises OSError if it is unreachable or rejects us, and AuthenticationError."""
+        """Open a channel to a peer. Raises OSError if the peer is unreachable or rejects us, or AuthenticationError."""
 
     @abc.abstractmethod
     async def call(self, address: str, hello: Hello, settings: Settings) -> Channel:
-        """Open a channel to the process at an address, without being a member. A process that joins uses this.
+        """Open a channel to the process at ``address`` without being a member, as a joining process does.
 
-        This also works before and after ``run``. The caller must close the channel. The other side runs
-        :meth:`Receiver.serve_stranger`. Neither side calls ``admit``, so the hello may have another cluster id, none,
-        or a node id that is taken.
+        This also works before and after ``run``. The caller must close the channel. The remote process runs
+        :meth:`Receiver.serve_stranger`. Neither side calls ``admit``, so the hello may have a different or empty
+        cluster id, or a node id that is already taken.
 
-        Raises ConfigurationError if the address is invalid, and OSError if no process answers there in time or if it
-        rejects the call. Its subclass AuthenticationError means that one side failed to authenticate.
+        Raises ConfigurationError if the address is invalid, and OSError if no process responds in time or the call is
+        rejected. The OSError subclass AuthenticationError means that one side failed to authenticate.
         """
 
     async def resolve(self, address: str) -> Sequence[str]:
-        """All addresses that the host name of this one resolves to, one for each peer. By default, only itself.
+        """Resolve the host name in ``address`` to one address per peer. The default returns ``address`` unchanged.
 
-        Empty if the name cannot be resolved now.
+        The result is empty if the name cannot currently be resolved.
         """
         return [address]
 
     def doctor(self) -> list[str]:
-        """Problems of the transport itself, as sentences for :meth:`Cluster.doctor`. By default none."""
+        """Return the transport's own findings for :meth:`Cluster.doctor`. The default returns none."""
         return []
 
     def objections(self) -> Mapping[str, str]:
-        """The peers that we dial, but reject when they answer: node id -> reason. By default none."""
+        """Return the reason, by node id, for each dialed peer whose hello we rejected. The default returns none."""
         return {}
 
     @abc.abstractmethod
     def statistics(self) -> Mapping[str, Mapping[str, int]]:
-        """Counters for each peer.
+        """Return the counters for each peer.
 
         They are ``connected`` (0 or 1), ``queued_bytes``, ``sent_frames``, ``dropped_frames`` and ``received_frames``.
         """

@@ -1,4 +1,4 @@
-"""Rules for the address that a peer listens on: what an error means, and whether other machines can reach it."""
+"""Binds a peer's listen address, explains bind errors, and checks whether other hosts can reach the address."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ __all__ = ["dual_stack_socket", "is_exposed", "listen_failure", "may_succeed_lat
 
 
 async def open_listeners(host: str, port: int) -> list[trio.SocketListener]:
-    """Listen at an IP address. ``::`` takes IPv4, too, which trio's listeners turn off. Raises OSError."""
+    """Listen on an IP address. Unlike with trio's listeners, ``::`` also accepts IPv4. Raises OSError."""
     if host != "::":
         return await trio.open_tcp_listeners(port, host=host)
     try:
@@ -25,7 +25,7 @@ async def open_listeners(host: str, port: int) -> list[trio.SocketListener]:
     except OSError as exc:
         if exc.errno != errno.EAFNOSUPPORT:
             raise
-        return await trio.open_tcp_listeners(port, host="0.0.0.0")  # noqa: S104  # all addresses were asked for
+        return await trio.open_tcp_listeners(port, host="0.0.0.0")  # noqa: S104  # the caller asked for all interfaces
     try:
         await dual_stack.bind((host, port))
         dual_stack.listen(socket.SOMAXCONN)
@@ -36,17 +36,17 @@ async def open_listeners(host: str, port: int) -> list[trio.SocketListener]:
 
 
 def dual_stack_socket() -> trio.socket.SocketType:
-    """A socket for IPv6 and IPv4, not bound yet. Raises OSError."""
+    """Return an unbound socket that accepts both IPv6 and IPv4. Raises OSError."""
     dual_stack = trio.socket.socket(socket.AF_INET6, socket.SOCK_STREAM)
-    with contextlib.suppress(OSError):  # some systems have no sockets for both
-        if not hasattr(socket, "SO_EXCLUSIVEADDRUSE"):  # on Windows, this would let others take the port
+    with contextlib.suppress(OSError):  # some systems do not support dual-stack sockets
+        if not hasattr(socket, "SO_EXCLUSIVEADDRUSE"):  # on Windows, SO_REUSEADDR lets others steal the port
             dual_stack.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         dual_stack.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
     return dual_stack
 
 
 def listen_failure(address: Address, exc: OSError) -> str:
-    """The cause of a failed bind, and what to do."""
+    """Return a message that explains why the bind failed and what to do."""
     if isinstance(exc, socket.gaierror):
         return f"the name {address.host} cannot be resolved ({exc.strerror}); check its spelling"
     if exc.errno == errno.EADDRINUSE:
@@ -66,13 +66,13 @@ def listen_failure(address: Address, exc: OSError) -> str:
 
 
 def may_succeed_later(address: Address, error: AddressError) -> bool:
-    """Whether a later attempt may succeed: the host name is not in DNS yet, or still leads to another machine."""
+    """Return whether a retry may succeed, because the host name is not in DNS yet or still points to another host."""
     unknown = isinstance(error.__cause__, socket.gaierror)
     return (unknown or error.errno == errno.EADDRNOTAVAIL) and not is_ip_address(address.host)
 
 
 def is_exposed(hosts: Iterable[str]) -> bool:
-    """Whether other machines can reach one of these IP addresses."""
+    """Return whether any of these IP addresses is reachable from other hosts."""
     return not all(_is_loopback(host) for host in hosts)
 
 

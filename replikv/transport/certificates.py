@@ -1,4 +1,4 @@
-"""Warnings before certificates expire. Peers reject connections with an expired certificate."""
+"""Certificate expiry warnings. Peers reject connections that present an expired certificate."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ __all__ = ["Validity", "expiry_warning"]
 DAY_S: Final = 86_400.0
 
 EXPIRY_WARNING_S: Final = 30 * DAY_S
-"""How long before its end a certificate causes a warning. Clients of Let's Encrypt renew at that time, too."""
+"""How long before a certificate expires to start warning. Let's Encrypt clients renew at the same point."""
 
 EXPIRY_WARNING_FRACTION: Final = 1 / 6
-"""The warning never comes earlier than in this last part of the validity. cert-manager renews in the last third, so
-certificates that it renews never cause a warning."""
+"""Warnings are limited to this final fraction of the validity period. cert-manager renews when a third of the period
+remains, so the certificates that it manages never trigger a warning."""
 
 
 class Validity(NamedTuple):
@@ -27,7 +27,7 @@ class Validity(NamedTuple):
 
     @classmethod
     def of(cls, certificate: Mapping[str, Any]) -> Validity | None:
-        """The period of a certificate that ``getpeercert()`` returned; None if it returned none."""
+        """Return the validity period of a ``getpeercert()`` result, or None if there is no certificate."""
         if "notBefore" not in certificate or "notAfter" not in certificate:
             return None
         begin, end = certificate["notBefore"], certificate["notAfter"]
@@ -35,7 +35,7 @@ class Validity(NamedTuple):
 
 
 def expiry_warning(owner: str, validity: Validity, now: float) -> str | None:
-    """The warning for a certificate that expires soon, or has expired. None if there is no need for one."""
+    """Return a warning if the certificate has expired or expires soon, and None otherwise."""
     left_s = validity.end - now
     if left_s > min(EXPIRY_WARNING_S, EXPIRY_WARNING_FRACTION * (validity.end - validity.begin)):
         return None

@@ -1,4 +1,4 @@
-"""One TCP connection between two peers, with TLS and handshake, and a channel that uses such a connection."""
+"""A TCP connection between two peers, including TLS and the handshake, and a channel built on top of it."""
 
 from __future__ import annotations
 
@@ -44,21 +44,23 @@ __all__ = [
 ]
 
 RECEIVE_BYTES_MAX: Final = 64 * 1024
-"""The buffer of one read, as in trio. Python allocates it before it knows how many bytes come. Above the mmap threshold
-of glibc (128 KiB), that takes two system calls and page faults: 30 microseconds for an acknowledgement of 60 bytes."""
+"""The buffer size for one read, the same as in trio. Python allocates the buffer before it knows how much data will
+arrive. Above glibc's mmap threshold (128 KiB), the allocation costs two system calls plus page faults, or 30
+microseconds for a 60-byte acknowledgement."""
 
 _READS_DESCRIPTORS: Final = os.name == "posix"
-"""Whether ``os.read`` reads from a socket."""
+"""Whether ``os.read`` works on sockets."""
 
 TLS_RECORDS: Final = (b"\x15\x03", b"\x16\x03")
-"""The first bytes of an alert and of a handshake in TLS. Read as a frame length, they are far over the limit."""
+"""The first bytes of a TLS alert record and a TLS handshake record. Read as frame lengths, they far exceed the limit.
+"""
 
 TLS_ALERT: Final = b"\x15\x03\x01\x00\x02\x02\x46"
-"""The answer to a peer that uses TLS, if this one does not: fatal alert, protocol_version (RFC 8446, section 6)."""
+"""The fatal protocol_version alert (RFC 8446, section 6) that a plaintext peer sends in response to a TLS peer."""
 
 
 class ConnectionLostError(PeerConnectionError):
-    """The connection broke, or could not be opened."""
+    """The connection was lost or could not be established."""
 
 
 def close_inherited(socket: trio.socket.SocketType) -> None:
@@ -68,13 +70,13 @@ def close_inherited(socket: trio.socket.SocketType) -> None:
 
 
 DEAD_AFTER_MAX_S: Final = 86_400.0
-"""Linux rejects keep-alive times above 32,767 s, and a third of this is below."""
+"""The upper bound for ``dead_after_s``. Keepalive times are a third of it, and Linux rejects values above 32,767 s."""
 
 
 def set_tcp_options(stream: trio.SocketStream, dead_after_s: float) -> None:
-    """Set TCP options, so that the kernel ends a connection whose other side has not answered for ``dead_after_s``.
+    """Set TCP options so that the kernel drops the connection if the remote host is silent for ``dead_after_s``.
 
-    Without them, a connection to a machine that vanished stays open, and so does the memory of its queue. Raises
+    Otherwise, a connection to a host that has vanished stays open, and its queue keeps using memory. Raises
     ConnectionLostError.
     """
     dead_after_s = min(dead_after_s, DEAD_AFTER_MAX_S)
@@ -84,12 +86,12 @@ def set_tcp_options(stream: trio.SocketStream, dead_after_s: float) -> None:
         stream.setsockopt(stdlib_socket.SOL_SOCKET, stdlib_socket.SO_KEEPALIVE, 1)
         for name, value in (
             ("TCP_KEEPIDLE", probe_s),
-            ("TCP_KEEPALIVE", probe_s),  # the name of TCP_KEEPIDLE on macOS
+            ("TCP_KEEPALIVE", probe_s),  # the macOS name for TCP_KEEPIDLE
             ("TCP_KEEPINTVL", probe_s),
             ("TCP_KEEPCNT", 2),
             ("TCP_USER_TIMEOUT", max(1, math.ceil(dead_after_s * 1000))),
         ):
-            option = getattr(stdlib_socket, name, None)  # each of these is missing on some system
+            option = getattr(stdlib_socket, name, None)  # not every platform has every option
             if option is not None:
                 stream.setsockopt(stdlib_socket.IPPROTO_TCP, option, value)
     except OSError as exc:
@@ -97,10 +99,10 @@ def set_tcp_options(stream: trio.SocketStream, dead_after_s: float) -> None:
 
 
 class Connection:
-    """A stream of frames to another peer. All its failures are PeerConnectionErrors.
+    """A stream of frames to another peer. Every failure is raised as a PeerConnectionError.
 
-    :meth:`encode` also seals and encrypts, if the connection does. So send everything that was encoded, and in the same
-    order.
+    :meth:`encode` also adds MACs and encrypts, where enabled, so everything that is encoded must be sent, and in the
+    same order.
     """
 
     def __init__(self, stream: trio.SocketStream) -> None:
@@ -121,12 +123,12 @@ class Connection:
         await self.aclose()
 
     def encode(self, frames: Iterable[bytes]) -> bytes:
-        """The bytes to send for these frames. They must follow the bytes of the calls before."""
+        """Encode frames for sending. The results of successive calls must be sent in order."""
         data = self._encode(frames)
         return data if self._tls is None else self._encrypt(data)
 
     def decoder(self, limit: int) -> FrameDecoder:
-        """A decoder for the frames that follow the handshake. It checks their seals. Call this only once."""
+        """Return a decoder for the frames after the handshake, which also verifies any MACs. Call this only once."""
         return MacFrameDecoder(limit, self._receive_key) if self._receive_key else FrameDecoder(limit)
 
     async def send(self, encoded: bytes) -> None:
@@ -137,9 +139,10 @@ class Connection:
             raise ConnectionLostError(_describe(exc)) from exc
 
     def send_nowait(self, encoded: bytes) -> int:
-        """Write as many bytes as the kernel accepts without waiting, and return their number.
+        """Write as many bytes as the kernel accepts without blocking, and return the number written.
 
-        Must not be called while ``send`` runs. Returns 0 if the connection is broken. ``receive`` raises the error.
+        This must not be called while ``send`` is running. If the connection is broken, it returns 0, and the error is
+        raised by ``receive``.
         """
         try:
             return self._stream.send_nowait(encoded)
@@ -147,14 +150,14 @@ class Connection:
             return 0
 
     async def receive(self) -> bytes:
-        """The next bytes that arrive; empty at the end of the stream."""
+        """Return the next available bytes, or empty bytes at the end of the stream."""
         try:
             return await self._receive_some(RECEIVE_BYTES_MAX)
-        except UnauthenticatedError as exc:  # the handshake authenticated the other side, so its bytes were changed
+        except UnauthenticatedError as exc:  # the peer is already authenticated, so the data was altered in transit
             raise ConnectionLostError(str(exc)) from exc
 
     async def start_tls(self, session: TlsSession) -> None:
-        """Do the TLS handshake, and encrypt from now on. Raises UnauthenticatedError, ConnectionLostError."""
+        """Perform the TLS handshake and enable encryption. Raises UnauthenticatedError or ConnectionLostError."""
         error = session.do_handshake(b"")
         while True:
             outgoing = session.outgoing()
@@ -172,12 +175,12 @@ class Connection:
                 raise UnauthenticatedError(f"this peer uses {TLS}, and the other side does not: configure both alike")
             error = session.do_handshake(data)
         self._tls = session
-        self._plain = session.decrypt(b"") or b""  # bytes that came in one packet with the end of the handshake
+        self._plain = session.decrypt(b"") or b""  # data that arrived with the last handshake message
 
     async def do_handshake(self, handshake: Handshake) -> Hello:
-        """Do the handshake of replikv, and return the hello of the other side. Raises PeerConnectionError.
+        """Perform the replikv handshake and return the remote peer's hello. Raises PeerConnectionError.
 
-        Reads no bytes after the handshake: the caller reads them.
+        Any bytes that follow the handshake are left for the caller to read.
         """
         outgoing = handshake.start()
         while True:
@@ -199,23 +202,23 @@ class Connection:
             outgoing = handshake.receive(await self._receive_exactly(frame_length(header, HANDSHAKE_BYTES_MAX)))
 
     def certificate_mismatch(self, hello: Hello) -> str | None:
-        """Why the certificate of the other side does not fit its hello; None if it does."""
+        """Return the reason why the remote peer's certificate does not match its hello, or None if it matches."""
         return None if self._tls is None else self._tls.certificate_mismatch(hello)
 
     def validity(self) -> Validity | None:
-        """The validity of the other side's certificate; None without TLS."""
+        """Return the validity period of the remote peer's certificate, or None without TLS."""
         return None if self._tls is None else self._tls.validity()
 
     def _after_fork_in_child(self) -> None:
-        """Called in a forked child. Closes the socket without trio, whose epoll both processes share."""
+        """Close a forked child's copy of the socket, bypassing trio, whose epoll instance is shared with the parent."""
         close_inherited(self._stream.socket)
 
     def close(self) -> None:
-        """Close without waiting. Tasks that use the connection get ConnectionLostError."""
+        """Close the socket without waiting. Tasks that are using the connection raise ConnectionLostError."""
         self._stream.socket.close()
 
     async def aclose(self) -> None:
-        """Close at once, also when cancelled."""
+        """Close the connection immediately, even if the caller is cancelled."""
         if self._tls is not None:
             self.send_nowait(self._tls.close_notify())
         with trio.CancelScope(shield=True):
@@ -230,7 +233,7 @@ class Connection:
         return encrypted
 
     def _refused(self, handshake: Handshake, reason: str) -> PeerConnectionError:
-        # Before its hello, the other side has no node id that its certificate could be for.
+        # Until the remote peer sends its hello, there is no node id to check its certificate against.
         nameless = self._tls is not None and self._tls.names and handshake.theirs is None
         if not (handshake.unauthenticated or nameless):
             return (DeclinedError if handshake.declined else RefusedError)(reason)
@@ -256,7 +259,7 @@ class Connection:
         try:
             if not _READS_DESCRIPTORS:
                 return bytes(await self._stream.receive_some(bytes_max))
-            # Trio's receive_some reads before it waits, which nearly always fails here.
+            # Trio's receive_some tries to read before waiting, which would almost always fail here.
             while True:
                 descriptor = self._stream.socket.fileno()
                 if descriptor < 0:
@@ -287,18 +290,18 @@ def _describe(exc: Exception) -> str:
 
 
 class StreamChannel(Channel):
-    """A channel that uses a connection after its handshake."""
+    """A channel on top of a connection that has completed its handshake."""
 
     def __init__(self, connection: Connection, frame_bytes_max: int) -> None:
         self._connection = connection
         self._frame_bytes_max = frame_bytes_max
         self._decoder = connection.decoder(frame_bytes_max)
         self._ready: deque[bytes] = deque()
-        """Frames of the last read. They have no more bytes than one read, plus the frame that it completed."""
+        """The undelivered frames from the last read. Their size is bounded by one read plus the frame it completed."""
         self._closed = False
 
     async def send(self, frame: bytes) -> None:
-        """Send one frame. Waits while the other side is slow."""
+        """Send one frame, waiting if the remote peer is slow."""
         self._check_open()
         if len(frame) > self._frame_bytes_max:
             raise InternalError(f"a frame of {len(frame)} bytes for a channel is over {self._frame_bytes_max}")
@@ -308,7 +311,7 @@ class StreamChannel(Channel):
             raise self._failure(exc) from exc
 
     async def receive(self) -> bytes:
-        """The next frame."""
+        """Return the next frame."""
         self._check_open()
         while not self._ready:
             try:
@@ -323,7 +326,7 @@ class StreamChannel(Channel):
         return self._ready.popleft()
 
     async def aclose(self) -> None:
-        """Close the channel. Later calls of ``send`` and ``receive`` on this side raise trio.ClosedResourceError."""
+        """Close the channel. Subsequent local calls to ``send`` and ``receive`` raise trio.ClosedResourceError."""
         self._closed = True
         await self._connection.aclose()
 
@@ -332,8 +335,9 @@ class StreamChannel(Channel):
             raise trio.ClosedResourceError("this channel was closed by this side")
 
     def _failure(self, error: PeerConnectionError) -> Exception:
-        """ClosedResourceError if this side closed the channel; otherwise BrokenResourceError, also after the end of
-        ``Transport.run``.
+        """Return ClosedResourceError if the channel was closed locally, and BrokenResourceError otherwise.
+
+        A channel that was closed because ``Transport.run`` exited counts as broken.
         """
         if self._closed:
             return trio.ClosedResourceError("this channel was closed by this side")

@@ -14,30 +14,30 @@ from replikv.transport.addresses import is_ip_address
 __all__ = ["Dialer"]
 
 HAPPY_EYEBALLS_DELAY_S: Final = 0.25
-"""How long to wait for an address of a host before the next one is tried, too (RFC 8305, section 5)."""
+"""How long to wait for one of a host's addresses before also trying the next (RFC 8305, section 5)."""
 
 Resolved: TypeAlias = tuple[Any, Any, int, str, Any]
-"""A result of getaddrinfo: family, type, protocol, canonical name, socket address."""
+"""A getaddrinfo result: family, type, protocol, canonical name and socket address."""
 
 
 class Dialer:
-    """Resolves host names and connects.
+    """Resolves host names and opens connections.
 
-    If a name server does not answer, ``getaddrinfo`` blocks a thread for many seconds, even after a cancellation. So
-    each name has its own limit of one thread, apart from the threads that trio gives to the application. A name that
-    cannot be resolved delays neither the application nor other names.
+    If a name server does not respond, ``getaddrinfo`` blocks a thread for many seconds, even after cancellation. Each
+    host name is therefore limited to one thread, which does not count against trio's thread limit for the application.
+    An unresolvable name delays neither the application nor lookups of other names.
     """
 
     def __init__(self) -> None:
-        # Host name -> its limit of one thread. An item disappears when neither a thread nor a task uses it.
+        # Maps each host name to its single-thread limiter. An entry disappears once no thread or task is using it.
         self._limiters: weakref.WeakValueDictionary[str, trio.CapacityLimiter] = weakref.WeakValueDictionary()
 
     async def look_up(self, host: str, port: int, flags: int = 0) -> list[Resolved]:
-        """The addresses of a host, for TCP. Raises OSError."""
-        # Trio has no other way to find out whether the application has installed its own resolver.
+        """Resolve a host to its TCP addresses. Raises OSError."""
+        # This is the only way to ask trio whether the application has installed a custom resolver.
         custom = trio.socket.set_custom_hostname_resolver(None)
         trio.socket.set_custom_hostname_resolver(custom)
-        # For names with characters beyond ASCII, trio's encoding is better than that of the standard library.
+        # Trio encodes non-ASCII host names better than the standard library does.
         if custom is not None or is_ip_address(host) or not host.isascii():
             return list(await trio.socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=flags))
         limiter = self._limiters.get(host)
@@ -50,7 +50,7 @@ class Dialer:
         )
 
     async def connect(self, host: str, port: int) -> trio.SocketStream:
-        """A connection to the first address that answers. Raises OSError, with a group of all errors as its cause."""
+        """Connect to the first address that responds. Raises OSError, whose cause is a group of all the errors."""
         addresses = await self.look_up(host, port)
         attempts = _Attempts()
         try:
@@ -71,7 +71,7 @@ class Dialer:
 
 
 class _Attempts:
-    """The attempts to reach one host, at each of its addresses."""
+    """The concurrent attempts to connect to each of a host's addresses."""
 
     def __init__(self) -> None:
         self.connected: trio.socket.SocketType | None = None
@@ -79,7 +79,7 @@ class _Attempts:
 
     @trio.lowlevel.enable_ki_protection
     async def run(self, resolved: Resolved, failed: trio.Event, all_attempts: trio.CancelScope) -> None:
-        """Try one address. The first that answers cancels the other attempts."""
+        """Try to connect to one address. The first attempt to succeed cancels the others."""
         family, kind, protocol, _, address = resolved
         try:
             attempt = trio.socket.socket(family, kind, protocol)

@@ -1,19 +1,20 @@
-"""The handshake that opens every connection. It works on bytes, without I/O.
+"""The handshake at the start of every connection. This module operates on bytes and does no I/O.
 
-A connection is dialed for one purpose, and begins with four frames:
+Each connection is dialed for a single purpose, and starts with four frames:
 
-1. The dialer sends a ``hello``: its identity, its protocol versions and the purpose of the connection.
-2. The responder answers with a ``challenge``, which has the same fields about itself.
+1. The dialer sends a ``hello`` with its identity, its protocol versions and the purpose of the connection.
+2. The responder replies with a ``challenge``, which describes the responder using the same fields.
 3. The dialer authenticates itself with a ``proof``.
 4. The responder sends a ``proof``, which also admits the dialer.
 
-From step 2 on, each side may send a ``refusal`` instead, which ends the connection.
+From step 2 on, either side may send a ``refusal`` instead, which terminates the connection.
 
-Without a secret, nonces and proofs are empty. With one (``authentication.py``), the responder also sends a ``proof`` of
-its own right after the challenge. So each side authenticates the other before it decides whether to admit it, and can
-trust its hello and its refusal. There is nothing to negotiate: a peer with a secret accepts no peer without one.
+Without a secret, nonces and proofs are empty. With a secret (see ``authentication.py``), the responder also sends its
+own ``proof`` right after the challenge. Each side thus authenticates the other before deciding whether to admit it, and
+can trust its hello and any refusal. Authentication is not negotiated: a peer with a secret never accepts a peer without
+one.
 
-No other module sees bytes of a peer that was not admitted. ``docs/format.md`` has the layout.
+No other module sees data from a peer that has not been admitted. See ``docs/format.md`` for the layout.
 """
 
 from __future__ import annotations
@@ -56,25 +57,25 @@ MAGIC: Final = b"replikv\n"
 """The first bytes of every handshake frame. They distinguish a peer from a browser or a port scanner."""
 
 HANDSHAKE_BYTES_MAX: Final = 4 * 1024
-"""The limit for a handshake frame, since its sender is not authenticated yet. replikv sends about 300 bytes."""
+"""The size limit for a handshake frame, whose sender is not yet authenticated. replikv sends about 300 bytes."""
 
 REASON_CHARACTERS_MAX: Final = 500
-"""The limit for the sentence in a refusal, because it goes into logs."""
+"""The maximum length of a refusal's reason, which is limited because it ends up in logs."""
 
 FRAMES: Final = "frames"
-"""Purpose of a connection: frames from the dialer to the responder, nothing in the other direction."""
+"""The purpose of a one-way connection that carries frames from the dialer to the responder."""
 CHANNEL: Final = "channel"
-"""Purpose of a connection: frames in both directions, until either side closes."""
+"""The purpose of a connection that carries frames in both directions until either side closes it."""
 CALL: Final = "call"
-"""Purpose of a connection: a channel for a dialer that may not be a member. The handshake checks only versions and
-authentication. The two sides exchange everything else over the channel."""
+"""The purpose of a channel whose dialer is not necessarily a member. The handshake checks only protocol versions and
+authentication, and everything else is exchanged over the channel."""
 PURPOSES: Final = frozenset({FRAMES, CHANNEL, CALL})
 
 AUTH_NONE: Final = "none"
-"""The name for no authentication: nonces and proofs are empty."""
+"""The mechanism name used when authentication is disabled, in which case nonces and proofs are empty."""
 
 CBOR_DEPTH_MAX: Final = 8
-"""The nesting of this version is 2. The rest is for fields of later versions, which are ignored."""
+"""The maximum CBOR nesting depth. This release needs 2. The rest leaves room for future fields, which are ignored."""
 
 T = TypeVar("T")
 
@@ -83,8 +84,10 @@ T = TypeVar("T")
 
 
 class _NoTags(dict[int, Any]):
-    """Replaces the tag decoders of cbor2, and rejects every tag. A handshake has no tags, and the decoders of cbor2 can
-    be abused: they compile regular expressions and build numbers of a billion digits.
+    """A replacement for cbor2's tag decoders that rejects every tag.
+
+    The handshake uses no tags, and cbor2's decoders can be abused to compile regular expressions or build billion-digit
+    numbers.
     """
 
     def __missing__(self, tag: int) -> NoReturn:
@@ -95,7 +98,7 @@ _NO_TAGS: Final = _NoTags()
 
 
 def _encode(kind: str, fields: dict[str, Any]) -> bytes:
-    """A handshake frame, including its header."""
+    """Encode a handshake frame, including its length header."""
     body = MAGIC + cbor2.dumps({"kind": kind, **fields}, canonical=True)
     if len(body) > HANDSHAKE_BYTES_MAX:
         raise ConfigurationError(
@@ -106,7 +109,7 @@ def _encode(kind: str, fields: dict[str, Any]) -> bytes:
 
 
 def _decode(body: bytes) -> tuple[str, dict[str, Any]]:
-    """The kind and the fields of a handshake frame. Raises ProtocolError."""
+    """Decode a handshake frame into its kind and fields. Raises ProtocolError."""
     if not body.startswith(MAGIC):
         raise ProtocolError(f"not a replikv peer: its first bytes are {body[: len(MAGIC)]!r}")
     if len(body) > HANDSHAKE_BYTES_MAX:
@@ -121,7 +124,7 @@ def _decode(body: bytes) -> tuple[str, dict[str, Any]]:
             allow_duplicate_keys=False,
             strict_hashable_types=True,
         )
-    except Exception as exc:  # hostile bytes may cause any error in the decoder, and must not end this peer
+    except Exception as exc:  # hostile input can cause any decoder error, and must not crash this peer
         raise ProtocolError(f"a handshake frame is not plain CBOR: {exc}") from exc
     if stream.tell() != len(body) - len(MAGIC):
         raise ProtocolError("a handshake frame has bytes after its CBOR")
@@ -180,7 +183,7 @@ def _hello(fields: dict[str, Any]) -> Hello:
 
 
 def _reason(fields: dict[str, Any]) -> str:
-    """The sentence of the other side, made safe for logs: it is cut to the limit, without control characters."""
+    """Return the remote peer's refusal reason, truncated and with control characters masked for safe logging."""
     text = _field(fields, "reason", str)[:REASON_CHARACTERS_MAX]
     return "".join(character if character.isprintable() else "?" for character in text)
 
@@ -189,22 +192,22 @@ REFUSAL_WITHOUT_TLS: Final = _encode(
     "refusal",
     {"reason": f"this peer uses {TLS}, and the one that dialed it does not: configure both alike", "auth": "tls"},
 )
-"""The unencrypted answer of a peer with TLS to a peer without."""
+"""The unencrypted refusal that a TLS peer sends to a plaintext peer."""
 
 
 # -- the handshake -----------------------------------------------------------------------------------------------------
 
 
 class Handshake(abc.ABC):
-    """One side of a handshake. Send the result of :meth:`start`, then the answer of :meth:`receive` to each frame.
+    """One side of a handshake. Send the result of :meth:`start`, then send what :meth:`receive` returns for each frame.
 
-    The handshake ends when ``refusal`` or ``established`` is set. Send the last answer before you check them.
+    The handshake is over once ``refusal`` or ``established`` is set. Send the last reply before checking them.
     """
 
     _our_refusal_label: Label
-    """The label for the proofs of our refusals."""
+    """The label used to authenticate our refusals."""
     _their_refusal_label: Label
-    """The label for the proofs of the other side's refusals."""
+    """The label used to authenticate the remote peer's refusals."""
 
     def __init__(self, hello: Hello, secret: SharedSecret | None) -> None:
         self._ours = hello
@@ -212,36 +215,36 @@ class Handshake(abc.ABC):
         self._auth = AUTH_NONE if secret is None else HMAC_SHA256
         self._nonce = b"" if secret is None else generate_nonce()
         self._transcript = b""
-        """The hash of hello and challenge. Set if there is a secret, once both frames are known."""
+        """The hash of the hello and the challenge. It is set once both are known, and only if there is a secret."""
         self._secret = b""
-        """The secret that both sides know. Set once the other side has proved that it knows it."""
+        """The secret that both sides share. It is set once the remote peer has proved that it knows the secret."""
         self.theirs: Hello | None = None
-        """The hello of the other side. It is authenticated only once ``established`` is set."""
+        """The remote peer's hello. It counts as authenticated only once ``established`` is set."""
         self.version = 0
-        """The protocol version of this connection. Set together with ``theirs``."""
+        """The negotiated protocol version, which is set at the same time as ``theirs``."""
         self.purpose = ""
-        """The purpose of this connection. Set together with ``theirs``."""
+        """The purpose of the connection, which is set at the same time as ``theirs``."""
         self.refusal: str | None = None
-        """The sentence of the refusal that ended the handshake."""
+        """The reason for the refusal that terminated the handshake, if any."""
         self.declined = False
-        """Whether the refusal is ours."""
+        """Whether this side sent the refusal."""
         self.unauthenticated = False
-        """Whether authentication failed, or the refusal came from a side that is not authenticated. Do not act on such
-        a refusal."""
+        """Whether authentication failed or the refusal came from an unauthenticated peer. Such a refusal must not be
+        acted on."""
         self.established = False
         self.keys: tuple[bytes, bytes] | None = None
-        """The keys for the seals of the frames that we send, and of those that we receive. None without a secret."""
+        """The MAC keys for outgoing and incoming frames, or None if there is no secret."""
 
     @abc.abstractmethod
     def start(self) -> bytes:
-        """The first frame to send; empty if the other side begins."""
+        """Return the first frame to send, or empty bytes if the remote peer sends first."""
 
     @abc.abstractmethod
     def receive(self, body: bytes) -> bytes:
-        """Process the body of a frame, and return the frames to answer with, if any. Raises ProtocolError."""
+        """Process a frame body and return the frames to send in reply, if any. Raises ProtocolError."""
 
     def _expect(self, body: bytes, kind: str) -> dict[str, Any] | None:
-        """The fields of a frame of this kind. None if it is a refusal."""
+        """Decode a frame of the expected kind and return its fields, or None if the frame is a refusal."""
         got, fields = _decode(body)
         if got == "refusal":
             self._on_refusal(fields)
@@ -275,7 +278,7 @@ class Handshake(abc.ABC):
         return self._refuse(reason)
 
     def _negotiate(self, fields: dict[str, Any]) -> str | None:
-        """Read the hello or challenge of the other side. Returns the reason if the two sides are incompatible."""
+        """Process the remote peer's hello or challenge. Return a refusal reason if the two sides are incompatible."""
         ours = self._ours
         theirs = self.theirs = _hello(fields)
         auth, nonce = _field(fields, "auth", str), _field(fields, "nonce", bytes)
@@ -295,7 +298,7 @@ class Handshake(abc.ABC):
             raise ProtocolError(f"the nonce has {len(nonce)} bytes, or is a copy of ours")
         if self.purpose not in PURPOSES:
             return f"{ours.node_id} does not know the purpose {self.purpose!r} of a connection"
-        if ours.node_id == theirs.node_id and self.purpose != CALL:  # joining checks for a taken id itself
+        if ours.node_id == theirs.node_id and self.purpose != CALL:  # the join protocol detects duplicate ids
             return f"{ours.node_id} is the node id of both sides: give each peer its own, and do not dial this peer"
         return None
 
@@ -316,7 +319,7 @@ class Handshake(abc.ABC):
 
 
 class Initiator(Handshake):
-    """The side of the dialer. It calls ``admit`` to decide on the responder, once that is authenticated."""
+    """The dialer's side of the handshake. Once the responder is authenticated, ``admit`` accepts or rejects it."""
 
     _our_refusal_label = Label.DIALER_REFUSES
     _their_refusal_label = Label.RESPONDER_REFUSES
@@ -331,13 +334,13 @@ class Initiator(Handshake):
         self._proved = False
 
     def start(self) -> bytes:
-        """The hello."""
+        """Return the hello frame."""
         outgoing = _encode("hello", _hello_fields(self._ours, self._purpose, self._auth, self._nonce))
         self._hello = outgoing[HEADER_BYTES:]
         return outgoing
 
     def receive(self, body: bytes) -> bytes:
-        """Answer the challenge with a proof or a refusal, and check the proofs. Raises ProtocolError."""
+        """Reply to the challenge with a proof or a refusal, and verify the responder's proofs. Raises ProtocolError."""
         if self.theirs is None:
             return self._on_challenge(body)
         fields = self._expect(body, "proof")
@@ -389,7 +392,7 @@ class Initiator(Handshake):
 
 
 class Responder(Handshake):
-    """The accepting side. It calls ``admit`` to decide on the dialer and its purpose, once that is authenticated."""
+    """The accepting side of the handshake. Once the dialer is authenticated, ``admit`` checks it and its purpose."""
 
     _our_refusal_label = Label.RESPONDER_REFUSES
     _their_refusal_label = Label.DIALER_REFUSES
@@ -401,11 +404,11 @@ class Responder(Handshake):
         self._admit = admit
 
     def start(self) -> bytes:
-        """Empty: the dialer sends the first frame."""
+        """Return empty bytes, because the dialer sends the first frame."""
         return b""
 
     def receive(self, body: bytes) -> bytes:
-        """Answer the hello with a challenge, the proof with a proof, or either with a refusal. Raises ProtocolError."""
+        """Reply to the hello with a challenge and to the proof with a proof, or refuse. Raises ProtocolError."""
         if self.theirs is None:
             return self._on_hello(body)
         fields = self._expect(body, "proof")

@@ -1,4 +1,4 @@
-"""The common part of both transports: one link for each peer. It is dialed again as long as the peer has an address."""
+"""Code shared by both transports. Each peer has one link, which keeps reconnecting while the peer has an address."""
 
 from __future__ import annotations
 
@@ -19,20 +19,21 @@ from replikv.transport.wire import DeclinedError, PeerConnectionError, RefusedEr
 __all__ = ["NON_MEMBER_CALLS_MAX", "Backoff", "Link", "LinkedTransport", "admit_expected", "admit_non_member"]
 
 NON_MEMBER_CALLS_MAX: Final = 16
-"""How many strangers, that is processes that may not be members, are served at the same time. They ask to join, and
-changes of the membership run one by one, so more would only wait. Connections of members have separate limits.
-"""
+"""The maximum number of concurrent calls from processes that may not be members. These calls are join requests, and
+membership changes are applied one at a time, so additional calls would only wait. Member connections have separate
+limits."""
 
 RARE_DIAL_DELAY_MAX_S: Final = 60.0
-"""The longest pause for a peer that is dialed rarely. Below that, it is half of the time since the peer was lost."""
+"""The maximum reconnect delay for a rarely dialed peer. Below this cap, the delay is half the time since the peer was
+last seen."""
 
 JITTER: Final = 0.5
-"""Each pause is shortened by a random part of up to this share. So peers that lost their connections at the same time
-do not dial at the same time."""
+"""The maximum fraction by which each delay is randomly shortened, so that peers that were disconnected together do not
+all redial at the same moment."""
 
 
 class Backoff:
-    """The pauses between dials. They double up to a limit, and have jitter."""
+    """Capped exponential backoff with jitter, for the delays between dials."""
 
     def __init__(self, settings: Settings, rng: random.Random) -> None:
         self._first_s = min(settings.reconnect_delay_s, settings.reconnect_delay_max_s)
@@ -41,41 +42,41 @@ class Backoff:
         self._random = rng
 
     def next_delay_s(self) -> float:
-        """The next pause, in seconds."""
+        """Return the next delay, in seconds."""
         delay_s, self._next_s = self._next_s, min(2 * self._next_s, self._max_s)
         return self.jittered(delay_s)
 
     def longest_s(self) -> float:
-        """The longest pause, used after a refusal."""
+        """Return the maximum delay, which is used after a refusal."""
         return self.jittered(self._max_s)
 
     def reset(self) -> None:
-        """Start again with the shortest pause."""
+        """Reset the backoff to its initial delay."""
         self._next_s = self._first_s
 
     def jittered(self, delay_s: float) -> float:
-        """The pause, shortened by a random part."""
+        """Return the delay shortened by a random fraction."""
         return delay_s * (1 - JITTER * self._random.random())
 
 
 def admit_expected(receiver: Receiver, node_id: str, address: str, hello: Hello) -> str | None:
-    """The decision of a dialer: the other side must have the expected node id, and the receiver must admit it."""
+    """Return a reason to reject a dialed peer, or None if it has the expected node id and the receiver admits it."""
     if hello.node_id != node_id:
         return f"{address} {DIALED_AS} {node_id} and is {hello.node_id}"
     return receiver.admit(hello)
 
 
 def admit_non_member(served: int) -> str | None:
-    """The decision on another stranger while ``served`` are being served."""
+    """Return a reason to reject a non-member call while ``served`` calls are in progress, or None to accept it."""
     if served >= NON_MEMBER_CALLS_MAX:
         return f"{served} strangers are being served already: try again later, or try another member"
     return None
 
 
 class Link(abc.ABC):
-    """The connection that carries our frames to one peer. The frames of that peer come over its own link to us.
+    """The outbound connection to one peer. That peer sends its frames to us over its own link.
 
-    The task of the link calls ``receiver.connected`` and ``receiver.disconnected``, in turns.
+    The link's task alternately calls ``receiver.connected`` and ``receiver.disconnected``.
     """
 
     def __init__(self, node_id: str, receiver: Receiver, settings: Settings, rng: random.Random) -> None:
@@ -85,32 +86,33 @@ class Link(abc.ABC):
         self.dropped_frames = 0
         self.received_frames = 0
         self.rejection = ""
-        """Why we rejected the peer that answered last. Empty if we admitted it, or if none answered."""
+        """The reason why we rejected the peer on the last dial. Empty if we admitted it or if nobody responded."""
         self.rarely = False
-        """As set by :meth:`Transport.dial_rarely`."""
+        """Whether a long reconnect backoff is allowed. See :meth:`Transport.dial_rarely`."""
         self._seen_at = trio.current_time()
-        """When the peer was last connected, has dialed us, or has got its address."""
+        """The last time that the peer was connected, dialed us, or was assigned an address."""
         self._last_error = ""
-        """Why the last attempt has failed. Each cause is logged once."""
+        """The reason why the last attempt failed, kept so that the same error is logged only once."""
         self._receiver = receiver
         self._settings = settings
         self._backoff = Backoff(settings, rng)
         self._address: str | None = None
         self._up_since: float | None = None
-        """When ``receiver.connected`` was called. None again after ``receiver.disconnected``."""
+        """The time of the ``receiver.connected`` call, or None while disconnected."""
         self._attempt = trio.CancelScope()
-        """Contains the current dial, connection and pause. Cancelled when the address changes."""
+        """The cancel scope around the current dial, connection and backoff. It is cancelled when the address changes.
+        """
         self._delay_scope = trio.CancelScope()
-        """Contains the current pause, or the last one."""
+        """The cancel scope around the current or most recent backoff delay."""
         self._log = get_logger("transport", node=receiver.hello().node_id)
 
     @property
     def address(self) -> str | None:
-        """The address where the peer is dialed. None once it is no longer a peer."""
+        """The address at which the peer is dialed, or None once the peer has been removed."""
         return self._address
 
     def redirect(self, address: str | None) -> None:
-        """Drop the connection and the queue, and dial this address from now on. None ends the link."""
+        """Drop the connection and the queue, and dial this address from now on. Passing None stops the link."""
         if address == self._address:
             return
         self._address = address
@@ -120,12 +122,12 @@ class Link(abc.ABC):
         self._attempt.cancel()
 
     def dial_now(self) -> None:
-        """End a pause between two dials. The next pauses are short again."""
+        """Skip the current reconnect delay and reset the backoff."""
         self._seen_at = trio.current_time()
         self._delay_scope.cancel()
 
     def send(self, frame: bytes) -> bool:
-        """Queue a frame. False if it was dropped."""
+        """Queue a frame. Return False if it was dropped."""
         if len(frame) > self._settings.frame_bytes_max:
             raise InternalError(
                 f"a frame of {len(frame)} bytes for {self.node_id} is over frame_bytes_max"
@@ -138,7 +140,7 @@ class Link(abc.ABC):
         return False
 
     async def run(self) -> None:
-        """Keep a connection, and dial again when it is lost. Returns when the address is None."""
+        """Maintain the connection, redialing whenever it is lost, until the address is set to None."""
         while (address := self._address) is not None:
             self._attempt = trio.CancelScope()
             with self._attempt:
@@ -155,19 +157,19 @@ class Link(abc.ABC):
     @property
     @abc.abstractmethod
     def queued_bytes(self) -> int:
-        """The bytes that are queued for the peer."""
+        """The number of bytes queued for the peer."""
 
     @abc.abstractmethod
     def _enqueue(self, frame: bytes) -> bool:
-        """Queue a frame for the connection. False if the queue is full."""
+        """Queue a frame on the connection. Return False if the queue is full."""
 
     @abc.abstractmethod
     def _discard(self) -> int:
-        """Drop all queued frames, and return their number."""
+        """Drop all queued frames and return how many were dropped."""
 
     @abc.abstractmethod
     async def _connect_and_hold(self, address: str) -> None:
-        """Dial, call ``_up`` once admitted, and return when the connection ends. Raises PeerConnectionError."""
+        """Dial, call ``_up`` once admitted, and wait until the connection closes. Raises PeerConnectionError."""
 
     def _up(self) -> None:
         self.connected = True
@@ -181,7 +183,7 @@ class Link(abc.ABC):
         self.dropped_frames += self._discard()
 
     async def _attempt_once(self, address: str) -> float:
-        """Dial, and keep the connection until it ends. Returns the pause before the next dial, in seconds."""
+        """Dial and hold the connection until it closes. Return the delay before the next dial, in seconds."""
         error, held_s = "the connection was closed", 0.0
         refused = declined = False
         try:
@@ -189,30 +191,31 @@ class Link(abc.ABC):
         except PeerConnectionError as exc:
             error = str(exc)
             refused, declined = isinstance(exc, RefusedError | UnauthenticatedError), isinstance(exc, DeclinedError)
-            if isinstance(exc, UnauthenticatedError):  # so that receivers do not take it for an authenticated refusal
+            if isinstance(exc, UnauthenticatedError):  # receivers must not mistake this for an authenticated refusal
                 error = f"not authenticated: {exc}"
         finally:
             was_up = self._up_since is not None
             held_s = self._down()
         self.rejection = error if declined else ""
         if refused:
-            self._receiver.refused(self.node_id, error)  # which logs it
+            self._receiver.refused(self.node_id, error)  # the receiver logs the refusal
         elif error != self._last_error:
             self._log.info("not connected to peer", peer=self.node_id, address=address, reason=error)
         self._last_error = error
         if refused or declined:
             return self._backoff.longest_s()
-        # Only after a long connection: a peer that accepts and closes at once must not be dialed without pauses.
+        # Reset only after a long-lived connection, so that a peer that accepts and immediately closes is not redialed
+        # in a tight loop.
         if held_s > self._settings.reconnect_delay_max_s:
             self._backoff.reset()
         if held_s > self._settings.reconnect_delay_s:
-            return 0.0  # the next dial shows whether the process has ended, or only this connection
-        if not was_up and hasattr(self._receiver, "unreachable"):  # receivers of applications may be older than it
+            return 0.0  # redialing shows whether the process exited or only this connection was lost
+        if not was_up and hasattr(self._receiver, "unreachable"):  # older custom receivers may lack this method
             self._receiver.unreachable(self.node_id)
         return self._backoff.next_delay_s()
 
     def _down(self) -> float:
-        """Clean up after an attempt. Returns how long the link was connected, in seconds."""
+        """Clean up after an attempt, and return how long the link was connected, in seconds."""
         self._drop()
         if self._up_since is None:
             return 0.0
@@ -228,14 +231,14 @@ class LinkedTransport(Transport):
 
     def __init__(self) -> None:
         self._addresses: dict[str, str] = {}
-        """The address of each peer. Also set while ``run`` does not run."""
+        """Maps each peer's node id to its address, whether or not ``run`` is active."""
         self._links: dict[str, Link] = {}
-        """The links with a task. A link is added before its task starts, and removed when its task ends."""
+        """The active links. A link is added before its task starts, and removed when its task exits."""
         self._nursery: trio.Nursery | None = None
-        """The nursery of all tasks. None before and after ``run``."""
+        """The nursery for all of the transport's tasks, or None before and after ``run``."""
 
     def set_peer(self, node_id: str, address: str | None) -> None:
-        """As :meth:`Transport.set_peer`. May be called before ``run``. The same address again changes nothing."""
+        """Implement :meth:`Transport.set_peer`. This is idempotent, and may be called before ``run``."""
         if address is not None:
             self.check_address(address)
             self._addresses[node_id] = address
@@ -249,12 +252,12 @@ class LinkedTransport(Transport):
             self._start_link(node_id, address)
 
     def send(self, node_id: str, frame: bytes) -> bool:
-        """As :meth:`Transport.send`."""
+        """Implement :meth:`Transport.send`."""
         link = self._links.get(node_id)
         return link is not None and link.send(frame)
 
     def dial_rarely(self, node_id: str, rarely: bool) -> None:
-        """As :meth:`Transport.dial_rarely`."""
+        """Implement :meth:`Transport.dial_rarely`."""
         link = self._links.get(node_id)
         if link is not None and link.rarely != rarely:
             link.rarely = rarely
@@ -262,12 +265,12 @@ class LinkedTransport(Transport):
                 link.dial_now()
 
     def is_connected(self, node_id: str) -> bool:
-        """As :meth:`Transport.is_connected`. O(1)."""
+        """Implement :meth:`Transport.is_connected`. This takes constant time."""
         link = self._links.get(node_id)
         return link is not None and link.connected
 
     def statistics(self) -> Mapping[str, Mapping[str, int]]:
-        """As :meth:`Transport.statistics`."""
+        """Implement :meth:`Transport.statistics`."""
         return {
             node_id: {
                 "connected": int(link.connected),
@@ -281,7 +284,7 @@ class LinkedTransport(Transport):
         }
 
     def objections(self) -> Mapping[str, str]:
-        """As :meth:`Transport.objections`."""
+        """Implement :meth:`Transport.objections`."""
         return {node_id: link.rejection for node_id, link in self._links.items() if link.rejection and link.address}
 
     def _start_links(self) -> None:
@@ -302,7 +305,7 @@ class LinkedTransport(Transport):
             del self._links[link.node_id]
 
     def _admitted(self, node_id: str) -> None:
-        """The peer has dialed us, so it runs: dial it at once. Then a restarted peer also receives without delay."""
+        """Redial a peer as soon as it dials us, so that a restarted peer receives our frames without delay."""
         link = self._links.get(node_id)
         if link is not None:
             link.dial_now()
@@ -314,8 +317,8 @@ class LinkedTransport(Transport):
 
     @abc.abstractmethod
     def _hang_up(self, node_id: str) -> None:
-        """Close all connections that the peer has opened to us, except calls, which do not belong to a member."""
+        """Close all inbound connections from the peer, except for calls, which do not belong to a member."""
 
     @abc.abstractmethod
     def _make_link(self, node_id: str) -> Link:
-        """Create a link, without an address yet."""
+        """Create a link that does not have an address yet."""

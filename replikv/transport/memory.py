@@ -1,4 +1,4 @@
-"""A transport between peers of one process, without sockets. Tests use it with trio's clocks, and inject faults."""
+"""An in-process transport that uses no sockets. Tests use it with trio's clocks and to inject faults."""
 
 from __future__ import annotations
 
@@ -24,18 +24,19 @@ from replikv.transport.wire import DeclinedError, PeerConnectionError, RefusedEr
 __all__ = ["MemoryNetwork", "MemoryTransport"]
 
 CHANNEL_FRAMES_MAX: Final = 16
-"""How many frames may be in transit in one direction of a channel. The buffers of two sockets hold about as many chunks
-of a snapshot."""
+"""The maximum number of frames in transit in each direction of a channel. This is roughly how many snapshot chunks fit
+in the buffers of a socket pair."""
 
 REORDER_DELAY_S: Final = 0.01
-"""The longest delay of a reordered frame if ``delay_s`` is 0."""
+"""The maximum delay of a reordered frame when ``delay_s`` is 0."""
 
 
 class MemoryNetwork:
-    """Connects the MemoryTransports of a process, and injects faults by node id.
+    """A simulated network that connects the MemoryTransports in a process and injects faults by node id.
 
-    Without faults, every frame arrives at once. Random faults come from one generator with this ``seed``. A partition
-    behaves as in a real network: connections stay open but lose their frames, new connections fail, and channels break.
+    Without faults, every frame is delivered immediately. Random faults come from a single generator seeded with
+    ``seed``. A partition behaves as it would in a real network: existing connections stay open but lose their frames,
+    new connections fail, and channels break.
     """
 
     def __init__(self, seed: int = 0) -> None:
@@ -46,7 +47,7 @@ class MemoryNetwork:
         self.reordering = 0.0
         self._listening: dict[str, MemoryTransport] = {}
         self._loop: trio.lowlevel.TrioToken | None = None
-        """The event loop of the transports that listen."""
+        """The event loop in which the listening transports run."""
         self._channels: set[_Pipe] = set()
         self._partitions: list[list[frozenset[str]]] = []
         self._isolated: set[str] = set()
@@ -62,11 +63,11 @@ class MemoryNetwork:
         duplication: float = 0.0,
         reordering: float = 0.0,
     ) -> None:
-        """Set the random faults of all connections. A fault without an argument is switched off.
+        """Set the random faults for all connections. Any fault that is not specified is disabled.
 
-        ``loss``, ``duplication`` and ``reordering`` are probabilities: that a frame is lost, that it arrives twice, and
-        that it is held back, so that later frames overtake it. ``delay_s`` is the shortest and the longest time that a
-        frame takes. Raises ConfigurationError.
+        ``loss``, ``duplication`` and ``reordering`` are the probabilities that a frame is lost, delivered twice, or
+        delayed so that later frames overtake it. ``delay_s`` is the minimum and maximum latency of a frame. Raises
+        ConfigurationError.
         """
         for name, probability in (("loss", loss), ("duplication", duplication), ("reordering", reordering)):
             if not 0.0 <= probability <= 1.0:
@@ -76,17 +77,17 @@ class MemoryNetwork:
         self.loss, self.delay_s, self.duplication, self.reordering = loss, delay_s, duplication, reordering
 
     def partition(self, *groups: Iterable[str]) -> None:
-        """Cut the connections between groups of nodes.
+        """Partition the network into groups of nodes that cannot reach each other.
 
-        A node in none of the groups still reaches all nodes, and a node in two groups reaches both. Earlier partitions
-        stay.
+        A node that is in no group can still reach all nodes, and a node that is in two groups can reach both. Earlier
+        partitions remain in effect.
         """
         self._partitions.append([frozenset(group) for group in groups])
         self._break_channels()
 
     @contextlib.contextmanager
     def partitioned(self, *groups: Iterable[str]) -> Iterator[None]:
-        """As :meth:`partition`, but only during a block. Other partitions stay."""
+        """Apply :meth:`partition` for the duration of a ``with`` block. Other partitions are unaffected."""
         self.partition(*groups)
         added = self._partitions[-1]
         try:
@@ -95,7 +96,7 @@ class MemoryNetwork:
             self._partitions = [partition for partition in self._partitions if partition is not added]
 
     def isolate(self, node_id: str) -> None:
-        """Cut the connections between a node and all others, in both directions."""
+        """Partition a node from all other nodes, in both directions."""
         self._isolated.add(node_id)
         self._break_channels()
 
@@ -105,13 +106,13 @@ class MemoryNetwork:
         self._break_channels()
 
     def heal(self) -> None:
-        """End all partitions, isolations and cuts. The faults of ``set_faults`` stay."""
+        """Remove all partitions, isolations and one-way cuts. Faults from ``set_faults`` remain in effect."""
         self._partitions.clear()
         self._isolated.clear()
         self._cuts.clear()
 
     def reaches(self, sender: str, receiver: str) -> bool:
-        """Whether frames from one node can reach another. Random faults are not considered."""
+        """Return whether frames from ``sender`` can reach ``receiver``, ignoring random faults."""
         if sender in self._isolated or receiver in self._isolated or (sender, receiver) in self._cuts:
             return False
         for groups in self._partitions:
@@ -134,7 +135,7 @@ class MemoryNetwork:
         self._listening[address] = transport
 
     def _check_loop(self) -> None:
-        """Raise WrongThreadError in another event loop. One loop must not wake tasks of another: both would crash."""
+        """Raise WrongThreadError if called from a different event loop, since waking its tasks would crash both."""
         if self._listening and self._loop is not trio.lowlevel.current_trio_token():
             raise WrongThreadError(
                 "a MemoryNetwork connects peers of one event loop: run them in the same trio.run, or use TcpTransport"
@@ -153,15 +154,15 @@ class MemoryNetwork:
                 pipe.break_ends()
 
     def _latency_s(self) -> float:
-        """The delay of the next frame."""
+        """Return a random latency for the next frame."""
         return self.random.uniform(*self.delay_s)
 
     async def _round_trip(self) -> None:
-        """Wait as long as a frame and its answer take."""
+        """Sleep for one simulated network round trip."""
         await trio.sleep(self._latency_s() + self._latency_s())
 
     def _connect(self, caller: MemoryTransport, node_id: str, address: str) -> MemoryTransport:
-        """The transport at an address, if both sides admit each other. Raises PeerConnectionError."""
+        """Return the transport at ``address`` if both sides admit each other, or raise PeerConnectionError."""
         if caller.stopped:
             raise PeerConnectionError("this transport has stopped")
         us = caller.receiver.hello()
@@ -177,7 +178,7 @@ class MemoryNetwork:
         return target
 
     def _reach(self, us: Hello, address: str) -> MemoryTransport:
-        """The transport at an address, if frames pass in both directions. Raises PeerConnectionError."""
+        """Return the transport at ``address`` if it is reachable in both directions, or raise PeerConnectionError."""
         self._check_loop()
         target = self._listening.get(address)
         if target is None:
@@ -190,7 +191,7 @@ class MemoryNetwork:
         return self.reaches(one, other) and self.reaches(other, one)
 
     def _transmit(self, session: _Session, frame: bytes) -> None:
-        """Schedule the arrival of a frame, or drop or duplicate it."""
+        """Schedule a frame for delivery, possibly dropping or duplicating it."""
         if self.random.random() < self.loss or not self.reaches(session.sender, session.target.node_id):
             return
         session.frames += 1
@@ -213,7 +214,7 @@ class MemoryNetwork:
 
 
 class _Session:
-    """One connection from a link to the transport of its peer. It lasts from admission until either side closes it."""
+    """A connection from a link to its peer's transport. It lasts from admission until either side closes it."""
 
     __slots__ = ("ended", "frames", "in_order_due", "open", "queued_bytes", "sender", "target")
 
@@ -221,24 +222,24 @@ class _Session:
         self.sender = sender
         self.target = target
         self.open = True
-        """Frames that arrive after the session was closed are dropped."""
+        """Whether the session is open. Frames that arrive after it is closed are dropped."""
         self.ended = trio.Event()
         """Set when the target closes the session."""
         self.in_order_due = 0.0
-        """The latest arrival so far. Frames that are not reordered arrive no earlier than this."""
+        """The latest delivery time scheduled so far. Only reordered frames can be delivered before this time."""
         self.frames = 0
-        """How many frames are in transit. Lost and duplicated frames do not count."""
+        """The number of frames in transit, excluding lost frames and duplicates."""
         self.queued_bytes = 0
-        """The cost of the frames in transit."""
+        """The total size of the frames in transit, including per-frame overhead."""
 
     def hang_up(self) -> None:
-        """Close the session on the side of the target."""
+        """Close the session from the receiving side."""
         self.open = False
         self.ended.set()
 
 
 class _Delivery(NamedTuple):
-    """A frame in transit. Sorted by its time of arrival, then in the order of sending."""
+    """A frame in transit. Deliveries are ordered by arrival time, then by send order."""
 
     due: float
     number: int
@@ -248,36 +249,36 @@ class _Delivery(NamedTuple):
 
 
 class MemoryTransport(LinkedTransport):
-    """Connects peers of one process. Every string is a valid address, except the empty one.
+    """A transport that connects peers within one process. Any non-empty string is a valid address.
 
-    Give all peers of a cluster the same ``network``. Without one, the transport reaches no other peer.
+    Give all peers in a cluster the same ``network``. Without a network, the transport cannot reach any other peer.
     """
 
     def __init__(self, network: MemoryNetwork | None = None) -> None:
         super().__init__()
         self.network = MemoryNetwork() if network is None else network
         self.node_id = ""
-        """The node id of the peer. Set by ``run``."""
+        """The local peer's node id, which is set by ``run``."""
         self._receiver: Receiver | None = None
         self._settings = Settings()
         self._arriving: list[_Delivery] = []
-        """A heap of frames in transit to us. ``outbox_bytes_max`` bounds it for each link."""
+        """A heap of inbound frames in transit, limited to ``outbox_bytes_max`` per link."""
         self._numbers = itertools.count()
         self._arrival = trio.Event()
         self._incoming: set[_Session] = set()
-        """The open sessions from other peers to us."""
+        """The open inbound sessions from other peers."""
         self._non_member_calls = 0
-        """How many calls are being served, or will be soon."""
+        """The number of non-member calls that are being served or are about to be."""
         self.stopped = False
-        """Whether ``run`` has ended."""
+        """Whether ``run`` has exited."""
 
     def __copy__(self) -> MemoryTransport:
-        """Another transport in the same network."""
+        """Return a new transport on the same network."""
         return MemoryTransport(self.network)
 
     @property
     def receiver(self) -> Receiver:
-        """The receiver that ``run`` got."""
+        """The receiver that was passed to ``run``."""
         assert self._receiver is not None
         return self._receiver
 
@@ -289,9 +290,9 @@ class MemoryTransport(LinkedTransport):
         settings: Settings,
         task_status: trio.TaskStatus[str] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """As :meth:`Transport.run`. At the end, the other peers see their connections closed.
+        """Implement :meth:`Transport.run`. When it exits, the other peers see their connections close.
 
-        An exception of the receiver ends it, in an exception group.
+        An exception raised by the receiver stops the transport and propagates in an exception group.
         """
         self.check_address(listen)
         self._receiver, self._settings = receiver, settings
@@ -305,7 +306,7 @@ class MemoryTransport(LinkedTransport):
                     task_status.started(listen)
                     await self._deliver()
                 finally:
-                    self.network._unlisten(listen)  # while the nursery can still take a caller's task
+                    self.network._unlisten(listen)  # while the nursery can still accept tasks from callers
         finally:
             self._nursery = None
             self.stopped = True
@@ -313,7 +314,7 @@ class MemoryTransport(LinkedTransport):
                 session.hang_up()
 
     async def open_channel(self, node_id: str) -> Channel:
-        """As :meth:`Transport.open_channel`. A partition or the end of either transport breaks the channel."""
+        """Implement :meth:`Transport.open_channel`. The channel breaks on a partition or if either transport stops."""
         address = self._addresses.get(node_id)
         if self._nursery is None or address is None:
             raise OSError(
@@ -329,9 +330,9 @@ class MemoryTransport(LinkedTransport):
         return near_end
 
     async def call(self, address: str, hello: Hello, settings: Settings) -> Channel:
-        """As :meth:`Transport.call`. A partition breaks the channel, and so does the end of the other transport.
+        """Implement :meth:`Transport.call`. The channel breaks on a partition or if the remote transport stops.
 
-        For partitions, the node id in the hello counts as that of the caller.
+        Partitions apply to the caller according to the node id in its hello.
         """
         self.check_address(address)
         with trio.move_on_after(settings.connect_timeout_s):
@@ -354,7 +355,7 @@ class MemoryTransport(LinkedTransport):
     # -- links ---------------------------------------------------------------------------------------------------------
 
     def check_address(self, address: str) -> None:
-        """As :meth:`Transport.check_address`."""
+        """Implement :meth:`Transport.check_address`."""
         if not address:
             raise ConfigurationError("the address of a MemoryTransport must not be empty")
 
@@ -400,7 +401,7 @@ class MemoryTransport(LinkedTransport):
 
     def _serve_non_member(self, hello: Hello, channel: Channel) -> None:
         assert self._nursery is not None
-        self._non_member_calls += 1  # now, not when the task starts: others may call before that
+        self._non_member_calls += 1  # count it now, because more calls may arrive before the task starts
 
         async def serve() -> None:
             try:
@@ -412,7 +413,7 @@ class MemoryTransport(LinkedTransport):
 
 
 class _MemoryLink(Link):
-    """Sends our frames over a session. There is no queue: each frame is in transit at once."""
+    """A link that sends frames over a session. It has no queue, so every frame is immediately in transit."""
 
     def __init__(self, near: MemoryTransport, node_id: str, settings: Settings) -> None:
         super().__init__(node_id, near.receiver, settings, near.network.random)
@@ -421,7 +422,7 @@ class _MemoryLink(Link):
 
     @property
     def queued_bytes(self) -> int:
-        """The cost of the frames in transit."""
+        """The total size of the frames in transit, including per-frame overhead."""
         return 0 if self._session is None else self._session.queued_bytes
 
     def _enqueue(self, frame: bytes) -> bool:
@@ -431,7 +432,7 @@ class _MemoryLink(Link):
         if queued and queued + len(frame) + FRAME_OVERHEAD_BYTES > self._settings.outbox_bytes_max:
             return False
         if len(frame) > session.target._settings.frame_bytes_max:
-            session.hang_up()  # as over TCP
+            session.hang_up()  # the same behaviour as over TCP
         else:
             self._near.network._transmit(session, frame)
         return True
@@ -448,7 +449,7 @@ class _MemoryLink(Link):
         target = self._near.network._connect(self._near, self.node_id, address)
         for previous in target._incoming:
             if previous.sender == self._near.node_id:
-                previous.hang_up()  # as over TCP: an earlier process of this node left it open
+                previous.hang_up()  # as over TCP, close a session left open by the node's previous process
         session = self._session = _Session(self._near.node_id, target)
         target._incoming.add(session)
         try:
@@ -474,7 +475,7 @@ async def _serve_and_close(serve: Callable[[], Awaitable[None]], channel: Channe
 
 
 class _Pipe:
-    """Both directions of a channel."""
+    """The state shared by the two ends of a channel."""
 
     def __init__(
         self,
@@ -485,12 +486,12 @@ class _Pipe:
         near_settings: Settings,
     ) -> None:
         self.node_ids = node_ids
-        """The node ids of the two sides, for partitions."""
+        """The node ids of the two ends, used to apply partitions."""
         self.near = near
-        """The transport that opened the channel. The channel breaks when it ends. None for a call, which belongs to no
-        transport."""
+        """The transport that opened the channel, or None for a call, which belongs to no transport. The channel breaks
+        when this transport stops."""
         self.far = far
-        """The transport that serves the channel. The channel breaks when it ends."""
+        """The transport that serves the channel. The channel breaks when this transport stops."""
         self.network = network
         self.broken = False
         there_in, there_out = trio.open_memory_channel[bytes](CHANNEL_FRAMES_MAX)
@@ -502,13 +503,13 @@ class _Pipe:
         network._channels.add(self)
 
     def break_ends(self) -> None:
-        """Break both ends. Calls that wait on them raise."""
+        """Break both ends of the channel, causing any pending calls on them to raise."""
         self.broken = True
         for end in self.ends:
             end.release()
 
     def forget(self) -> None:
-        """Remove the channel from the network, because it is closed."""
+        """Remove the closed channel from the network."""
         self.network._channels.discard(self)
 
 
@@ -526,11 +527,11 @@ class _MemoryChannel(Channel):
         self._outgoing = outgoing
         self._incoming = incoming
         self._frame_bytes_max = frame_bytes_max
-        """An incoming frame that is larger breaks the channel, as over TCP."""
+        """The size limit for incoming frames. As over TCP, a larger frame breaks the channel."""
         self._closed = False
 
     async def send(self, frame: bytes) -> None:
-        """Send one frame. Waits while the other side is slow."""
+        """Send one frame, waiting if the remote peer is slow."""
         self._check()
         await trio.sleep(self._pipe.network._latency_s())
         try:
@@ -540,7 +541,7 @@ class _MemoryChannel(Channel):
             raise trio.BrokenResourceError("the other side has closed the channel") from exc
 
     async def receive(self) -> bytes:
-        """The next frame."""
+        """Return the next frame."""
         self._check()
         try:
             frame = await self._incoming.receive()
@@ -553,7 +554,7 @@ class _MemoryChannel(Channel):
         return frame
 
     async def aclose(self) -> None:
-        """Close the channel. The other side still receives the frames that were sent."""
+        """Close the channel. The remote peer still receives the frames that were already sent."""
         self._closed = True
         self.release()
 

@@ -1,4 +1,4 @@
-"""The queue of frames for one peer. It is bounded in bytes, and sends many frames with one call."""
+"""The outgoing frame queue for one peer. It has a size limit in bytes, and batches frames into a single send."""
 
 from __future__ import annotations
 
@@ -11,14 +11,15 @@ import trio
 __all__ = ["FRAME_OVERHEAD_BYTES", "Outbox"]
 
 FRAME_OVERHEAD_BYTES: Final = 64
-"""The memory that a queued frame takes in addition to its bytes. It counts, so that empty frames are bounded, too."""
+"""The memory overhead of a queued frame. Counting it ensures that the number of empty frames is also bounded."""
 
 BATCH_BYTES_MAX: Final = 512 * 1024
-"""The limit for one ``send_all``. Many small frames share a system call, and the copy takes well under 1 ms."""
+"""The maximum batch size for one ``send_all``. Many small frames share a system call, and copying this much takes well
+under 1 ms."""
 
 
 class Outbox:
-    """A bounded queue with one reader. If it is full, frames are dropped, because Raft repeats lost messages.
+    """A bounded queue with one reader. When it is full, frames are dropped, since Raft retransmits lost messages.
 
     An empty outbox accepts a frame of any size.
     """
@@ -27,13 +28,14 @@ class Outbox:
         self._bytes_max = bytes_max
         self._frames: deque[bytes] = deque()
         self._sending_bytes = 0
-        """The cost of the frames that the reader took last. They count as queued until the reader calls again."""
+        """The size, including overhead, of the last batch taken. It counts as queued until the next call to ``take``.
+        """
         self.queued_bytes = 0
-        """The cost of ``_frames``, ``_remainder``, and the frames that the reader took last."""
+        """The total size, including overhead, of ``_frames``, ``_remainder`` and the last batch taken."""
         self._remainder = b""
-        """The rest of a frame whose first bytes were sent without the reader. It must be sent first."""
+        """The unsent part of a frame that was partially written directly to the socket. It must be sent first."""
         self._wakeup: trio.Event | None = None
-        """Set by the next ``put``. None unless the reader waits."""
+        """The event that the next ``put`` sets, or None if the reader is not waiting."""
 
     @property
     def empty(self) -> bool:
@@ -41,7 +43,7 @@ class Outbox:
         return not self.queued_bytes
 
     def put(self, frame: bytes) -> bool:
-        """Queue a frame. False if the queue is full."""
+        """Queue a frame. Return False if the queue is full."""
         cost = len(frame) + FRAME_OVERHEAD_BYTES
         if self.queued_bytes and self.queued_bytes + cost > self._bytes_max:
             return False
@@ -51,17 +53,17 @@ class Outbox:
         return True
 
     def put_remainder(self, remainder: bytes) -> None:
-        """Queue the rest of an encoded frame. The outbox must be empty."""
+        """Queue the unsent part of an encoded frame. The outbox must be empty."""
         self.queued_bytes += len(remainder)
         self._remainder = remainder
         self._wake()
 
     async def take(self, encode: Callable[[Iterable[bytes]], bytes]) -> bytes:
-        """Wait for frames, and return the next ones, encoded. A cancelled call loses none."""
+        """Wait for frames and return the next batch, encoded. Cancellation does not lose any frames."""
         self._finish_sending()
         while (
             not self._frames and not self._remainder
-        ):  # a loop, because clear() may run between the wake-up and this task
+        ):  # loop, because clear() may run after the wakeup but before this task resumes
             self._wakeup = trio.Event()
             await self._wakeup.wait()
         if self._remainder:
@@ -78,7 +80,7 @@ class Outbox:
         return encode(batch)
 
     def clear(self) -> int:
-        """Drop all queued frames, and return their number."""
+        """Drop all queued frames and return how many were dropped."""
         dropped = len(self._frames) + bool(self._remainder)
         self._frames.clear()
         self._remainder = b""

@@ -1,7 +1,7 @@
-"""The wire phrases by which peers classify a refused connection.
+"""The phrases that peers match on to classify a refused connection.
 
-A refusal crosses the wire as one string, and released peers search it for these phrases. They are therefore part of the
-protocol (``docs/format.md``): build refusals from the constants here, and never reword them.
+A refusal is sent as a single string, and existing releases search it for these phrases. They are therefore part of the
+protocol (``docs/format.md``). Build refusals from the constants here, and never reword them.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ __all__ = [
 
 
 class Refused(enum.StrEnum):
-    """The code that a membership refusal starts with. The refused peer acts on it."""
+    """The code at the start of a membership refusal, which determines how the refused peer reacts."""
 
     CLUSTER = "wrong-cluster"
     INCARNATION = "wrong-incarnation"
@@ -42,7 +42,7 @@ FOR_SILENCE: Final = "it was silent for too long"
 FORGOTTEN: Final = "the cause is not known"
 """Follows ``Refused.REMOVED`` if the removal has been compacted out of the log."""
 FORCE: Final = "force=True"
-"""In the leader's refusal of a membership change that can be forced. The CLI prints ``--force`` instead."""
+"""Appears in the leader's refusal of a membership change that can be forced. The CLI prints ``--force`` instead."""
 
 DIALED_AS: Final = "was dialed as"
 CERTIFICATE: Final = "certificate"
@@ -52,18 +52,21 @@ AUTHENTICATES_BY: Final = "authenticates by"
 
 
 def not_incarnation(incarnation: str) -> str:
-    """The phrase that names the refused incarnation. A peer ignores ``Refused.INCARNATION`` unless it names its own."""
+    """Return the phrase that identifies a refused incarnation.
+
+    A peer ignores a ``Refused.INCARNATION`` refusal unless it names that peer's own incarnation.
+    """
     return f"not {incarnation[:8]}"
 
 
 class Cause(enum.Enum):
-    """Why two peers cannot connect."""
+    """The reason why two peers cannot connect."""
 
     WRONG_CLUSTER = enum.auto()
     TLS = enum.auto()
     SECRET = enum.auto()
     WRONG_ADDRESS = enum.auto()
-    """The address of a member leads to a different node."""
+    """A different node responded at the member's address."""
     WRONG_INCARNATION = enum.auto()
     OTHER = enum.auto()
 
@@ -80,7 +83,7 @@ _PHRASES: Final = {
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Rejection:
-    """A refused connection, classified."""
+    """The reason for a refused connection, together with its classified cause."""
 
     cause: Cause
     reason: str

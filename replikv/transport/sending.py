@@ -1,4 +1,4 @@
-"""Writes to trio's sockets without SIGPIPE (``replikv/process/sigpipe.py`` has the reason)."""
+"""Writes to trio sockets without triggering SIGPIPE. See ``replikv/process/sigpipe.py`` for the rationale."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ __all__ = ["NoSigpipeStream"]
 
 
 class NoSigpipeStream(trio.abc.Stream):
-    """A ``trio.SocketStream`` whose writes raise no signal. It has the same errors."""
+    """A ``trio.SocketStream`` wrapper whose writes never trigger SIGPIPE. It raises the same exceptions."""
 
     def __init__(self, stream: trio.SocketStream) -> None:
         self._stream = stream
@@ -37,8 +37,8 @@ class NoSigpipeStream(trio.abc.Stream):
             self._sending = False
 
     def send_nowait(self, data: bytes) -> int:
-        """Write as many bytes as the kernel accepts without waiting, and return their number. Raises OSError."""
-        # Trio has no public send that is no checkpoint, and ``os.write`` takes no flags.
+        """Write as many bytes as the kernel accepts without blocking, and return the number written. Raises OSError."""
+        # Trio has no public way to send without a checkpoint, and ``os.write`` does not accept flags.
         plain: socket.socket = self.socket._sock  # type: ignore[attr-defined]
         return plain.send(data, NO_SIGNAL)
 
@@ -47,7 +47,7 @@ class NoSigpipeStream(trio.abc.Stream):
         await self._stream.wait_send_all_might_not_block()
 
     async def receive_some(self, max_bytes: int | None = None) -> bytes:
-        """The next bytes that arrive; empty at the end of the stream."""
+        """Return the next available bytes, or empty bytes at the end of the stream."""
         return await self._stream.receive_some(max_bytes)
 
     async def aclose(self) -> None:

@@ -1,4 +1,4 @@
-"""The transport over TCP. Each peer dials the others to send frames, and opens another connection for each channel."""
+"""The TCP transport. Each peer dials the others to send frames, and opens a separate connection for each channel."""
 
 from __future__ import annotations
 
@@ -40,52 +40,52 @@ from replikv.transport.wire import PeerConnectionError, RefusedError, Unauthenti
 __all__ = ["TcpTransport"]
 
 HANDSHAKES_MAX: Final = 64
-"""How many accepted connections may be in their handshake. Another one closes the oldest. A handshake takes
-milliseconds, so the oldest is the least likely to succeed. The limit of OpenSSH, MaxStartups, is 100.
-"""
+"""The maximum number of inbound handshakes in progress. Beyond this limit, a new connection evicts the oldest, which is
+the least likely to succeed because a handshake takes only milliseconds. OpenSSH's equivalent limit, MaxStartups, is
+100."""
 
 CONNECTIONS_MAX: Final = 1024
-"""How many connections of members may be open. A voter in a cluster of 50 processes has about 100."""
+"""The maximum number of open connections from members. A voter in a 50-process cluster has about 100."""
 
 CHANNELS_PER_PEER_MAX: Final = 8
-"""How many channels one peer may have open to us. A snapshot takes one."""
+"""The maximum number of inbound channels per peer. A snapshot transfer uses one channel."""
 
 BIND_RETRY_S: Final = 3.0
-"""How long a bind is repeated if the port is taken, since the former process of this peer may still be stopping."""
+"""How long to retry binding a port that is in use, since this peer's previous process may still be shutting down."""
 
 CERTIFICATE_CHECK_INTERVAL_S: Final = 3600.0
-"""The interval between two checks whether a certificate expires soon."""
+"""The interval between certificate expiry checks."""
 
 ACCEPT_RETRY_ERRNOS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS})
-"""Errors of ``accept`` that pass, because the process or the machine lacks descriptors or memory at the moment."""
+"""The transient ``accept`` errors, which mean that the process or host is out of descriptors or memory."""
 
 ACCEPT_RETRY_S: Final = 0.1
-"""The pause after such an error."""
+"""The delay before retrying ``accept`` after a transient error."""
 
 PORT_ATTEMPTS_MAX: Final = 8
-"""How many random ports are tried if a host name has several addresses, until one is free on all of them."""
+"""How many random ports to try when looking for one that is free on all of a host name's addresses."""
 
 
 class TcpTransport(LinkedTransport):
-    """Connects peers over TCP. Addresses are ``host:port``, and host names are resolved at each dial.
+    """A transport that connects peers over TCP. Addresses are ``host:port``, and host names are resolved on every dial.
 
-    It listens on all addresses that the host of ``listen`` resolves to. Port 0 stands for a free port, the same on all
-    of them.
+    The transport listens on every address that the ``listen`` host resolves to. Port 0 selects a port that is free on
+    all of them.
 
-    All peers of a cluster need the same ``secret`` and equivalent ``tls`` arguments.
+    All peers in a cluster need the same ``secret`` and equivalent ``tls`` arguments.
 
     Args:
-        secret: a shared secret of at least 16 bytes. The two sides of a connection prove to each other that they know
-            it, and each frame has a MAC, so that an attacker cannot change or repeat it. Frames are not encrypted.
-            While you change the secret, give a list: two peers need one secret in common.
-        tls: encrypts all connections. Each side needs a certificate from an authority that the other trusts. Give two
-            contexts, for accepting and for dialing, or one of ``ssl.PROTOCOL_TLS`` for both. They must require
-            certificates.
-        tls_names: whether the certificate of a peer must be for its node id, as a DNS name. If not, each trusted
-            certificate is accepted for every member.
+        secret: a shared secret of at least 16 bytes. Both sides of a connection prove that they know it, and every
+            frame carries a MAC, so an attacker cannot modify or replay frames. Frames are not encrypted. To rotate the
+            secret, pass a list. Any two peers must have at least one secret in common.
+        tls: the SSL contexts used to encrypt all connections. Each side needs a certificate from a CA that the other
+            side trusts. Pass two contexts, one for accepting and one for dialing, or a single ``ssl.PROTOCOL_TLS``
+            context for both. The contexts must require certificates.
+        tls_names: whether a peer's certificate must list its node id as a DNS name. If false, any trusted certificate
+            is accepted for any member.
 
-    Without ``secret``, the environment variable ``REPLIKV_SECRET`` is used if it is set. It may have several secrets,
-    one a line.
+    If ``secret`` is not given, the ``REPLIKV_SECRET`` environment variable is used if it is set. It may contain several
+    secrets, one per line.
 
     Raises:
         ConfigurationError: a secret is too short, or a context does not require certificates.
@@ -105,28 +105,28 @@ class TcpTransport(LinkedTransport):
         super().__init__()
         self._listeners: Sequence[trio.SocketListener] = ()
         self._random = random.Random()  # noqa: S311 - for jitter, not for secrets
-        register_at_fork(self)  # from here on, another thread may fork
+        register_at_fork(self)  # another thread may fork at any point after this
         self._dialer = Dialer()
         self._names: dict[str, str] = {}
-        """Numeric address -> the host name that resolved to it, for the check of certificates."""
+        """Maps each resolved numeric address back to its host name, for certificate verification."""
         self._log = get_logger("transport")
         self._receiver: Receiver | None = None
         self._node_id = ""
         self._settings = Settings()
         self._handshakes: dict[trio.CancelScope, None] = {}
-        """The handshakes of accepted connections, oldest first."""
+        """The inbound handshakes in progress, oldest first."""
         self._accepted: dict[Connection, _Inbound] = {}
-        """The connections that other peers opened to us. Each is added at the moment of admission, so that the limits
-        are exact, and no connection is missed when its peer is dropped."""
+        """The inbound connections. Each is added at the moment it is admitted, so that limits are enforced exactly and
+        no connection is missed when its peer is removed."""
         self._certificates: dict[str, Validity] = {}
-        """Node id -> the validity of its latest certificate. Includes our own."""
+        """Maps each node id, including our own, to the validity period of its latest certificate."""
         self._listen_problems: list[str] = []
-        """Problems with the address that we listen on, for :meth:`doctor`."""
+        """The problems with the listen address that :meth:`doctor` reports."""
         self._channels_out: weakref.WeakSet[Connection] = weakref.WeakSet()
-        """The connections of channels that we opened. Their users own them, but the end of ``run`` closes them."""
+        """The connections of outbound channels. The callers own them, but they are closed when ``run`` exits."""
 
     def __copy__(self) -> TcpTransport:
-        """Another transport with the same arguments."""
+        """Return a new transport with the same arguments."""
         twin = TcpTransport()
         twin._secret, twin._tls = self._secret, self._tls
         return twin
@@ -139,13 +139,14 @@ class TcpTransport(LinkedTransport):
         settings: Settings,
         task_status: trio.TaskStatus[str] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """As :meth:`Transport.run`. At the end, all sockets are closed.
+        """Implement :meth:`Transport.run`. All sockets are closed when it exits.
 
-        If the host name of ``listen`` cannot be resolved, or leads to another machine, this tries again until it can be
-        bound: the name of a container appears in DNS some seconds after its processes start. Meanwhile, the log and
-        :meth:`doctor` say so.
+        If the ``listen`` host name does not resolve, or resolves to another host, binding is retried until it succeeds,
+        because a container's name appears in DNS a few seconds after its processes start. Until then, the problem is
+        logged and reported by :meth:`doctor`.
 
-        An exception of the receiver ends it, in an exception group. Errors of connections never do.
+        An exception raised by the receiver stops the transport and propagates in an exception group. Connection errors
+        never stop it.
         """
         address = parse_address(listen, listening=True)
         self._receiver, self._settings = receiver, settings
@@ -171,7 +172,7 @@ class TcpTransport(LinkedTransport):
                     await connection.aclose()
 
     async def _listen(self, address: Address) -> list[trio.SocketListener]:
-        """Bind the address. Waits while that may still succeed. Raises AddressError."""
+        """Bind the address, retrying while the failure may be temporary. Raises AddressError."""
         backoff = Backoff(self._settings, self._random)
         taken_until = trio.current_time() + BIND_RETRY_S
         while True:
@@ -200,17 +201,17 @@ class TcpTransport(LinkedTransport):
         return listeners
 
     def doctor(self) -> list[str]:
-        """As :meth:`Transport.doctor`. Reports problems with the own address, and certificates that expire soon."""
+        """Implement :meth:`Transport.doctor`. Reports listen address problems and certificates that expire soon."""
         now = time.time()
         warnings = [expiry_warning(node_id, validity, now) for node_id, validity in sorted(self._certificates.items())]
         return [*self._listen_problems, *filter(None, warnings)]
 
     @trio.lowlevel.enable_ki_protection
     async def _watch_certificates(self, tls: TlsContexts) -> None:
-        """Read our own certificate again, since it may be replaced while we run, and log all that expire soon."""
+        """Periodically reread our certificate, which may be replaced at run time, and log any that expire soon."""
         assert self._receiver is not None
         while True:
-            with contextlib.suppress(ConfigurationError):  # our hello has no address, so no peer dials us
+            with contextlib.suppress(ConfigurationError):  # our hello has no address, so no peer can dial us
                 own = tls.own_validity(parse_address(self._receiver.hello().address).host)
                 if own is not None:
                     self._certificates[self._node_id] = own
@@ -230,13 +231,13 @@ class TcpTransport(LinkedTransport):
             self._log.bind(reason=reason).warning("certificate expires", owner=node_id)
 
     def _after_fork_in_child(self) -> None:
-        """Called in a forked child. Closes its copies of the listening sockets; the parent goes on listening."""
+        """Close a forked child's copies of the listening sockets. The parent keeps listening."""
         for listener in self._listeners:
             close_inherited(listener.socket)
-        self._random.seed()  # else all children would pause for the same times
+        self._random.seed()  # otherwise, all children would use the same backoff delays
 
     async def open_channel(self, node_id: str) -> Channel:
-        """As :meth:`Transport.open_channel`. Each channel has its own connection and handshake."""
+        """Implement :meth:`Transport.open_channel`. Each channel has its own connection and handshake."""
         address = self._addresses.get(node_id)
         if self._nursery is None or address is None:
             raise OSError(
@@ -255,9 +256,10 @@ class TcpTransport(LinkedTransport):
         return StreamChannel(connection, self._settings.frame_bytes_max)
 
     async def call(self, address: str, hello: Hello, settings: Settings) -> Channel:
-        """As :meth:`Transport.call`.
+        """Implement :meth:`Transport.call`.
 
-        ``connect_timeout_s`` of these settings limits the dial and the handshake, ``frame_bytes_max`` the frames.
+        ``settings.connect_timeout_s`` limits the time to dial and complete the handshake, and
+        ``settings.frame_bytes_max`` limits the frame size.
         """
         theirs: list[Hello] = []
         try:
@@ -271,7 +273,7 @@ class TcpTransport(LinkedTransport):
         return channel
 
     async def resolve(self, address: str) -> Sequence[str]:
-        """As :meth:`Transport.resolve`. TLS still checks certificates against the host name, not the IP address."""
+        """Implement :meth:`Transport.resolve`. TLS still verifies certificates against the host name, not the IP."""
         host, port = parse_address(address)
         if is_ip_address(host):
             return [address]
@@ -288,7 +290,7 @@ class TcpTransport(LinkedTransport):
     # -- dialing -------------------------------------------------------------------------------------------------------
 
     def check_address(self, address: str) -> None:
-        """As :meth:`Transport.check_address`."""
+        """Implement :meth:`Transport.check_address`."""
         parse_address(address)
 
     def _make_link(self, node_id: str) -> Link:
@@ -296,7 +298,7 @@ class TcpTransport(LinkedTransport):
         return _TcpLink(self._dial_peer, node_id, self._receiver, self._settings, self._random)
 
     async def _dial_peer(self, node_id: str, address: str, purpose: str) -> Connection:
-        """Open a connection to a member, with admission by both sides. Raises PeerConnectionError."""
+        """Open a connection to a member. Both sides must admit each other. Raises PeerConnectionError."""
         receiver = self._receiver
         assert receiver is not None
         admit = functools.partial(admit_expected, receiver, node_id, address)
@@ -312,9 +314,9 @@ class TcpTransport(LinkedTransport):
         admit: Callable[[Hello], str | None],
         timeout_s: float,
     ) -> Connection:
-        """Open a connection and do its handshake, within ``timeout_s``. Raises PeerConnectionError.
+        """Open a connection and complete its handshake within ``timeout_s``. Raises PeerConnectionError.
 
-        ``hello`` is called after the connection is open, so that the hello is up to date.
+        ``hello`` is called only once the connection is open, so that its result is up to date.
         """
         with trio.move_on_after(timeout_s):
             host, port = parse_address(address)
@@ -374,7 +376,7 @@ class TcpTransport(LinkedTransport):
                 self._accepted.pop(connection, None)
 
     async def _do_handshake(self, connection: Connection) -> tuple[Hello, str]:
-        """Do the handshake as the responder. Returns the dialer's hello and purpose. Raises PeerConnectionError."""
+        """Perform the responder's handshake, and return the dialer's hello and purpose. Raises PeerConnectionError."""
         assert self._receiver is not None
         if len(self._handshakes) >= HANDSHAKES_MAX:
             oldest = next(iter(self._handshakes))
@@ -400,7 +402,7 @@ class TcpTransport(LinkedTransport):
         reason = connection.certificate_mismatch(hello) or self._decide(hello, purpose)
         if reason is None:
             inbound = _Inbound(hello.node_id, purpose)
-            if purpose == FRAMES:  # replaces the former connection, which may be half-open forever
+            if purpose == FRAMES:  # replace the previous connection, which could stay half-open forever
                 self._close(inbound)
             self._accepted[connection] = inbound
         return reason
@@ -425,7 +427,7 @@ class TcpTransport(LinkedTransport):
         self._close(_Inbound(node_id, FRAMES), _Inbound(node_id, CHANNEL))
 
     def _close(self, *unwanted: _Inbound) -> None:
-        """Close the connections of these peers and purposes. The tasks that serve them get ConnectionLostError."""
+        """Close the inbound connections with these peers and purposes. Their tasks raise ConnectionLostError."""
         for connection in [connection for connection, inbound in self._accepted.items() if inbound in unwanted]:
             connection.close()
 
@@ -446,7 +448,7 @@ class TcpTransport(LinkedTransport):
             self._log.info("channel lost", peer=hello.node_id, purpose=purpose, reason=str(exc))
 
     async def _receive_frames(self, connection: Connection, node_id: str) -> None:
-        """Pass frames to the receiver until the connection ends."""
+        """Pass frames to the receiver until the connection closes."""
         assert self._receiver is not None
         receive, decoder = self._receiver.receive, connection.decoder(self._settings.frame_bytes_max)
         while True:
@@ -464,7 +466,7 @@ class TcpTransport(LinkedTransport):
 
 
 class _Inbound(NamedTuple):
-    """The node id of the dialer and the purpose of an accepted connection."""
+    """The dialer's node id and the purpose of an inbound connection."""
 
     node_id: str
     purpose: str
@@ -474,7 +476,7 @@ Dial: TypeAlias = Callable[[str, str, str], Awaitable[Connection]]
 
 
 class _TcpLink(Link):
-    """Sends our frames over a connection that we dialed. The other side sends nothing on it."""
+    """A link that sends frames over an outbound TCP connection. The remote peer never sends data on it."""
 
     def __init__(self, dial: Dial, node_id: str, receiver: Receiver, settings: Settings, rng: random.Random) -> None:
         super().__init__(node_id, receiver, settings, rng)
@@ -488,8 +490,8 @@ class _TcpLink(Link):
         return self._outbox.queued_bytes
 
     def _enqueue(self, frame: bytes) -> bool:
-        # If the outbox is empty, the frame is written to the socket at once. The task of _write would need another
-        # round of the event loop for each message, and a commit needs four messages one after the other.
+        # If the outbox is empty, write the frame directly to the socket. Going through the _write task would cost an
+        # extra event loop iteration per message, and a commit takes four sequential messages.
         if not self._outbox.empty or self._connection is None:
             return self._outbox.put(frame)
         data = self._connection.encode([frame])
@@ -543,7 +545,7 @@ class _TcpLink(Link):
 
 
 def _dial_failure(exc: OSError) -> str:
-    """The error for each resolved address. The message of the exception itself does not have them."""
+    """Describe the errors for the individual resolved addresses, which the exception's own message omits."""
     attempts = exc.__cause__
     if isinstance(attempts, BaseExceptionGroup):
         return ", ".join(dict.fromkeys(str(attempt) for attempt in attempts.exceptions))
@@ -576,7 +578,7 @@ async def _listen_on_each(hosts: list[str], port: int) -> list[trio.SocketListen
             except OSError as exc:
                 if exc.errno not in {errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL}:
                     raise
-                absent.append(exc)  # "localhost" also resolves to ::1 where IPv6 is disabled
+                absent.append(exc)  # "localhost" resolves to ::1 even if IPv6 is disabled
             else:
                 port = listeners[0].socket.getsockname()[1]
         if not listeners:

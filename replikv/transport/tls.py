@@ -1,8 +1,8 @@
-"""TLS without I/O: the SSL contexts of the application, and the session of one connection.
+"""Sans-I/O TLS: the application's SSL contexts and the per-connection session.
 
-The caller moves the encrypted bytes. So a frame can be written to the socket at once, without a task that waits for its
-turn. The caller also sends the alert of a failed handshake before it closes the connection, so that the other side
-learns the reason.
+The caller transfers the encrypted bytes, so a frame can be written to the socket immediately instead of waiting for a
+task to be scheduled. After a failed handshake, the caller also sends the TLS alert before closing the connection, so
+that the remote peer learns the reason.
 """
 
 from __future__ import annotations
@@ -20,19 +20,19 @@ from replikv.transport.wire import PeerConnectionError, UnauthenticatedError
 __all__ = ["TlsContexts", "TlsSession"]
 
 RECORDS_BYTES_MAX: Final = 64 * 1024
-"""The limit for one call of SSLObject.read. One read from the socket rarely has more."""
+"""The maximum size of one SSLObject.read call. A single socket read rarely returns more."""
 
 ROUNDS_MAX: Final = 4
-"""The limit for the rounds of a TLS handshake. It takes 2."""
+"""The maximum number of round trips in a TLS handshake. It normally takes 2."""
 
 BOTH: Final = ssl.PROTOCOL_TLS
 
 
 class TlsContexts:
-    """The contexts for accepted and for dialed connections. Both send a certificate and require one."""
+    """The SSL contexts for inbound and outbound connections. Both present a certificate and require one."""
 
     def __init__(self, tls: ssl.SSLContext | tuple[ssl.SSLContext, ssl.SSLContext], *, names: bool) -> None:
-        """With ``names``, the certificate of a peer must be for its node id. Raises ConfigurationError."""
+        """Validate the contexts, or raise ConfigurationError. With ``names``, certificates must match node ids."""
         contexts: Any = (tls, tls) if isinstance(tls, ssl.SSLContext) else tls
         pair = isinstance(contexts, tuple | list) and len(contexts) == 2
         if not (pair and all(isinstance(context, ssl.SSLContext) for context in contexts)):
@@ -55,22 +55,22 @@ class TlsContexts:
                 )
 
     def accept(self) -> TlsSession:
-        """A session for an accepted connection."""
+        """Create a session for an inbound connection."""
         return TlsSession(self._accepting, None, names=self._names)
 
     def dial(self, host: str) -> TlsSession:
-        """A session for a connection to this host. Raises UnauthenticatedError if TLS does not accept the host name."""
+        """Create a session for dialing ``host``. Raises UnauthenticatedError if the name is not valid for TLS."""
         try:
             return TlsSession(self._dialing, host, names=self._names)
         except (ValueError, ssl.SSLError) as exc:
             raise UnauthenticatedError(f"no {CERTIFICATE} can be for the name {host!r}: {exc}") from exc
 
     def own_validity(self, host: str) -> Validity | None:
-        """The validity of our own certificate. If the contexts have different ones, that of the one that expires first.
+        """Return the validity period of our certificate. If the contexts differ, use the one that expires first.
 
-        An SSLContext does not give access to its certificate. So two sessions do a handshake in memory, and each gives
-        the certificate of the other. None if that handshake fails: then the handshakes with other peers fail, too, and
-        report the reason.
+        An SSLContext does not expose its certificate, so two sessions perform an in-memory handshake and each reports
+        the other's certificate. Returns None if that handshake fails, in which case handshakes with other peers also
+        fail and report the reason.
         """
         try:
             sides = self.accept(), self.dial(host)
@@ -89,19 +89,19 @@ class TlsContexts:
 
 
 class TlsSession:
-    """The TLS session of one connection. Invalid incoming bytes are a PeerConnectionError; encryption never fails."""
+    """The TLS session of one connection. Invalid input causes a PeerConnectionError, but encryption never raises."""
 
     def __init__(self, context: ssl.SSLContext, host: str | None, *, names: bool) -> None:
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._object = context.wrap_bio(self._incoming, self._outgoing, server_side=host is None, server_hostname=host)
         self.names = names
-        """Whether the certificate of the other side must be for its node id."""
+        """Whether the remote peer's certificate must match its node id."""
         self.established = False
 
     def do_handshake(self, data: bytes) -> PeerConnectionError | None:
-        """Process incoming bytes of the handshake. Returns the error if it failed; sets ``established`` at its end.
+        """Process incoming handshake bytes. Return the error on failure, and set ``established`` on completion.
 
-        Always send the :meth:`outgoing` bytes afterwards, also after an error.
+        Always send the :meth:`outgoing` bytes afterwards, even after an error.
         """
         self._incoming.write(data)
         try:
@@ -114,11 +114,11 @@ class TlsSession:
         return None
 
     def outgoing(self) -> bytes:
-        """The bytes to send since the last call."""
+        """Return the outgoing bytes produced since the last call."""
         return self._outgoing.read()
 
     def encrypt(self, data: bytes) -> bytes | None:
-        """The bytes to send for this data. None if the session has ended; then receiving on it gives the reason."""
+        """Encrypt data for sending. Return None if the session is closed, in which case the next read reports why."""
         try:
             self._object.write(data)
         except ssl.SSLError:
@@ -126,9 +126,9 @@ class TlsSession:
         return self._outgoing.read()
 
     def decrypt(self, data: bytes) -> bytes | None:
-        """Decrypt incoming bytes. Returns the data of all complete records, or None if the other side has ended TLS.
+        """Decrypt incoming bytes and return the plaintext of all complete records.
 
-        Raises PeerConnectionError.
+        Returns None if the remote peer has closed the TLS session. Raises PeerConnectionError.
         """
         if data:
             self._incoming.write(data)
@@ -143,17 +143,17 @@ class TlsSession:
         return b"".join(plain) or None
 
     def close_notify(self) -> bytes:
-        """The alert that ends the session. It shows the other side that it has received everything."""
+        """Return the close_notify alert, which tells the remote peer that the stream was not truncated."""
         with contextlib.suppress(ssl.SSLError):
             self._object.unwrap()
         return self._outgoing.read()
 
     def validity(self) -> Validity | None:
-        """The validity of the other side's certificate."""
+        """Return the validity period of the remote peer's certificate."""
         return Validity.of(self._object.getpeercert() or {})
 
     def certificate_mismatch(self, hello: Hello) -> str | None:
-        """Why the certificate does not fit the node id in the hello. None if it does, or if names are not checked."""
+        """Return why the certificate does not match the hello's node id, or None if it matches or ``names`` is off."""
         if not self.names:
             return None
         certificate = self._object.getpeercert() or {}

@@ -1,4 +1,4 @@
-"""Encodes and decodes frames, without I/O. A frame is a length of four bytes, followed by that many opaque bytes."""
+"""Encodes and decodes frames, without I/O. A frame is a four-byte length followed by that many opaque bytes."""
 
 from __future__ import annotations
 
@@ -23,30 +23,33 @@ HEADER_BYTES: Final = HEADER.size
 
 
 class PeerConnectionError(Exception):
-    """A connection ended; the message gives the reason. The transport catches it, and calls its receiver instead."""
+    """A connection failed or closed, for the reason in the message.
+
+    The transport catches this error and notifies its receiver instead of propagating it.
+    """
 
 
 class ProtocolError(PeerConnectionError):
-    """The other side sent bytes that do not follow the protocol. The connection is closed without an answer."""
+    """The remote peer violated the protocol. The connection is closed without a reply."""
 
 
 class RefusedError(PeerConnectionError):
-    """The other side rejected us. The message is its sentence."""
+    """The remote peer rejected us. The message is the reason that it gave."""
 
 
 class DeclinedError(PeerConnectionError):
-    """We rejected the other side. The message is our sentence."""
+    """We rejected the remote peer. The message is the reason that we gave."""
 
 
 class UnauthenticatedError(PeerConnectionError):
-    """One side failed to authenticate to the other. The message is our sentence.
+    """One side failed to authenticate to the other. The message is generated locally.
 
-    Do not act on anything that the other side sent.
+    Do not act on anything that the remote peer sent.
     """
 
 
 def encode_frames(frames: Iterable[bytes]) -> bytes:
-    """The bytes to send for these frames."""
+    """Encode the frames for sending, each prefixed with its length."""
     pieces: list[bytes] = []
     for frame in frames:
         pieces.append(HEADER.pack(len(frame)))
@@ -55,7 +58,7 @@ def encode_frames(frames: Iterable[bytes]) -> bytes:
 
 
 def frame_length(header: bytes | bytearray | memoryview, limit: int, offset: int = 0) -> int:
-    """The length in a header. Raises ProtocolError if it is over the limit."""
+    """Return the frame length in a header. Raises ProtocolError if it exceeds the limit."""
     length: int = HEADER.unpack_from(header, offset)[0]
     if length > limit:
         raise ProtocolError(f"the header of a frame has the length {length}, but the limit is {limit}")
@@ -63,26 +66,26 @@ def frame_length(header: bytes | bytearray | memoryview, limit: int, offset: int
 
 
 class FrameDecoder:
-    """Splits a stream of bytes into frames, in linear time.
+    """Splits a byte stream into frames, in linear time.
 
-    It keeps only bytes that have arrived, and rejects a length over the limit at once. So a header with a large length
-    does not take memory.
+    The decoder buffers only bytes that have actually arrived, and immediately rejects a length above the limit, so a
+    header that declares a large length does not consume memory.
     """
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
         self._partial = bytearray()
-        """The received part of the next frame, including its header. Empty between two frames."""
+        """The part of the next frame received so far, including its header. Empty at a frame boundary."""
         self._wanted = HEADER_BYTES
-        """How long ``_partial`` must become before it is processed: the header, and then the whole frame."""
+        """The length that ``_partial`` must reach before it is processed: first the header, then the whole frame."""
 
     @property
     def at_boundary(self) -> bool:
-        """Whether no frame is incomplete."""
+        """Whether the decoder is at a frame boundary, with no partial frame buffered."""
         return not self._partial
 
     def feed(self, data: bytes) -> list[bytes]:
-        """The frames that these bytes complete. Raises ProtocolError. Do not use the decoder after an error."""
+        """Return the frames completed by these bytes. After a ProtocolError, the decoder must not be used again."""
         frames: list[bytes] = []
         position = self._resume(data, frames) if self._partial else 0
         end = len(data)
@@ -98,7 +101,7 @@ class FrameDecoder:
         return frames
 
     def _resume(self, data: bytes, frames: list[bytes]) -> int:
-        """Add bytes to the partial frame until it is complete. Returns how many of them were used."""
+        """Add bytes to the partial frame until it is complete, and return the number of bytes consumed."""
         partial, taken = self._partial, 0
         while True:
             missing = self._wanted - len(partial)

@@ -1,1 +1,1 @@
-"""Snapshots: taken, sent and received."""
+"""Taking, sending and receiving snapshots."""

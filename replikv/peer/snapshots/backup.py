@@ -1,4 +1,4 @@
-"""A backup of a running cluster: the state of one moment, written to a file while commands are still applied."""
+"""Writes a point-in-time backup of a running cluster to a file while commands continue to be applied."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ async def back_up(
     filesystem: FileSystem | None = None,
     run: Callable[..., Awaitable[Any]] = run_in_thread,
 ) -> Backup:
-    """Write the replica's state at this call to a file, and return the description in its header.
+    """Write the replica's current state to a file, and return the metadata stored in the file's header.
 
-    ``run`` makes the blocking calls. A cancelled call leaves nothing behind, and keeps an older file of that name.
-    Raises StorageError, and ConfigurationError if the path is a directory.
+    ``run`` executes the blocking calls. A cancelled call leaves nothing behind and preserves any existing file at the
+    path. Raises StorageError, or ConfigurationError if the path is a directory.
     """
     keyspace = replica.keyspace
     backup = Backup(
@@ -42,7 +42,7 @@ async def back_up(
         keys=len(keyspace),
         machine=replica.has_custom_state,
     )
-    # No checkpoint between the description above and this snapshot: both are of the same state.
+    # There is no checkpoint between building the metadata and taking this snapshot, so both describe the same state.
     with contextlib.closing(_closable(replica.snapshot())) as chunks:
         writer = await run(BackupWriter, filesystem or OsFileSystem(), path, backup)
         try:
@@ -56,5 +56,5 @@ async def back_up(
 
 
 def _closable(chunks: Iterator[bytes]) -> Generator[bytes, None, None]:
-    """The same chunks, with ``close``: it releases the pinned revision, also if a traceback still refers to them."""
+    """Wrap the chunks in a generator whose ``close`` unpins the revision, even if a traceback still references it."""
     yield from chunks

@@ -1,13 +1,13 @@
-"""The protocol of the snapshot channel (``docs/format.md``): its frames and its time limits.
+"""The frames and timeouts of the snapshot channel protocol (``docs/format.md``).
 
-1. The sender sends the header. The receiver answers with the number of chunks that it has already, or refuses.
-2. The sender sends the remaining chunks and the end. The receiver answers that the snapshot is installed, or refuses.
+1. The sender sends the header. The receiver replies with the number of chunks that it already has, or refuses.
+2. The sender sends the remaining chunks and an END frame. The receiver confirms the installation, or refuses.
 
-The end has the number of all chunks and their digest. The receiver checks both before it uses the snapshot. So it
-notices if a second sender, which continued after the first one broke off, had different chunks.
+The END frame contains the total chunk count and the digest of all chunks. The receiver verifies both before using the
+snapshot, which detects a second sender that resumed an interrupted transfer with different chunks.
 
-A process may be stopped while its connection stays open, and the other side must not wait for ever. So a sender that
-has nothing to send for some time sends STILL.
+A process can be suspended while its connection stays open, and the remote peer must not wait forever. A sender that has
+nothing to send for a while therefore sends KEEPALIVE frames.
 """
 
 from __future__ import annotations
@@ -44,72 +44,74 @@ __all__ = [
     "send_frame",
 ]
 
-# The first byte of a frame behind the header. The numbers are on the wire: never change one.
+# The first byte of each frame that follows the header. These values are part of the protocol and must never change.
 REFUSED: Final = b"\x00"
 ACCEPTED: Final = b"\x01"
 CHUNK: Final = b"\x02"
 END: Final = b"\x03"
 KEEPALIVE: Final = b"\x04"
-"""The sender is alive, and has nothing to send yet."""
+"""Signals that the sender is alive but has nothing to send yet."""
 
 FRAGMENT: Final = b"\x05"
-"""A part of a chunk that is larger than a frame of the receiver: the next frame continues it."""
+"""Part of a chunk that exceeds the receiver's frame size limit. The chunk continues in the next frame."""
 
 IDLE_TIMEOUT_S: Final = 10.0
-"""How long a sender may send nothing, and a receiver accept nothing. Chunks are small, and a disk is fast enough."""
+"""How long the sender may stay silent, or the receiver may stop reading. This is ample, because chunks are small and
+disks are fast enough."""
 
 KEEPALIVE_INTERVAL_S: Final = IDLE_TIMEOUT_S / 4
-"""After this time, a sender that has to wait sends STILL."""
+"""The interval at which a waiting sender sends KEEPALIVE frames."""
 
 RESPONSE_TIMEOUT_S: Final = 60.0
-"""How long an answer may take. The receiver sends nothing while it finishes a snapshot of its own, or syncs and
-installs this one, which takes seconds. The limit frees the sender for others if the receiver's process was stopped."""
+"""How long to wait for a response. The receiver is silent while it finishes its own snapshot, or syncs and installs the
+received one, which takes seconds. The timeout frees the sender for other transfers if the receiver's process is
+suspended."""
 
 _RESUME: Final = struct.Struct(">Q")
-_DIGEST: Final = struct.Struct(">Q32s")  # chunks, SHA-256 over them
+_DIGEST: Final = struct.Struct(">Q32s")  # chunk count, SHA-256 of the chunks
 _LENGTH: Final = struct.Struct(">Q")
 
 
 class TransferError(Exception):
-    """A snapshot was not transferred; the message says why."""
+    """A snapshot transfer failed, for the reason given in the message."""
 
 
 class SnapshotRefusedError(TransferError):
-    """The receiver refused the snapshot, or sent an invalid answer."""
+    """The receiver refused the snapshot or sent an invalid response."""
 
 
 class TransferTimeoutError(TransferError):
-    """The other side sent or accepted nothing for too long. Treated like a broken channel."""
+    """The remote peer stopped sending or reading for too long. This is treated like a broken channel."""
 
 
 CHANNEL_ERRORS: Final = (trio.BrokenResourceError, trio.ClosedResourceError, trio.EndOfChannel, TransferTimeoutError)
-"""The channel has ended. The chunks that arrived before are valid."""
+"""The errors that indicate a closed or broken channel. Chunks received before the error are still valid."""
 
 
 @dataclasses.dataclass(slots=True, eq=False)
 class Transfer:
-    """The progress of a snapshot that is being transferred, for the doctor. Times are trio's."""
+    """The progress of a snapshot transfer, as reported by ``doctor()``. Times are on trio's clock."""
 
     since: float
     """When the transfer was requested."""
     waiting: bool
-    """Whether it waits for the end of other transfers."""
+    """Whether the transfer is queued behind other transfers."""
     moved_bytes: int = 0
-    """Bytes of chunks that were sent or received."""
+    """The number of chunk bytes sent or received so far."""
     moved_at: float = dataclasses.field(init=False)
-    """When the last chunk was sent or received, or else ``since``."""
+    """When the last chunk was sent or received. This is initially equal to ``since``."""
 
     def __post_init__(self) -> None:
         self.moved_at = self.since
 
     def moved(self, size: int) -> None:
-        """A chunk was sent or received."""
+        """Record that a chunk of ``size`` bytes was sent or received."""
         self.moved_bytes += size
         self.moved_at = trio.current_time()
 
 
 class ChunkDigest:
-    """Counts and hashes chunks, each after its length, as ``Replica.digest`` does."""
+    """Counts and hashes length-prefixed chunks, in the same way as ``Replica.digest``."""
 
     def __init__(self) -> None:
         self.chunks = 0
@@ -122,12 +124,12 @@ class ChunkDigest:
         self._sha256.update(chunk)
 
     def end(self) -> bytes:
-        """The frame that ends these chunks."""
+        """Return the END frame for the chunks added so far."""
         return END + _DIGEST.pack(self.chunks, self._sha256.digest())
 
 
 async def send_frame(channel: Channel, frame: bytes) -> None:
-    """Send one frame. Raises SilenceError if the other side does not accept it in time, and trio's resource errors."""
+    """Send one frame. Raises TransferTimeoutError if it is not accepted in time, or a trio resource error."""
     with trio.move_on_after(IDLE_TIMEOUT_S) as scope:
         await channel.send(frame)
     if scope.cancelled_caught:
@@ -135,7 +137,10 @@ async def send_frame(channel: Channel, frame: bytes) -> None:
 
 
 async def receive_frame(channel: Channel, limit_s: float) -> bytes:
-    """The next frame that is not STILL. Raises SilenceError after ``limit_s``, and trio's resource errors."""
+    """Return the next frame, skipping keepalives.
+
+    Raises TransferTimeoutError after ``limit_s`` seconds of silence, or a trio resource error.
+    """
     frame = KEEPALIVE
     while frame == KEEPALIVE:
         with trio.move_on_after(limit_s) as scope:
@@ -146,12 +151,12 @@ async def receive_frame(channel: Channel, limit_s: float) -> bytes:
 
 
 def encode_resume(chunks: int) -> bytes:
-    """The receiver's answer to a header: continue after so many chunks."""
+    """Encode the receiver's response to a header, which tells the sender how many chunks to skip."""
     return ACCEPTED + _RESUME.pack(chunks)
 
 
 def decode_resume(frame: bytes) -> int:
-    """The number of chunks that the receiver has already. Raises RefusedError."""
+    """Return the number of chunks that the receiver already has. Raises SnapshotRefusedError."""
     if frame[:1] != ACCEPTED or len(frame) != len(ACCEPTED) + _RESUME.size:
         raise _refusal(frame)
     chunks: int = _RESUME.unpack_from(frame, len(ACCEPTED))[0]
@@ -159,7 +164,7 @@ def decode_resume(frame: bytes) -> int:
 
 
 def check_accepted(frame: bytes) -> None:
-    """Raise RefusedError unless the receiver has installed it."""
+    """Raise SnapshotRefusedError unless the frame confirms that the receiver installed the snapshot."""
     if frame != ACCEPTED:
         raise _refusal(frame)
 

@@ -1,12 +1,12 @@
-"""Continuous backup: keeps a backup location up to date with the replica, and reads it for a new cluster.
+"""Continuous backup: keeps a backup location up to date with the replica, and restores new clusters from it.
 
 There is no designated writer. After a change, each peer waits, lists the location, and writes a backup if the newest
-one there lacks that change. The leader waits least, so normally only it writes; another voter steps in if it cannot.
-A replica has only committed state, so any peer's backup is valid.
+backup does not include that change. The leader has the shortest delay, so it is normally the only writer, but another
+voter steps in if the leader fails to write. A replica contains only committed state, so any peer's backup is valid.
 
-A cluster writes only to a location that it owns (``storage/generations.py``) or that has no backups. If a second
-cluster restores from the location while the first is still running, the first takes it back, and the second reports
-that its backups fail.
+A cluster writes only to a location that it owns (see ``storage/generations.py``) or that contains no backups. If a
+second cluster is restored from the location while the first is still running, the first cluster reclaims the location,
+and the second reports that its backups are failing.
 """
 
 from __future__ import annotations
@@ -41,33 +41,35 @@ __all__ = ["ContinuousBackup"]
 T = TypeVar("T")
 
 CHECK_S: Final = 60.0
-"""How often an idle leader checks that the location still has its backup, and how long a learner waits to step in."""
+"""How often an idle leader checks that its backup still exists, and how much longer a learner waits before writing a
+backup itself."""
 
 RESTORE_GAP: Final = 10 * NUMBERS_LEFT_OUT
-"""The numbers that a restore skips. The old cluster may have had quorum recoveries after its last backup."""
+"""How far a restore advances revisions and positions. The gap allows for quorum recoveries that the old cluster may
+have performed after its last backup."""
 
 REASON_CHARACTERS_MAX: Final = 300
-"""How much of an error the other members are told. It travels in hellos, which are small."""
+"""The maximum length of an error message shared with other members. It is sent in hellos, which must stay small."""
 
 CHUNKS_PER_READ: Final = 64
 
 
 class ContinuousBackup:
-    """The part of one peer, for one run."""
+    """The continuous backup task for a single run of one peer."""
 
     finishing: ClassVar[set[ContinuousBackup]] = set()
-    """The instances that are writing their last backup. The exit of the process waits for them."""
+    """The instances that are writing their final backup. Process exit waits for them."""
 
     def __init__(self, location: BackupLocation, settings: Settings, runtime: Callable[[], Runtime]) -> None:
         self.location = location
         self._settings = settings
         self._runtime = runtime
-        # The position of this cluster's newest backup as of the last listing, and its age at the first listing.
+        # The position of this cluster's newest backup as of the last listing, and its creation time on trio's clock.
         self._saved = 0
         self._saved_at = -math.inf
-        # The first epoch of this cluster, once this process has seen it own the location.
+        # This cluster's first epoch, set once this process has seen the cluster own the location.
         self._owned_since: int | None = None
-        # One call at a time: a call that hangs must not be joined by more threads.
+        # Allow one call at a time, so that threads do not pile up behind a call that hangs.
         self._limiter = trio.CapacityLimiter(1)
         self._log = get_logger("backup", location=location.name)
 
@@ -75,7 +77,7 @@ class ContinuousBackup:
 
     @trio.lowlevel.enable_ki_protection
     async def run(self, announcements: Announcements) -> None:
-        """Keep the location up to date until cancelled. While that fails, all members are told why."""
+        """Keep the location up to date until cancelled. While backups fail, announce the error to all members."""
         wanted, failing = 0, False
         with contextlib.ExitStack() as announced:
             while True:
@@ -96,9 +98,9 @@ class ContinuousBackup:
                 wanted = await self._wait_due()
 
     async def finish(self, *, cluster_continues: bool, had_leader: bool) -> bool:
-        """Write the last backup after the peer has stopped. Returns whether the location has this replica's state.
+        """Write a final backup after the peer has stopped, and return whether the location has this replica's state.
 
-        A large map is left to the other members, if they continue.
+        If the map is large and the cluster keeps running, the backup is left to the other members.
         """
         if cluster_continues and self._interval_s() > self._settings.backup_interval_s:
             return False
@@ -113,7 +115,7 @@ class ContinuousBackup:
         return self._saved >= self._position()
 
     def _position(self) -> int:
-        """The position to back up; 0 while nothing was ever written, so that an empty cluster leaves no backup."""
+        """Return the position to back up, or 0 if nothing was ever written, so an empty cluster is not backed up."""
         replica = self._runtime().replica
         return replica.position if replica.keyspace.revision or replica.has_custom_state else 0
 
@@ -124,7 +126,7 @@ class ContinuousBackup:
         return max(self._settings.backup_interval_s, size / self._settings.backup_bytes_per_s)
 
     async def _wait_due(self) -> int:
-        """Wait until it is this peer's turn to look at the location. Returns the position that must be there."""
+        """Wait until this peer is due to check the location, and return the position that the backup must include."""
         listed_at, least_s = trio.current_time(), self._settings.backup_interval_s
         wanted, changed_at = self._saved, math.inf
         while True:
@@ -167,7 +169,7 @@ class ContinuousBackup:
             await self._call(self.location.remove, name)
 
     def _epoch(self, generations: list[Generation], origin: str, *, is_leader: bool) -> int:
-        """The epoch in which this cluster may write. Raises StorageError if the location belongs to another one."""
+        """Return the epoch in which this cluster may write. Raises StorageError if another cluster is the owner."""
         if not generations:
             return 1
         owner = generations[-1]
@@ -192,12 +194,13 @@ class ContinuousBackup:
     async def restore(self, origin: str) -> tuple[Replica, int] | None:
         """Read the newest backup, and claim the location for the new cluster with this origin.
 
-        Returns the state and how many numbers it must skip, or None if the location works and has no backup. Raises
-        StorageError, and UpgradeRequiredError if this program cannot use the state.
+        Returns the state and the amount by which to advance its revision and position, or None if the location is
+        usable but contains no backup. Raises StorageError, or UpgradeRequiredError if this program cannot use the
+        state.
         """
         generations = generations_in(await self._call(self.location.names))
         if (newest := newest_backup(generations)) is None:
-            # Only a write tells an empty location from one that is missing or read-only.
+            # Only a write can distinguish an empty location from a missing or read-only one.
             probe = f"probe-{uuid.uuid4().hex}"
             await self._call(self.location.touch, probe)
             await self._call(self.location.remove, probe)
@@ -206,11 +209,11 @@ class ContinuousBackup:
         claim = Generation.now(generations[-1].epoch + 1, origin)
         await self._call(self.location.touch, claim.name)
         self._log.info("restoring backup", name=newest.name, keys=len(state.keyspace))
-        # Each epoch since that backup has issued numbers of its own, even if it left no backup.
+        # Every epoch since that backup has used up its own range of revisions, even if it left no backup.
         return state, (claim.epoch - newest.epoch) * RESTORE_GAP
 
     async def newer_state(self) -> Replica | None:
-        """The state in this cluster's newest backup, if that is ahead of the replica. Raises StorageError."""
+        """Return the state in this cluster's newest backup if it is ahead of the replica. Raises StorageError."""
         runtime = self._runtime()
         generations = generations_in(await self._call(self.location.names))
         newest = newest_backup(each for each in generations if each.origin == runtime.admission.origin)
@@ -243,7 +246,7 @@ class ContinuousBackup:
         return state
 
     async def _call(self, call: Callable[..., T], *args: object) -> T:
-        """Make a blocking call on the location. A location that hangs raises StorageError, and delays nothing else."""
+        """Run a blocking call on the location in a thread. If it hangs, raise StorageError without delaying others."""
         limit_s = self._settings.request_timeout_s + self._interval_s() - self._settings.backup_interval_s
         with trio.move_on_after(limit_s):
             return await run_in_thread(call, *args, limiter=self._limiter, abandon_on_cancel=True)

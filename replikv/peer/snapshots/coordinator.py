@@ -28,7 +28,7 @@ class SnapshotCoordinator:
     """The snapshot state of one driver.
 
     Other tasks may call :meth:`install` and :meth:`take`, which only queue work and wake the driver. The methods that
-    change the replica or step the core run within a driver iteration.
+    change the replica or step the Raft core run within a driver iteration.
     """
 
     def __init__(
@@ -55,24 +55,24 @@ class SnapshotCoordinator:
         self._wake = wake
         self._is_responsive = is_responsive
         self.write_lock = trio.Lock()
-        """Held while a snapshot is being written, whether taken here or received."""
+        """The lock held while a snapshot is being written, whether it was taken locally or received."""
         self.taker = make_taker(storage, settings, self.write_lock, self._compact, self._notify_finished)
         self.requested = False
         """Whether to take a snapshot as soon as possible, even if none is due."""
         self.inbox: list[ReceivedSnapshot] = []
-        """Received snapshots that are durable and have not been offered to the core yet."""
-        # The received snapshot that the core has accepted and that is being written to the log.
+        """Received snapshots that are durable but have not yet been offered to the Raft core."""
+        # The received snapshot that the Raft core has accepted and that is being recorded in the log.
         self._installing: ReceivedSnapshot | None = None
-        # What has been applied since the last snapshot started.
+        # The size and number of the entries applied since the last snapshot started.
         self._log_bytes = 0
         self._log_entries = 0
-        # Set and replaced whenever a snapshot is taken, is installed or fails.
+        # This event is set and replaced whenever a snapshot is taken, is installed or fails.
         self._finished = trio.Event()
         self._closed = False
         self._log = get_logger("driver", node=node.raft.id)
 
     def close(self) -> None:
-        """Wake the callers of :meth:`take`, because the driver has stopped."""
+        """Wake any callers of :meth:`take` after the driver has stopped."""
         self._closed = True
         self._finished.set()
 
@@ -145,7 +145,7 @@ class SnapshotCoordinator:
         self._wake()
 
     def step_received(self) -> None:
-        """Offer the queued snapshots to the core."""
+        """Offer the queued snapshots to the Raft core."""
         raft = self._node.raft
         received, self.inbox = self.inbox, []
         for snapshot in received:
@@ -154,7 +154,7 @@ class SnapshotCoordinator:
             if raft.log.unstable.snapshot == metadata and self._installing is None:
                 self._installing = snapshot
             else:
-                snapshot.done.set()  # the log has these entries by now
+                snapshot.done.set()  # the log already has these entries
 
     def finish_install(self, metadata: SnapshotMetadata, on_installed: Callable[[SnapshotMetadata], None]) -> None:
         """Swap in the received state, now that the log durably refers to its snapshot."""

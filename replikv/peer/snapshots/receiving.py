@@ -1,7 +1,7 @@
 """Receives snapshots.
 
-The chunks are written to the storage, and the new state is built beside the old one, which the peer still uses. Once
-the snapshot is durable, the driver installs both in one turn.
+Chunks are written to storage while the new state is built alongside the old state, which the peer keeps using. Once the
+snapshot is durable, the driver installs the snapshot and the new state in a single iteration.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from replikv.transport.base import Channel
 __all__ = ["PartialSnapshot", "ReceivedSnapshot", "SnapshotReceiver", "receive_initial_snapshot"]
 
 DRAIN_S: Final = 1.0
-"""For how long chunks are dropped after the disk has become full."""
+"""How long to keep reading and discarding chunks after the disk fills up."""
 
 _NOT_NEWER: Final = REFUSED + b"there is a snapshot at least as new here"
 _NEWER_LEADER: Final = REFUSED + b"a newer leader sends another snapshot"
@@ -59,40 +59,41 @@ class ReceivedSnapshot:
     term: int
     metadata: SnapshotMetadata
     restorer: Restorer | None
-    """Its state; None if this peer has a snapshot that is at least as new."""
+    """The restorer that holds the new state, or None if this peer already has a snapshot at least as new."""
     done: trio.Event
-    """Set by the driver when the snapshot is installed, or was not needed."""
+    """The event that the driver sets once the snapshot is installed or turns out to be unnecessary."""
 
 
 @dataclasses.dataclass(slots=True, eq=False)
 class _Offer:
-    """A sender, and the snapshot that it offers."""
+    """A sender and the snapshot that it offers."""
 
     node_id: str
     channel: Channel
     header: SnapshotHeader
     scope: trio.CancelScope = dataclasses.field(default_factory=trio.CancelScope)
-    """Cancelled when another sender replaces this one while its chunks arrive."""
+    """The cancel scope that is cancelled if another sender replaces this one mid-transfer."""
     finished: trio.Event = dataclasses.field(default_factory=trio.Event)
-    """Set when nothing more is read from its channel."""
+    """The event that is set once the receiver has finished reading from the sender's channel."""
     answer: bytes = b""
-    """The last answer to the sender; empty if the channel is lost."""
+    """The final response for the sender, or empty if the channel was lost."""
 
 
 class SnapshotReceiver:
-    """Receives one snapshot at a time, if necessary from several senders in turn. Its task is :meth:`run`.
+    """Receives one snapshot at a time, from several successive senders if necessary. :meth:`run` does the work.
 
-    A stopped sender may keep its connection open, and the receiver must not wait for it for ever. So the receiver gives
-    a silent sender up, and a new sender of the same or a later term replaces the present one.
+    A suspended sender may keep its connection open, and the receiver must not wait for it forever. The receiver
+    therefore gives up on a silent sender, and a new sender with the same or a later term replaces the current one.
 
-    If a sender is lost, the chunks that have arrived are kept for ``snapshot_resume_s``. Another sender of the same
-    snapshot can send the rest within that time. The snapshot lock is held from the first chunk until the snapshot is
-    installed or discarded:
+    If a sender is lost, the chunks received so far are kept for ``snapshot_resume_s``, during which another sender of
+    the same snapshot can resume the transfer. The snapshot lock is held from the first chunk until the snapshot is
+    installed or discarded, for these reasons:
 
-    - A storage writes one snapshot at a time, and this one has begun.
-    - A snapshot of this peer's own state would be older than the received one.
-    - This peer needs no snapshot of its own meanwhile: it lacks compacted entries, so it applies nothing. If another
-      leader can help it without a snapshot, its log is compacted ``snapshot_resume_s`` later, once.
+    - A storage writes one snapshot at a time, and this snapshot is already in progress.
+    - A snapshot of this peer's own state would be older than the received snapshot.
+    - This peer does not need its own snapshot in the meantime, because it is missing compacted entries and cannot apply
+      anything. If another leader can catch it up without a snapshot, the only cost is that one log compaction is
+      delayed by ``snapshot_resume_s``.
     """
 
     def __init__(
@@ -108,24 +109,26 @@ class SnapshotReceiver:
         self._resume_s = settings.snapshot_resume_s
         self._lock = lock
         self._install = install
-        # The offer that is received next, after the current one has ended.
+        # The offer to receive next, once the current offer is finished.
         self._waiting: _Offer | None = None
         self._offered = trio.Event()
-        # The offer whose chunks arrive. None as soon as they are complete: another sender cannot replace it then.
+        # The offer whose chunks are arriving. It is reset to None once all chunks have arrived, after which another
+        # sender can no longer replace it.
         self._current: _Offer | None = None
-        # The snapshot that is not installed yet. None unless ``run`` holds the lock.
+        # The snapshot that has not been installed yet. It is None unless ``run`` holds the lock.
         self._partial_snapshot: PartialSnapshot | None = None
         self.receiving: dict[str, Transfer] = {}
-        """The node that is sending a snapshot, if any."""
-        # The index of the last snapshot that found no room, and the error.
+        """Maps the node that is currently sending a snapshot, if any, to the transfer's progress."""
+        # The index and error message of the last snapshot that did not fit on the disk.
         self._failure = 0, ""
         self._log = get_logger("snapshots")
 
     async def receive(self, node_id: str, channel: Channel, header: SnapshotHeader) -> None:
-        """Receive the snapshot that ``node_id`` has announced on the channel, or refuse it. Needs ``run`` to run.
+        """Receive or refuse the snapshot that ``node_id`` announced on the channel. ``run`` must be running.
 
-        Returns after the last frame of the channel. If cancelled, close the channel: the chunks that arrived are kept
-        for the next sender. Raises trio's resource errors if the last answer cannot be sent.
+        Returns after the channel's last frame. If the call is cancelled, the caller must close the channel, and the
+        chunks received so far are kept for the next sender. Raises a trio resource error if the final response cannot
+        be sent.
         """
         if header.term < self._term():
             await _send_answer(channel, _NEWER_LEADER)
@@ -149,9 +152,9 @@ class SnapshotReceiver:
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
-        """Receive offered snapshots until cancelled; then discard a partial one.
+        """Receive offered snapshots until cancelled, and then discard any partial snapshot.
 
-        Raises StorageError, and UpgradeRequiredError if the snapshot needs a newer replikv or a StateMachine.
+        Raises StorageError, or UpgradeRequiredError if the snapshot requires a newer replikv release or a StateMachine.
         """
         while await self._wait_offer(math.inf):
             async with self._lock:
@@ -161,12 +164,12 @@ class SnapshotReceiver:
                     self._drop()
 
     def failure_at(self, committed: int) -> str:
-        """Why a snapshot could not be stored, if a peer with this commit index still needs it; else empty."""
+        """Return why the last snapshot could not be stored, or "" if it is no longer needed at this commit index."""
         index, reason = self._failure
         return reason if committed < index else ""
 
     def _term(self) -> int:
-        """The lowest term from which a new sender is accepted."""
+        """Return the lowest term that a new sender must have to be accepted."""
         offer = self._waiting or self._current
         if offer is not None:
             return offer.header.term
@@ -180,7 +183,7 @@ class SnapshotReceiver:
         return self._waiting is not None
 
     async def _receive_one(self) -> None:
-        """Receive until the snapshot is installed, or no further sender continues it in time."""
+        """Receive chunks until the snapshot is installed, or until no sender resumes the transfer in time."""
         while await self._wait_offer(0.0 if self._partial_snapshot is None else self._resume_s):
             offer, self._waiting = self._waiting, None
             assert offer is not None
@@ -207,13 +210,14 @@ class SnapshotReceiver:
             )
 
     async def _receive_offer(self, offer: _Offer, transfer: Transfer) -> None:
-        """Receive from one sender. Keeps the partial snapshot only if another sender can continue it."""
+        """Receive chunks from one sender. Keep the partial snapshot only if another sender can resume it."""
         metadata = offer.header.snapshot
         if self._partial_snapshot is not None and self._partial_snapshot.metadata != metadata:
             self._drop()
         if metadata.index <= self._storage.image.snapshot().index:
             self._drop()
-            # The leader does not know yet that this peer has it, and would send it again. The Raft core answers it.
+            # The leader does not yet know that this peer has the snapshot, and would resend it. Let the Raft core
+            # respond.
             self._install(ReceivedSnapshot(offer.node_id, offer.header.term, metadata, None, trio.Event()))
             offer.answer = _NOT_NEWER
             return
@@ -247,12 +251,12 @@ class SnapshotReceiver:
 
     async def _finish(self, offer: _Offer, partial_snapshot: PartialSnapshot) -> None:
         await partial_snapshot.commit()
-        restorer, partial_snapshot.restorer = partial_snapshot.restorer, None  # the driver's from now on
+        restorer, partial_snapshot.restorer = partial_snapshot.restorer, None  # the driver now owns it
         assert restorer is not None
         received = ReceivedSnapshot(offer.node_id, offer.header.term, partial_snapshot.metadata, restorer, trio.Event())
         self._install(received)
         await received.done.wait()
-        restorer.abandon()  # in case that it was not needed
+        restorer.abandon()  # in case the driver did not need it
         self._drop()
         offer.answer = ACCEPTED
 
@@ -263,25 +267,28 @@ class SnapshotReceiver:
 
 
 async def _send_answer(channel: Channel, answer: bytes) -> None:
-    """Send the last answer. A sender that does not read it in time does not need it."""
+    """Send the final response. A timeout is ignored, since a sender that is not reading does not need the response."""
     with contextlib.suppress(TransferTimeoutError):
         await send_frame(channel, answer)
 
 
 async def _drain(channel: Channel) -> None:
-    """Drop chunks for a moment: a sender reads the answer after its last one, and a closed channel tells no reason."""
+    """Briefly discard incoming chunks so that the sender can read the refusal.
+
+    A sender reads the response only after its last chunk, and simply closing the channel would not tell it the reason.
+    """
     with trio.move_on_after(DRAIN_S), contextlib.suppress(*CHANNEL_ERRORS):
         while (await receive_frame(channel, IDLE_TIMEOUT_S))[:1] in (CHUNK, FRAGMENT):
             pass
 
 
 async def receive_initial_snapshot(channel: Channel, storage: Storage) -> SnapshotMetadata:
-    """Receive the first snapshot of an empty storage from a member that calls ``SnapshotSender.send_over``.
+    """Receive an empty storage's first snapshot from a member that is running ``SnapshotSender.send_over``.
 
-    On return the snapshot is committed, and ``storage.initialize`` can be called with its metadata, which is returned.
-    A cancelled or failed call leaves nothing in the storage; the caller must then close the channel.
+    Commits the snapshot and returns its metadata, which can then be passed to ``storage.initialize``. A cancelled or
+    failed call leaves nothing in the storage, and the caller must then close the channel.
 
-    Raises TransferError with the reason if the transfer failed, and StorageError.
+    Raises TransferError if the transfer fails, or StorageError.
     """
     if storage.identity is not None:
         raise InternalError(f"this storage belongs to {storage.identity.node_id}: it already has a first snapshot")
@@ -299,35 +306,35 @@ async def receive_initial_snapshot(channel: Channel, storage: Storage) -> Snapsh
         raise TransferError(str(exc)) from exc
     except (trio.BrokenResourceError, trio.ClosedResourceError, trio.EndOfChannel) as exc:
         raise TransferError(f"the channel broke: {exc}" if str(exc) else "the channel broke") from exc
-    with contextlib.suppress(*CHANNEL_ERRORS):  # the snapshot is complete, whether or not this answer arrives
+    with contextlib.suppress(*CHANNEL_ERRORS):  # the snapshot is complete even if this response is lost
         await send_frame(channel, ACCEPTED)
     return header.snapshot
 
 
 class PartialSnapshot:
-    """The chunks of one snapshot that have arrived. Nothing else reads them before ``commit``.
+    """The chunks of a snapshot received so far. They are not visible to anything else until ``commit``.
 
-    It is consistent between any two of its calls, so that another sender can continue it. After an error of the
-    storage, only ``abort`` may be called.
+    The object is consistent between method calls, so another sender can resume the transfer. After a storage error,
+    only ``abort`` may be called.
     """
 
     def __init__(self, storage: Storage, metadata: SnapshotMetadata, restorer: Restorer | None) -> None:
         self.metadata = metadata
         self.restorer = restorer
-        """Builds the new state; None if there is no replica yet, and after the state was handed to the driver."""
+        """The restorer that builds the new state, or None if there is no replica yet or the driver now owns it."""
         self.term = 0
-        """The term of the last sender."""
+        """The term of the most recent sender."""
         self.chunks = 0
-        """The number of chunks that have arrived."""
+        """The number of chunks received so far."""
         self._storage = storage
         self._writer: SnapshotWriter | None = None
-        # The last chunks: not written yet, and not in the digest.
+        # The most recent chunks, which have not yet been written or added to the digest.
         self._pending: list[bytes] = []
         self._pending_bytes = 0
         self._digest = ChunkDigest()
 
     async def receive_from(self, channel: Channel, transfer: Transfer) -> None:
-        """Receive and check the missing chunks. Raises TransferError, trio's resource errors, StorageError."""
+        """Receive and verify the missing chunks. Raises TransferError, StorageError or a trio resource error."""
         if self._writer is None:
             self._writer = await call_storage(self._storage, self._storage.create_snapshot, self.metadata)
         await send_frame(channel, encode_resume(self.chunks))
@@ -354,7 +361,7 @@ class PartialSnapshot:
         await call_storage(self._storage, self._writer.commit)
 
     def abort(self) -> None:
-        """Discard it. After ``commit`` the file stays."""
+        """Discard the partial snapshot. After ``commit``, the file is kept."""
         if self.restorer is not None:
             self.restorer.abandon()
         if self._writer is not None:
@@ -371,7 +378,7 @@ class PartialSnapshot:
         self._pending_bytes += len(chunk)
 
     def _write(self) -> None:
-        """Runs in the writing thread: hashing takes as long as writing."""
+        """Hash and write the pending chunks. Both run in the worker thread, since hashing takes as long as writing."""
         assert self._writer is not None
         for chunk in self._pending:
             self._digest.add(chunk)

@@ -1,7 +1,7 @@
-"""Sends snapshots to followers that need compacted entries (paper, section 7), each on its own channel.
+"""Sends snapshots to followers that need compacted entries (paper, section 7), each over its own channel.
 
-Heartbeats and entries must not wait for snapshots. So the number of snapshots at a time is limited, and so are their
-bytes per second.
+Snapshots must not delay heartbeats and entries, so both the number of concurrent transfers and their total bandwidth
+are limited.
 """
 
 from __future__ import annotations
@@ -41,15 +41,16 @@ from replikv.transport.base import Channel, Transport
 __all__ = ["RateLimiter", "SendSlots", "SnapshotSender"]
 
 READ_CHUNKS: Final = 16
-"""Chunks of the default size that one call in the thread reads and hashes: 1 MiB."""
+"""The number of default-sized chunks (1 MiB in total) that are read and hashed per worker thread call."""
 
 RETRY_DELAY_MIN_S: Final = 0.25
 RETRY_DELAY_MAX_S: Final = 16.0
-"""The pause after a transfer that has failed doubles between these. The receiver keeps a part for longer."""
+"""The bounds of the exponential backoff after a failed transfer. The receiver keeps a partial snapshot for longer than
+the maximum delay."""
 
 
 class SendFailure(NamedTuple):
-    """The last of the failed transfers to a follower."""
+    """The most recent failed transfer to a follower."""
 
     reason: str
     at: float
@@ -57,12 +58,12 @@ class SendFailure(NamedTuple):
 
     @property
     def repeated(self) -> bool:
-        """Whether it is not the first."""
+        """Whether the previous transfer also failed."""
         return self.delay_s > RETRY_DELAY_MIN_S
 
 
 class SnapshotSender:
-    """Sends at most one snapshot to a follower at a time, and a limited number to all followers together."""
+    """Sends snapshots, with at most one transfer per follower and a limit on the total number of transfers."""
 
     def __init__(
         self,
@@ -78,24 +79,24 @@ class SnapshotSender:
         self._frame_bytes_max = settings.frame_bytes_max
         self._slots = SendSlots(settings.snapshot_sends_max)
         self._rate_limiter = RateLimiter(settings.snapshot_send_bytes_per_s)
-        # Called with (node id, whether it failed) when a transfer has ended.
+        # Called when a transfer finishes, with the node id and whether the transfer failed.
         self._report = report
-        # Called with a node id: the largest frame that it accepts, if it accepts larger chunks in pieces.
+        # Returns a node's maximum frame size, or None if the node does not support fragmented chunks.
         self._frame_bytes_of = frame_bytes_of
         self.sending: dict[str, Transfer] = {}
-        """Transfers to followers, under way or waiting for their turn."""
+        """The transfers to followers that are in progress or queued."""
         self.failures: dict[str, SendFailure] = {}
-        """Followers whose last transfer has failed. The health tracker drops those that need none any more."""
+        """The followers whose last transfer failed. The health tracker removes those that no longer need a snapshot."""
         self.joining: dict[str, Transfer] = {}
         """Transfers to joining peers, which are not followers yet (:meth:`send_over`)."""
         self._log = get_logger("snapshots")
 
     @trio.lowlevel.enable_ki_protection
     async def send(self, node_id: str, term: int, index: int) -> None:
-        """Send the newest snapshot, of at least ``index``. Reports failures, and raises only those of this peer's disk.
+        """Send the newest snapshot, whose index is at least ``index``. Only local disk errors are raised.
 
-        There is one report for each transfer, also for a cancelled one. If one to this follower is already under way,
-        this call does nothing.
+        Every transfer's outcome is reported exactly once, even if it is cancelled. The call does nothing if a transfer
+        to this follower is already in progress.
         """
         if node_id in self.sending:
             return
@@ -114,7 +115,7 @@ class SnapshotSender:
                 finally:
                     await channel.aclose()
         except (OSError, trio.BrokenResourceError, trio.ClosedResourceError, trio.EndOfChannel, TransferError) as exc:
-            if isinstance(exc, ReplikvError) and not isinstance(exc, StorageFullError):  # no free file descriptor
+            if isinstance(exc, ReplikvError) and not isinstance(exc, StorageFullError):  # e.g. out of descriptors
                 raise
             self._record_failure(node_id, exc)
         finally:
@@ -133,12 +134,12 @@ class SnapshotSender:
         self.failures[node_id] = SendFailure(reason, trio.current_time(), delay_s)
 
     async def send_over(self, channel: Channel, term: int, index: int, node_id: str) -> SnapshotMetadata:
-        """Send the newest snapshot, of at least ``index``, to the node ``node_id``, which has opened the channel.
+        """Send the newest snapshot, whose index is at least ``index``, over a channel that ``node_id`` opened.
 
-        The same limits apply as to all snapshots, and nothing is reported. Returns the metadata once the snapshot is
-        durable on the other side. If the call is cancelled or fails, the caller must close the channel.
+        The usual transfer limits apply, but the outcome is not reported. Returns the metadata once the snapshot is
+        durable on the receiver. If the call is cancelled or fails, the caller must close the channel.
 
-        Raises TransferError, trio's resource errors, InternalError if there is no such snapshot, and CorruptionError.
+        Raises TransferError, CorruptionError, a trio resource error, or InternalError if there is no such snapshot.
         """
         transfer = self.joining[node_id] = Transfer(trio.current_time(), waiting=True)
         try:
@@ -146,7 +147,7 @@ class SnapshotSender:
                 transfer.waiting = False
                 return await self._send(channel, node_id, term, index, transfer)
         finally:
-            if self.joining.get(node_id) is transfer:  # else the node has asked again, and has another transfer
+            if self.joining.get(node_id) is transfer:  # otherwise, the node retried and has a newer transfer
                 del self.joining[node_id]
 
     async def _send(
@@ -159,7 +160,7 @@ class SnapshotSender:
             passed = 0
             last_sent_at = trio.current_time()
             while batch := await call_storage(self._storage, self._read, chunks, digest):
-                # Chunks that the receiver has already are read, too: the digest covers the whole snapshot.
+                # Chunks that the receiver already has are still read, because the digest covers the whole snapshot.
                 skipped = min(len(batch), resume_from - passed)
                 passed += skipped
                 for chunk in batch[skipped:]:
@@ -206,43 +207,43 @@ class SnapshotSender:
 
 
 BURST_S: Final = 0.1
-"""Seconds of the rate that may be sent at once after a pause: else sleeps that end late would lower the rate."""
+"""The rate limiter's burst size, in seconds' worth of bytes. Without a burst, oversleeping would lower the rate."""
 
 
 class RateLimiter:
-    """Limits the bytes per second: a token bucket that holds ``BURST_S`` of the rate, and may become negative.
+    """A token bucket that limits bytes per second. It holds ``BURST_S`` seconds' worth of tokens and may go negative.
 
-    So a chunk may be larger than the bucket. The next chunk then waits longer.
+    A chunk can therefore be larger than the bucket, in which case the next chunk waits longer.
     """
 
     def __init__(self, bytes_per_s: float) -> None:
         self._bytes_per_s = bytes_per_s
-        # When all reserved bytes have been sent at the rate.
+        # The time by which all reserved bytes will have been sent at the configured rate.
         self._next_send_at = -math.inf
 
     def reserve(self, size: int) -> float:
-        """The time on trio's clock at which the bytes may be sent; a past time means at once. Cannot be taken back."""
+        """Irrevocably reserve bandwidth, and return the trio clock time at which to send, which may be in the past."""
         due = max(self._next_send_at, trio.current_time() - BURST_S)
         self._next_send_at = due + size / self._bytes_per_s
         return due
 
 
 class SendSlots:
-    """Lets ``count`` tasks run at a time. The others wait, and get their turns in the order in which they came."""
+    """A FIFO semaphore that lets ``count`` tasks run at a time."""
 
     def __init__(self, count: int) -> None:
-        # Free turns. While there is one, no task waits.
+        # The number of free slots. No task waits while a slot is free.
         self._free = count
-        # The events of waiting tasks, the first one first. An event is removed and set when its turn has come.
+        # One event per waiting task, in arrival order. An event is removed and set when its task is granted a slot.
         self._waiters: collections.deque[trio.Event] = collections.deque()
 
     @contextlib.asynccontextmanager
     async def acquire(
         self, keepalive: Callable[[], Awaitable[None]] | None = None, every_s: float = math.inf
     ) -> AsyncIterator[None]:
-        """Wait for a turn, and keep it within the block. While waiting, call ``keepalive`` every ``every_s`` seconds.
+        """Hold a slot during the ``async with`` block. While queued, call ``keepalive`` every ``every_s`` seconds.
 
-        A task that is cancelled while it waits leaves the line, and so does one whose ``keepalive`` raises.
+        A waiting task leaves the queue if it is cancelled or if its ``keepalive`` raises.
         """
         granted = trio.Event()
         if self._free:

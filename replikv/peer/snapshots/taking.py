@@ -1,4 +1,4 @@
-"""Snapshots of this peer's own state at one turn of the driver, written while further commands are applied."""
+"""Takes snapshots of this peer's state as of one driver iteration, and writes them while more commands are applied."""
 
 from __future__ import annotations
 
@@ -21,18 +21,18 @@ T = TypeVar("T")
 __all__ = ["SnapshotTaker", "call_storage", "chunks_in_slices", "compactable_index", "keepable_index", "write_all"]
 
 SLICE_S = 0.001
-"""How long chunks are encoded before other tasks run for as long. A put takes some ten rounds of the event loop, and
-must not find a slice in each."""
+"""How long to encode chunks before sleeping for the same length of time so that other tasks can run. A put takes about
+ten event loop iterations, and must not be delayed by a time slice in each of them."""
 
 FULL_RETRY_S = 10.0
-"""The time after which a snapshot that failed because the disk was full is tried again."""
+"""The delay before retrying a snapshot that failed because the disk was full."""
 
 WRITE_BYTES = 1024 * 1024
-"""Bytes that one call of the writing thread gets."""
+"""The number of bytes passed to the worker thread per write call."""
 
 
 async def chunks_in_slices(chunks: Iterator[bytes]) -> list[bytes]:
-    """The next chunks, about ``WRITE_BYTES`` in all, encoded without blocking the event loop. Empty at the end."""
+    """Encode about ``WRITE_BYTES`` of chunks without blocking the event loop. Return an empty list when none remain."""
     taken: list[bytes] = []
     size = 0
     slice_end = trio.current_time() + SLICE_S
@@ -49,7 +49,7 @@ async def chunks_in_slices(chunks: Iterator[bytes]) -> list[bytes]:
 
 
 class SnapshotTaker:
-    """Takes one snapshot at a time, in a task of its own."""
+    """Takes one snapshot at a time, in a dedicated task."""
 
     def __init__(
         self,
@@ -61,24 +61,24 @@ class SnapshotTaker:
     ) -> None:
         self._storage = storage
         self._settings = settings
-        # Held while a snapshot is written, own or received: the storage writes one at a time.
+        # Held while a local or received snapshot is being written, because the storage writes only one at a time.
         self._lock = lock
-        # Called when a snapshot is durable; and when an attempt has ended, with or without success.
+        # _taken is called when a snapshot is durable. _ended is called after each attempt, whether or not it succeeded.
         self._taken = taken
         self._ended = ended
         self.failure: StorageFullError | ClusterClosedError | None = None
-        """The error of the last attempt, if it failed."""
+        """The error from the last attempt, if it failed."""
         self._retry_at = math.inf
         self._begin: trio.MemorySendChannel[tuple[SnapshotMetadata, Iterator[bytes]]]
         self._begin, self._begun = trio.open_memory_channel(1)
         self.busy = False
-        """Whether a snapshot is under way."""
+        """Whether a snapshot is in progress."""
         self.last_bytes = 0
-        """The size of the last snapshot. While the log is smaller than it, no new one is due by size."""
+        """The size of the last snapshot. The log size does not trigger a new snapshot until it reaches this value."""
         self._log = get_logger("snapshots")
 
     def due(self, log_bytes: int, log_entries: int) -> bool:
-        """Whether the log since the last snapshot is long enough for a new one, or a failed one is to be repeated."""
+        """Return whether the log has grown enough for a new snapshot, or a failed snapshot is due for a retry."""
         return (
             trio.current_time() >= self._retry_at
             or log_bytes >= max(self._settings.snapshot_log_bytes, self.last_bytes)
@@ -86,7 +86,7 @@ class SnapshotTaker:
         )
 
     def begin(self, metadata: SnapshotMetadata, chunks: Iterator[bytes]) -> None:
-        """Write these chunks, which have the state at ``metadata``. Must not be called while ``busy``."""
+        """Start writing the chunks, which hold the state as of ``metadata``. Must not be called while ``busy``."""
         self.busy = True
         self.failure = None
         self._retry_at = math.inf
@@ -94,9 +94,9 @@ class SnapshotTaker:
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
-        """Write the snapshots that ``begin`` gets, until cancelled; then discard a partial one.
+        """Write the snapshots passed to ``begin`` until cancelled, and then discard any partial snapshot.
 
-        If the disk is full, the snapshot is tried again later. Raises StorageError.
+        If the disk is full, the snapshot is retried later. Any other StorageError is raised.
         """
         async for metadata, chunks in self._begun:
             started = trio.current_time()
@@ -135,18 +135,18 @@ class SnapshotTaker:
 
 
 async def call_storage(storage: Storage, call: Callable[..., T], *args: object) -> T:
-    """Call a function of the storage, in a thread if it may block. A cancelled caller waits until the call ends."""
+    """Call a storage function, in a thread if it may block. Cancellation waits for the call to finish."""
     return await run_in_thread(call, *args) if storage.blocking else call(*args)
 
 
 def write_all(writer: SnapshotWriter, chunks: list[bytes]) -> None:
-    """Add the chunks."""
+    """Write all of the chunks to the snapshot."""
     for chunk in chunks:
         writer.write(chunk)
 
 
 def compactable_index(image: MemoryStorage, settings: Settings) -> int:
-    """The last index to compact once the snapshot is durable: some entries stay for followers that lag a little."""
+    """Return the index to compact up to once the snapshot is durable, keeping some entries for lagging followers."""
     index = image.snapshot().index
     kept_bytes = 0
     lowest = max(image.first_index(), index - settings.trailing_entries + 1)
@@ -159,9 +159,10 @@ def compactable_index(image: MemoryStorage, settings: Settings) -> int:
 
 
 def keepable_index(image: MemoryStorage, needed: int, index: int, settings: Settings) -> int:
-    """The last index to compact, at most ``index``, if a follower still needs the entries after ``needed``.
+    """Return the index to compact up to, at most ``index``, when a follower still needs the entries after ``needed``.
 
-    At most ``settings.catch_up_log_bytes`` and ``settings.snapshot_log_entries`` entries are kept for it.
+    At most ``settings.catch_up_log_bytes`` bytes and ``settings.snapshot_log_entries`` entries are kept for the
+    follower.
     """
     low = max(image.first_index() - 1, needed, index - settings.snapshot_log_entries)
     if low >= index:
