@@ -1,4 +1,4 @@
-"""The class Cluster, which combines all layers of replikv."""
+"""The Cluster class: the public entry point that ties all of replikv's layers together."""
 
 from __future__ import annotations
 
@@ -50,9 +50,9 @@ T = TypeVar("T")
 
 
 class Cluster(Runner):
-    """One peer of a replicated map, inside this process.
+    """A cluster peer that runs inside this process and holds a replica of the shared key-value map.
 
-    Use it as a block, or start ``run`` in your own nursery::
+    Use it as a context manager, or start :meth:`run` in your own nursery::
 
         async with Cluster("a", members=members, data_dir="state/a") as cluster:
             await cluster.store.put("flags/dark-mode", True)
@@ -62,53 +62,61 @@ class Cluster(Runner):
         ...
         await cluster.shutdown()
 
-    The block begins when the transport listens and the peer has restored its state: ``store[key]`` then has what this
-    peer had applied before it was stopped. After a crash, it has all entries that the disk knows to be committed; a
-    single voter has everything that it acknowledged. The block does not wait for a leader, but operations do.
-    An exception of the body leaves the block unchanged. If the peer fails (because of its disk, for example), the body
-    is cancelled and the block raises the peer's error. It raises a group only if both have failed.
+    Startup completes, and the ``async with`` block is entered, once the transport is listening and the peer has
+    restored its state. At that point, ``store[key]`` reflects everything the peer had applied before it last stopped.
+    After a crash, it reflects every entry that is recorded on disk as committed; a sole voter recovers every write it
+    acknowledged. Startup does not wait for a leader to be elected, but operations do.
 
-    A cluster that has ended can be started again. One that runs can be entered again: that block uses the same peer,
-    and does not end it.
+    An exception raised in the body of the block propagates unchanged. If the peer fails (because of a disk error, for
+    example), the body is cancelled and the block raises the peer's error. An exception group is raised only if both the
+    body and the peer fail.
+
+    A stopped cluster can be started again. A running cluster can be entered again: the inner block shares the same peer
+    and does not stop it on exit.
 
     Args:
-        node_id: the name of this peer, the same at every start. Not needed if ``data_dir`` has data of a peer.
-        members: node id -> ``"host:port"`` of the first voters, with the same ids on every peer at the first start.
-            Later starts read the membership from disk. Without it the cluster has one voter: this peer. The cluster is
-            founded when all members answer and have no data, or by a majority after ``settings.founding_timeout_s``.
-        address: the address that other peers dial; by default this peer's entry in ``members``.
-        listen: the address to bind; by default ``address``.
-        join: addresses of any members of a running cluster. This peer is added as a learner and receives the state. It
-            becomes a voter when it has caught up, while there are fewer than ``settings.voters_max``. The block begins
-            when this peer is a member. A peer whose ``data_dir`` has a membership already continues with that.
-            With both ``join`` and ``members``, the same arguments are right at every start: a peer without data joins a
-            running cluster, also after its disk was lost, and founds a cluster only together with all members.
-            ``True`` stands for the addresses in ``members``.
-        expect: instead of ``members``, for processes with random names. If no process at ``join`` knows a cluster, they
-            found one when at least so many are there, and all addresses answer. See docs/deployments.md.
-        learner: join as a learner, and never become a voter unless promoted by name.
-        data_dir: the directory of the log and the snapshots. Without it the peer keeps its data in memory: it loses the
-            data when it ends, and must not return to the other members with its old id.
-        ephemeral: whether this member is gone for good once its pod is, even though it has a ``data_dir`` such as an
-            ``emptyDir``. It then gives up its vote when it stops, and is replaced within seconds when it dies. With
-            ``expect``, a cluster of such members recovers from the loss of its majority. By default true only with
-            ``expect`` and without ``data_dir``.
-        backup: a directory that all peers share, or a URL such as ``s3://bucket/app``. The cluster is backed up there
-            continuously, and a new cluster restores the newest backup before the block begins. See docs/backup.md.
-        workers: whether several processes on this machine have these same arguments, as the workers of gunicorn do. One
-            of them runs the peer that the arguments describe, and another one continues with it when that process ends.
-            Besides, each has a peer of its own, a learner in memory. The first one is ``f"{node_id}.1"``, and listens
-            on the next port. The block begins when this learner has joined; without a majority, when it has the
-            data of its machine. See docs/workers.md.
-        transport: the connection between peers; by default TCP, or none for a single peer without an address.
-        machine: your own replicated state machine, beside the map.
-        settings: the settings of this peer.
-        secret: a secret that only the peers of the cluster know, at least 16 bytes; by default the environment variable
-            ``REPLIKV_SECRET``. Without a secret, any process that reaches this peer can join. Only for the default
-            transport: others get their own, as in ``TcpTransport(secret=..., tls=...)``.
+        node_id: The name of this peer, which must stay the same across restarts. Optional if ``data_dir`` already
+            contains a peer's data.
+        members: Maps the node ID of each initial voter to its ``"host:port"`` address. Every peer must list the same
+            IDs on its first start; later starts read the membership from disk. If omitted, this peer is the only voter.
+            The cluster is bootstrapped once all initial members have responded and none has data, or by a majority of
+            them after ``settings.founding_timeout_s``.
+        address: The address that other peers connect to. Defaults to this peer's entry in ``members``.
+        listen: The address to bind to. Defaults to ``address``.
+        join: Addresses of one or more members of a running cluster, or ``True`` to use the addresses in ``members``.
+            This peer is added as a learner and receives the cluster's state. Once it has caught up, it is promoted to
+            voter if there are fewer than ``settings.voters_max`` voters. Startup completes when this peer is a member.
+            If ``data_dir`` already holds a membership, the peer resumes with that one. Passing both ``join`` and
+            ``members`` lets you use the same arguments on every start: a peer without data (even one that lost its
+            disk) joins the running cluster, and bootstraps a new one only together with all initial members.
+        expect: An alternative to ``members`` for processes with random names. If none of the processes at the ``join``
+            addresses belongs to a cluster, they bootstrap one as soon as at least this many are present and every
+            address responds. See docs/deployments.md.
+        learner: Join as a learner, and remain one unless explicitly promoted.
+        data_dir: The directory for the log and snapshots. If omitted, the peer keeps its data in memory. It then loses
+            the data when it stops, and must not rejoin the cluster under its old ID.
+        ephemeral: Whether this member disappears permanently with its pod, even if it has a ``data_dir`` (such as a
+            Kubernetes ``emptyDir``). An ephemeral member gives up its vote when it shuts down, and is replaced within
+            seconds if it dies. With ``expect``, a cluster of ephemeral members can recover from losing its majority.
+            Defaults to true only if ``expect`` is set and ``data_dir`` is not.
+        backup: A directory shared by all peers, or a URL such as ``s3://bucket/app``. The cluster is continuously
+            backed up to this location, and a new cluster restores the latest backup during startup. See docs/backup.md.
+        workers: Whether several processes on this host use these same arguments, as gunicorn workers do. One process
+            runs the peer that the arguments describe (the host's peer), and another takes it over when that process
+            exits. Each process also runs its own in-memory learner; the first is named ``f"{node_id}.1"`` and listens
+            on the next port. Startup completes when this learner has joined or, if there is no quorum, when it has
+            received the host's data. See docs/workers.md.
+        transport: The transport used between peers. Defaults to TCP, or to no transport for a single peer without an
+            address.
+        machine: Your own state machine, replicated alongside the map.
+        settings: The settings for this peer.
+        secret: A secret of at least 16 bytes, shared only among the cluster's peers. Defaults to the ``REPLIKV_SECRET``
+            environment variable. Without a secret, any process that can reach this peer can join the cluster. Applies
+            only to the default transport; pass the secret to a custom transport directly, as in
+            ``TcpTransport(secret=..., tls=...)``.
 
     Raises:
-        ConfigurationError: arguments contradict each other; at the start also if they contradict the data on disk.
+        ConfigurationError: The arguments conflict with each other or, at startup, with the data on disk.
     """
 
     def __init__(
@@ -174,13 +182,15 @@ class Cluster(Runner):
         settings: Settings | None = None,
         secret: str | bytes | Sequence[str | bytes] | None = None,
     ) -> Self:
-        """A cluster for any number of worker processes, configured by the variables ``REPLIKV_...``. Arguments win.
+        """Create a cluster for any number of worker processes, configured from ``REPLIKV_*`` environment variables.
 
-        It reads REPLIKV_NODE (else the name of the host), _MEMBERS, _JOIN, _ADDRESS, _LISTEN, _EXPECT, _DATA_DIR,
-        _EPHEMERAL, _BACKUP and _SECRET. Without any address, it is a cluster of this machine and this directory. See
-        docs/environment.md.
+        The variables are REPLIKV_NODE (which defaults to the hostname), REPLIKV_MEMBERS, REPLIKV_JOIN, REPLIKV_ADDRESS,
+        REPLIKV_LISTEN, REPLIKV_EXPECT, REPLIKV_DATA_DIR, REPLIKV_EPHEMERAL, REPLIKV_BACKUP and REPLIKV_SECRET. Explicit
+        arguments take precedence, and have the same meaning as for :class:`Cluster`. If no address is set, processes
+        that share a data directory form a single-host cluster. See docs/environment.md.
 
-        Raises ConfigurationError, which names the wrong variable.
+        Raises:
+            ConfigurationError: A variable has an invalid value. The message names the variable.
         """
         with arguments_from_env(
             node_id=node_id,
@@ -198,7 +208,7 @@ class Cluster(Runner):
             if local and not workers and arguments["node_id"] is None:
                 arguments["node_id"] = socket.gethostname()
             if arguments["expect"] is not None and not has_data_dir(data_dir) and arguments["ephemeral"] is not False:
-                arguments["ephemeral"] = True  # the default directory is in the pod's own file system
+                arguments["ephemeral"] = True  # the default directory is on the pod's own file system
                 if not workers and not can_create(arguments["data_dir"]):
                     arguments["data_dir"] = None
             cluster = cls(
@@ -223,9 +233,9 @@ class Cluster(Runner):
 
     @contextlib.asynccontextmanager
     async def lifespan(self, app: object = None) -> AsyncGenerator[None]:  # noqa: ARG002
-        """Run the cluster as long as an ASGI application: ``FastAPI(lifespan=cluster.lifespan)``.
+        """Run the cluster for the lifetime of an ASGI application: ``FastAPI(lifespan=cluster.lifespan)``.
 
-        If the peer fails, the server gets SIGTERM: it would serve on without the cluster.
+        If the peer fails, the server is sent SIGTERM so that it does not keep serving requests without the cluster.
         """
         async with self:
             self._stops_server = True
@@ -235,59 +245,70 @@ class Cluster(Runner):
 
     @property
     def store(self) -> Store:
-        """The replicated map. Raises ClusterClosedError before the block begins."""
+        """The replicated map. Raises ClusterClosedError if the cluster has not started yet."""
         if self._store is None:
             raise self._closed_error()
         return self._store
 
     def bind(self, prefix: str, settings: T) -> T:
-        """Keep a settings object equal to the keys under a prefix, one key a field, and return it.
+        """Keep a settings object in sync with the keys under a prefix, one key per field, and return the object.
 
         ::
 
             settings = cluster.bind("settings/", Settings())
             await cluster.store.put("settings/discount", 15)
-            settings.discount  # 15, and in a moment in every process
+            settings.discount  # 15 here, and shortly afterwards in every other process
 
-        The object is of a pydantic model, a dataclass, an attrs class or a msgspec Struct, and may be frozen. A field
-        without a key has the value that it has now. A put in this process that the class refuses raises SchemaError.
-        Works in any thread, before the start and after it. Raises ConfigurationError. See docs/live-settings.md.
+        The object must be an instance of a pydantic model, dataclass, attrs class or msgspec Struct, and may be frozen.
+        A field whose key is missing falls back to the value it had when the object was bound. In this process, putting
+        a value that fails the class's validation raises SchemaError.
+
+        Can be called from any thread, before or after the cluster starts. Raises ConfigurationError if the object
+        cannot be bound. See docs/live-settings.md.
         """
         self._bindings.add(prefix, settings)
         return settings
 
     def accompany(self, name: str, function: Callable[[], Awaitable[object]]) -> None:
-        """Run an async function in a task whenever this cluster runs: for recipes that need no block, as Schedule.
+        """Run an async function as a background task whenever this cluster is running.
 
-        The task begins at each start, and now if the cluster runs. It is cancelled at the stop. An exception is logged,
-        and ends only this task. Works in any thread. Raises ConfigurationError if the name is in use.
+        This is meant for recipes that are not used as context managers, such as Schedule. The task is started each time
+        the cluster starts (or immediately, if the cluster is already running) and is cancelled at shutdown. If the task
+        raises an exception, the exception is logged and nothing else is affected.
+
+        Can be called from any thread. Raises ConfigurationError if ``name`` is already in use.
         """
         self._background_tasks.add(name, function)
 
     @property
     def is_leader(self) -> bool:
-        """Whether this peer is the leader, as far as it knows. Do not rely on it: a newer leader may have been elected.
+        """Whether this peer believes that it is the Raft leader.
 
-        With ``workers``, whether this process runs the leader. Works in any thread.
+        Do not rely on this for correctness, because a new leader may already have been elected. With ``workers``, this
+        is true in the process that runs the leader. Can be read from any thread.
         """
         return self._leads()
 
     def status(self) -> Status:
-        """What this peer knows about itself and the cluster at this moment. Raises ClusterClosedError.
+        """Return this peer's current view of itself and the cluster.
 
-        Works in any thread. Outside the cluster's thread, it waits for the event loop, and raises UnavailableError if
-        that does not answer within ``settings.election_timeout_s``.
+        Can be called from any thread. Outside the peer's own thread, the call waits for the peer's event loop.
+
+        Raises:
+            UnavailableError: The peer's event loop did not respond within ``settings.election_timeout_s``.
+            ClusterClosedError: The cluster is not running.
         """
         return self._open_peer().status()
 
     def healthy(self) -> bool:
-        """Whether this process works: if not, restart it. For liveness probes.
+        """Return False if this process needs to be restarted. Intended for liveness probes.
 
-        False when the peer has ended, by itself or by :meth:`shutdown`, and when the cluster's event loop has been
-        stalled for ``settings.request_timeout_s``. True also before and during the start, however long that takes,
-        without a leader or a majority, and with a full disk: a restart ends none of that.
+        The result is False once the peer has stopped, whether on its own or through :meth:`shutdown`, and when the
+        peer's event loop has been stalled for ``settings.request_timeout_s``. It is True in situations that a restart
+        would not fix: before and during startup (however long that takes), without a leader or a quorum, and with a
+        full disk.
 
-        Works in any thread, and does not wait.
+        Can be called from any thread, and never blocks.
         """
         if self._forked:
             raise forked_error()
@@ -296,16 +317,24 @@ class Cluster(Runner):
         return self._running and self._thread.is_responsive(self._settings.request_timeout_s)
 
     def ready(self) -> bool:
-        """Whether this peer has caught up and can write now. For startup probes.
+        """Return whether this peer has caught up and can currently accept writes. Intended for startup probes.
 
-        True when the block has begun and the peer is not about to end; it knows a leader; since it does, its replica
-        has had all writes that were acknowledged before; and it has its final role, as in :meth:`wait_ready`. So it is
-        false during an election, and without a majority. It is also false when the cluster's event loop has been
-        stalled for ``settings.election_timeout_s``. With ``workers``, the peer of this machine must be ready, too.
+        The result is True when all of the following hold:
 
-        Local reads work without a majority, so gate the start of a process on this, not its steady-state traffic.
-        Other members that are down do not count. So before another process may be restarted, use :meth:`wait_ready`.
-        Works in any thread, and does not wait.
+        - Startup has completed, and the peer is not shutting down.
+        - There is a known leader, and the replica has applied every write that was acknowledged before this peer
+          learned of that leader.
+        - The peer has reached its final role, as described in :meth:`wait_ready`.
+        - With ``workers``, the host's peer is ready too.
+
+        It is therefore False during an election and without a quorum. It is also False when the peer's event loop has
+        been stalled for ``settings.election_timeout_s``.
+
+        Local reads work without a quorum, so use this to gate a process's startup, not its steady-state traffic. The
+        result ignores whether other members are down; use :meth:`wait_ready` to find out when it is safe to restart
+        another process.
+
+        Can be called from any thread, and never blocks.
         """
         if self._forked:
             raise forked_error()
@@ -314,23 +343,24 @@ class Cluster(Runner):
         return self._thread.is_responsive(self._settings.election_timeout_s) and self._peer.monitor.ready
 
     def metrics(self) -> Metrics:
-        """What this peer has counted and measured, for a monitoring system. Raises as :meth:`status`.
+        """Return this peer's counters and measurements, for export to a monitoring system.
 
-        Works in any thread, as ``status`` does. docs/monitoring.md has a table, and what to watch.
+        Like :meth:`status`, this can be called from any thread, and it raises the same errors. See docs/monitoring.md
+        for the list of metrics and advice on which ones to watch.
         """
         peer = self._open_peer()
         return peer.monitor.metrics(watches=0 if self._hub is None else self._hub.watches)
 
     def doctor(self) -> list[str]:
-        """One sentence for each problem that this peer knows, the most important first; empty if there is none.
+        """Return a message for each problem this peer has detected, most important first, or an empty list.
 
-        It reports why there is no leader or no quorum, and members that lag, clocks that have jumped, snapshots that
-        are stuck, and disks that are full or soon will be. It does not report what ends by itself: a start or an
-        election that takes seconds, and a member that is away for less than ``settings.voter_replace_after_s``, as in a
-        restart. During a long start, it reports what the peer waits for.
+        The findings explain why there is no leader or quorum, and report lagging members, clock jumps, stuck snapshots,
+        and disks that are full or nearly full. Transient conditions are not reported: a startup or election that takes
+        a few seconds, or a member that has been unreachable for less than ``settings.voter_replace_after_s``, as during
+        a restart. During a slow startup, the findings say what the peer is waiting for.
 
-        Works in any thread, as soon as ``run`` has begun. Outside the cluster's thread, it also reports a blocked event
-        loop.
+        Can be called from any thread as soon as startup has begun. Outside the peer's own thread, it also reports when
+        the peer's event loop is blocked.
         """
         if self._created_peer is not None and not self._forked:
             problems = self._created_peer.monitor.doctor()
@@ -342,19 +372,19 @@ class Cluster(Runner):
         raise self._closed_error()
 
     async def propose(self, command: bytes) -> bytes:
-        """Apply a command to the application's own StateMachine, exactly once, and return its result.
+        """Apply a command to your own StateMachine exactly once, and return the result.
 
-        Waits until every member of the cluster has the machine: commands take effect only then. Returns when a majority
-        has the command on disk and this process's machine has applied it. If the call is cancelled, the command may
-        have been applied, or may be applied later.
+        Commands take effect only when every member of the cluster has the state machine, so the call waits for that
+        first. It returns once a majority has written the command to disk and this process's state machine has applied
+        it. If the call is cancelled, the command may have been applied, or may be applied later.
 
         Raises:
-            EncodingError: the command is not bytes, or the machine has raised an exception, on every peer; nothing was
-                changed.
-            ValueTooLargeError: the command is larger than ``settings.command_bytes_max``.
-            ConfigurationError: the cluster was opened without ``machine=``.
-            UnavailableError: the command was not applied within ``settings.request_timeout_s``, and never will be.
-            OutcomeUnknownError: the command may have been applied, or may be applied later.
+            EncodingError: The command is not bytes, or the state machine raised an exception (on every peer). Nothing
+                was changed.
+            ValueTooLargeError: The command is larger than ``settings.command_bytes_max``.
+            ConfigurationError: The cluster was created without ``machine=``.
+            UnavailableError: The command was not applied within ``settings.request_timeout_s``, and never will be.
+            OutcomeUnknownError: The command may have been applied, or may be applied later.
         """
         peer = self._open_peer()
         if self._config.machine is None:
@@ -375,79 +405,87 @@ class Cluster(Runner):
 
     @property
     def machine_version(self) -> int:
-        """The version of the StateMachine that is in use: the highest one that every member has; 0 without one.
+        """The active StateMachine version: the highest one that every member supports, or 0 if there is none.
 
-        A program with a newer version must wait for this to grow before it proposes commands of the newer version.
+        After an upgrade, wait for this to reach the new version before proposing commands that require it.
         """
         peer = self._open_peer()
         peer.check_open()
         return peer.replica.cluster_settings.versions.machine
 
     async def outcome(self, token: tuple[int, int]) -> Outcome:
-        """Settle whether a command was applied, after an OutcomeUnknownError: ``cluster.outcome(error.token)``.
+        """Find out whether a command was applied after it raised OutcomeUnknownError. Pass ``error.token``.
 
-        If the command was applied, the outcome is true and has the result. If not, the outcome is false, and the
-        command will never be applied: it is safe to send it again. Works on any peer, also after the process that sent
-        the command was restarted. A token is two integers, which you can store anywhere. If the call is cancelled, the
-        command may be settled all the same. Ask only once: outcomes are not kept for ever.
+        If the command was applied, the returned Outcome is truthy and carries the result. Otherwise it is falsy, and
+        the command is guaranteed never to be applied, so it is safe to retry.
+
+        This works on any peer, even after the process that sent the command has restarted. A token is a pair of
+        integers that you can store anywhere. Query each token only once, because outcomes are not retained
+        indefinitely. If the call is cancelled, the command's outcome may still be finalized.
 
         Raises:
-            OutcomeUnknownError: the outcome is not known any more: it was asked for before, the peer that sent the
-                command has sent thousands since, or its session was dropped because many peers have started since. The
-                command will not be applied from now on.
-            UnavailableError: there was no answer within ``settings.request_timeout_s``. It is safe to ask again.
-            ConfigurationError: this is not the token of a command. A membership change has no token: see
-                ``status().members``.
+            OutcomeUnknownError: The outcome is no longer available: it was already queried, the originating peer has
+                since sent thousands of other commands, or that peer's session was evicted because many other peers have
+                started. The command will not be applied in the future.
+            UnavailableError: There was no response within ``settings.request_timeout_s``. It is safe to retry.
+            ConfigurationError: ``token`` is not a command token. Membership changes have no token; check
+                ``status().members`` instead.
         """
         peer = self._open_peer()
         session, sequence = check_token(token)
         return await peer.outcome((session, sequence))
 
     async def wait_leader(self) -> str:
-        """Wait for a leader, and until ``store[key]`` has all writes that were acknowledged before this call.
+        """Wait until there is a leader and this replica has caught up, and return the leader's node ID.
 
-        Returns the leader's node id. Waits without a time limit. Cancelling leaves nothing behind. Raises
-        ClusterClosedError.
+        When this returns, ``store[key]`` reflects every write that was acknowledged before the call.
+
+        There is no built-in timeout. A cancelled call has no side effects. Raises ClusterClosedError if the cluster is
+        not running.
         """
         return await self._open_peer().wait_leader()
 
     async def wait_ready(self) -> None:
-        """Wait until this peer has caught up and is a voter, and another one may be stopped: for rolling restarts.
+        """Wait until this peer is a caught-up voter and it is safe to stop another peer. Use this in rolling restarts.
 
-        The peer then has all writes that were acknowledged before this call. It is a voter, unless it stays a learner
-        or there are ``settings.voters_max`` others. And with three or more voters, the cluster survives the end of any
-        one: so this also waits for other voters that are down. With ``workers``, all of this applies to the peer of
-        this machine.
+        When this returns, the peer has applied every write that was acknowledged before the call. It is a voter, unless
+        it is a permanent learner or there are already ``settings.voters_max`` other voters. With three or more voters,
+        the cluster can also survive the loss of any one of them, which means that the call waits for other voters that
+        are down. With ``workers``, these conditions apply to the host's peer.
 
-        Waits without a time limit; ``status`` and ``doctor`` show which members are missing. Cancelling leaves nothing
-        behind. Raises ClusterClosedError.
+        There is no built-in timeout; :meth:`status` and :meth:`doctor` show which members are missing. A cancelled call
+        has no side effects. Raises ClusterClosedError if the cluster is not running.
         """
         await self._open_peer().wait_ready()
 
     def leading(self, name: str, *, ttl_s: float = 10.0) -> AbstractAsyncContextManager[Leadership]:
-        """Run a block while this process holds the leadership with this name: one process at a time.
+        """Return a context manager that holds a named leadership, which only one process can hold at a time.
 
         ::
 
             async with cluster.leading("nightly-job") as leadership:
                 await run(leadership.token)
 
-        This is independent of the leader of the cluster. The block begins when all earlier candidates have ended. It
-        waits without a time limit, also while the cluster cannot be reached. If it is cancelled meanwhile, only keys
-        that expire are left behind. Two blocks in one process are two candidates.
+        Named leaderships are independent of the cluster's Raft leader. The block is entered once all earlier candidates
+        have resigned or expired. There is no built-in timeout, even while the cluster is unreachable. If the call is
+        cancelled while waiting, any key it leaves behind expires automatically. Two blocks in the same process are two
+        separate candidates.
 
-        The leadership is lost if the cluster cannot be reached for nine tenths of ``ttl_s``, or if ``leadership.key``
-        is deleted. Then the body is cancelled before another process may lead, and the block raises LeaseExpiredError.
-        An exception of the body leaves the block unwrapped. The end of the block resigns, and the next candidate leads.
+        Leaving the block resigns, and the next candidate takes over. An exception raised in the body propagates
+        unchanged.
 
-        A process that was paused may not know yet that it lost: protect writes that must not happen twice with
-        ``leadership.token`` (docs/locks.md).
+        The leadership is lost if the cluster is unreachable for 90% of ``ttl_s``, or if ``leadership.key`` is deleted.
+        In that case, the body is cancelled before another process can take over, and the block raises
+        LeaseExpiredError. A process that was paused may not notice the loss in time, so protect writes that must not
+        happen twice with ``leadership.token`` (see docs/locks.md).
 
         Args:
-            name: the name of the leadership. All candidates use the same one.
-            ttl_s: how long the leadership of a process that has died lasts, as in :meth:`Store.lease`.
+            name: The name of the leadership, shared by all candidates.
+            ttl_s: How long the leadership outlives a holder that has died, in seconds. See :meth:`Store.lease`.
 
-        Raises ConfigurationError, ClusterClosedError.
+        Raises:
+            ConfigurationError: An argument is invalid.
+            ClusterClosedError: The cluster is not running.
         """
         return lead(self.store, name, self._open_peer().node_id, ttl_s)
 
@@ -458,10 +496,11 @@ class Cluster(Runner):
         *,
         ttl_s: float = 10.0,
     ) -> T:
-        """Run a function whenever this process holds the leadership with this name, also again after each loss.
+        """Run a function whenever this process holds a named leadership, restarting it after each loss.
 
-        The function gets the Leadership if it takes an argument. A loss cancels it, as in :meth:`leading`. This call
-        ends only when the function returns or raises by itself, and then does the same.
+        If the function takes an argument, it is passed the :class:`Leadership`. Losing the leadership cancels the
+        function, as in :meth:`leading`, and makes this process a candidate again. The call finishes only when the
+        function itself returns or raises, and passes on its result or exception.
         """
         while True:
             with LeadershipRound(name, function) as term:
@@ -470,42 +509,47 @@ class Cluster(Runner):
                         return await call()
 
     def lock(self, name: str, *, ttl_s: float = 10.0, owner: Any = None) -> Lock:
-        """The lock with this name, for ``async with``: the same as ``Lock(cluster.store, name)`` of the recipes."""
+        """Return a named distributed lock for use with ``async with``. Shorthand for ``Lock(cluster.store, name)``."""
         from replikv.recipes import Lock  # noqa: PLC0415  # the recipes import this class
 
         return Lock(self.store, name, ttl_s=ttl_s, owner=owner)
 
     async def transfer_leadership(self, to: str | None = None) -> None:
-        """Make another voter the leader, and return when it leads. Without ``to``, the one with the longest log.
+        """Transfer Raft leadership to the voter ``to``, and return once that voter is the leader.
 
-        Proposals wait meanwhile, and reach the new leader. A leader also does this when it stops. If the call is
-        cancelled, leadership may be transferred all the same.
+        By default, the voter with the longest log is chosen. Proposals are held during the transfer and then sent to
+        the new leader. A leader also transfers leadership automatically when it shuts down. If the call is cancelled,
+        the transfer may still complete.
 
         Raises:
-            NotLeaderError: ``to`` is missing, and this peer is not the leader.
+            NotLeaderError: ``to`` was omitted, and this peer is not the leader.
             ConfigurationError: ``to`` is not a voter, or there is no other voter.
-            UnavailableError: the successor did not take over within two election timeouts; the old leader continues.
+            UnavailableError: The successor did not take over within two election timeouts. The old leader remains in
+                place.
         """
         await self._open_peer().transfer_leadership(to)
 
     async def add_member(self, node_id: str, address: str, learner: bool = False, *, force: bool = False) -> None:
-        """Add a member by name before its process starts, or make an existing learner a voter.
+        """Add a member before its process starts, or promote an existing learner to voter.
 
-        Not needed for a peer that starts with ``join=``, which becomes a voter by itself. A learner may be down. A new
-        voter must run and be close behind, since it could cost the quorum otherwise. Returns when this peer has applied
-        the final configuration. If the call is cancelled, the change may happen all the same.
+        You do not need this for a peer started with ``join=``, which becomes a voter automatically. A learner can be
+        added while it is down. A new voter must be running and nearly caught up, because the cluster could otherwise
+        lose its quorum.
+
+        Returns once this peer has applied the final configuration. If the call is cancelled, the change may still take
+        effect.
 
         Args:
-            node_id: the name of the member.
-            address: the address that other members dial.
-            learner: add it as a learner, which stays one unless it is promoted.
-            force: make the change even if it costs the quorum.
+            node_id: The name of the member.
+            address: The address that other members connect to.
+            learner: Add the member as a learner, which it remains until it is promoted.
+            force: Make the change even if the cluster would lose its quorum.
 
         Raises:
-            ConfigurationError: the member has another address already, or another member has this address.
-            UnavailableError: the change was not made: it would cost the quorum, another change is under way, or there
-                is no leader.
-            OutcomeUnknownError: the change was proposed, and not applied within ``settings.request_timeout_s``.
+            ConfigurationError: The member already has a different address, or another member uses this address.
+            UnavailableError: The change was not made, because the cluster would lose its quorum, another change is in
+                progress, or there is no leader.
+            OutcomeUnknownError: The change was proposed, but not applied within ``settings.request_timeout_s``.
         """
         check_node_id(node_id)
         check_address(node_id, address)
@@ -514,30 +558,33 @@ class Cluster(Runner):
         await self._change([MemberChange(kind, node_id, address, attributes=attributes)], force)
 
     async def remove_member(self, node_id: str, *, force: bool = False) -> None:
-        """Remove a member, which may be this peer or the leader. The removed peer ends with RemovedError.
+        """Remove a member from the cluster. The member may be this peer or the leader.
 
-        It may join again with an empty ``data_dir``. Returns when this peer has applied the final configuration.
+        The removed peer stops with RemovedError, and can rejoin with an empty ``data_dir``. With ``force``, the member
+        is removed even if the voters that are still running would not form a majority.
 
-        With ``force``, the member is removed even if the remaining voters that run are not a majority. Raises as
-        :meth:`add_member`, and ConfigurationError if the node is not a member, or is the last voter.
+        Returns once this peer has applied the final configuration. Raises the same errors as :meth:`add_member`, and
+        ConfigurationError if the node is not a member or is the last voter.
         """
         await self.change_members(remove=[node_id], force=force)
 
     async def promote(self, node_id: str, *, force: bool = False) -> None:
-        """Make a learner a voter, also above ``settings.voters_max``.
+        """Promote a learner to voter, even if that exceeds ``settings.voters_max``.
 
-        Returns when this peer has applied the final configuration. Raises as :meth:`add_member`, and ConfigurationError
-        if the node is not a member.
+        Returns once this peer has applied the final configuration. Raises the same errors as :meth:`add_member`, and
+        ConfigurationError if the node is not a member.
         """
         await self.change_members(promote=[node_id], force=force)
 
     async def change_members(
         self, *, promote: Sequence[str] = (), remove: Sequence[str] = (), force: bool = False
     ) -> None:
-        """Promote learners and remove members in one change, by joint consensus (thesis 4.3): all of it, or nothing.
+        """Promote learners and remove members in one atomic change, using joint consensus (Raft thesis, section 4.3).
 
-        So three machines can be replaced by three others, and the cluster survives as many failures as before at every
-        moment. Returns when this peer has applied the final configuration. Raises as :meth:`remove_member` and
+        Use this to replace three hosts with three new ones, for example, without reducing the cluster's fault tolerance
+        at any point.
+
+        Returns once this peer has applied the final configuration. Raises the same errors as :meth:`remove_member` and
         :meth:`promote`.
         """
         promoted = [MemberChange(ChangeKind.ADD_VOTER, node_id) for node_id in promote]
@@ -554,28 +601,30 @@ class Cluster(Runner):
         await self._open_peer().change_membership(changes, forced=force)
 
     async def snapshot(self) -> None:
-        """Take a snapshot of this peer's state now, and return when it is durable. Peers also take them by themselves.
+        """Take a snapshot of this peer's state now, and return once it is durable.
 
-        If the call is cancelled, the snapshot is finished all the same. Raises ClusterClosedError.
+        Peers also take snapshots automatically. If the call is cancelled, the snapshot is still completed. Raises
+        ClusterClosedError if the cluster is not running.
         """
         await self._open_peer().snapshot()
 
     async def backup(self, path: str | os.PathLike[str], *, local: bool = False) -> Backup:
-        """Write a backup of the whole cluster's state to a file, from this peer, and return its description.
+        """Write a backup of the cluster's entire state to a file on this host, and return a description of the backup.
 
-        The backup has all writes that any peer acknowledged before this call. It is written to a temporary file beside
-        ``path``, while the cluster runs on. Once it is durable, it is renamed to ``path``, and replaces an older file.
-        ``replikv restore`` makes a new cluster from it, and ``replikv export`` writes it as lines of JSON. Do not use
-        it to move a peer to another machine: let a new peer join instead.
+        The backup includes every write that any peer acknowledged before this call. With ``local=True``, it contains
+        only what this peer has applied, which works without a quorum but may miss recent writes.
 
-        With ``local``, the backup has what this peer has applied, which needs no majority but may lack recent writes.
-        A cancelled call leaves nothing behind.
+        The cluster keeps running while the backup is written to a temporary file next to ``path``. Once that file is
+        durable, it is renamed to ``path``, replacing any existing file. A cancelled call leaves no file behind.
+
+        ``replikv restore`` creates a new cluster from a backup, and ``replikv export`` converts a backup to JSON Lines.
+        Do not use a backup to move a peer to another host; have a new peer join instead.
 
         Raises:
-            UnavailableError: there was no leader to confirm that this peer has all acknowledged writes.
-            StorageError: the disk has failed or is full. Nothing is left behind; only if the last sync of the directory
-                failed, there is a complete backup.
-            ClusterClosedError: the cluster is not open.
+            UnavailableError: There was no leader to confirm that this peer has every acknowledged write.
+            StorageError: The disk failed or is full. No file is left behind, unless only the final fsync of the
+                directory failed, in which case the backup is complete.
+            ClusterClosedError: The cluster is not running.
         """
         peer = self._open_peer()
         try:
@@ -596,10 +645,10 @@ class Cluster(Runner):
         return backup
 
     def digest(self) -> tuple[int, str]:
-        """The number of commands that this replica has applied, and a SHA-256 of its whole state, in hexadecimal.
+        """Return the number of commands this replica has applied, and the SHA-256 hex digest of its entire state.
 
-        Two replicas with the same number have the same digest, or one of them is damaged. O(state): for tests and for
-        checks by hand, not for a loop.
+        Two replicas that have applied the same number of commands have the same digest, unless one is corrupt. The cost
+        is proportional to the size of the state, so use this in tests and manual checks, not in a loop.
         """
         peer = self._open_peer()
         peer.check_thread()
@@ -608,7 +657,7 @@ class Cluster(Runner):
 
 
 def check_token(token: object) -> tuple[int, int]:
-    """The session and the sequence number. Raises ConfigurationError unless this can be the token of a command."""
+    """Return a token's session and sequence number. Raise ConfigurationError if it is not a valid command token."""
     if isinstance(token, tuple | list) and len(token) == 2:
         session, sequence = token
         if type(session) is int and type(sequence) is int and 0 < session < 1 << 63 and 0 < sequence < 1 << 62:

@@ -1,4 +1,4 @@
-"""The gateway: a server for clients of etcd, beside a peer of the cluster."""
+"""The etcd gateway: a server for etcd clients that runs alongside a peer."""
 
 from __future__ import annotations
 
@@ -39,41 +39,45 @@ __all__ = ["EtcdGateway", "services_of"]
 PORT_MAX: Final = 65535
 
 STALE_TEXTS_INTERVAL_S: Final = 60.0
-"""How often texts of JSON are deleted whose values have changed."""
+"""How often to delete the stored JSON texts of values that have since changed."""
 
 
 class EtcdGateway:
-    """Serves etcd's v3 API, so that etcdctl and etcd's clients in any language work on the map of this peer.
+    """A server for the etcd v3 API, which lets etcdctl and etcd clients in any language use this peer's map.
 
     ::
 
         async with Cluster("a") as cluster, EtcdGateway(cluster):
             ...
 
-    Keys and text are str in the map, other bytes are bytes. What Python has put as something else is read as JSON.
-    ``docs/etcd.md`` lists the differences from etcd.
+    Keys and text values are stored in the map as str, and binary values as bytes. Values of other types written from
+    Python are served as JSON. See docs/etcd.md for the differences from etcd.
 
-    The block is entered when clients can connect. When it is left, their calls end with UNAVAILABLE. An exception of
-    the body leaves as it is. When the cluster closes first, all calls end with UNAVAILABLE.
+    The ``async with`` block is entered once clients can connect. When the block exits, or if the cluster shuts down
+    first, client calls fail with UNAVAILABLE. An exception raised in the body propagates unchanged.
 
     Args:
-        cluster: the peer. It must be open when the gateway is entered.
-        listen: ``"host:port"``; port 0 is any free one: see ``address``. Only clients on this machine can connect to a
-            loopback address. Every client that can connect reads and writes the map: see ``tls`` and ``users``.
-        tls: a context for servers. With ``verify_mode = ssl.CERT_REQUIRED``, clients need a certificate.
-        prefix: clients see the keys below it, and no others, without the prefix.
-        read_only: clients read and watch, and change nothing.
-        json: prefixes, as clients see them, below which all values are JSON for clients: ``etcdctl put
-            flags/dark-mode false`` is False in Python. Text that is not JSON is rejected there.
-        users: name -> ``{"password": "...", "read": [prefixes], "write": [prefixes]}``. With users, clients need a name
-            and a password. A user also reads what it may write. Give all gateways of a cluster the same users.
-        token_ttl_s: a client that makes no call for so long must send its password again. etcd: 300.
-        hosts: further host names by which clients of the JSON API call this gateway without TLS. Others are refused,
-            since a page in a browser can make its own name point here. IP addresses are always accepted.
+        cluster: The cluster to serve. It must be running when the gateway starts.
+        listen: The ``"host:port"`` address to bind to. Port 0 selects a free port, which you can read from
+            :attr:`address`. A loopback address accepts only clients on this host. Any client that can connect can read
+            and write the map, unless you restrict access with ``tls`` or ``users``.
+        tls: A server-side SSL context. Set ``verify_mode = ssl.CERT_REQUIRED`` to require client certificates.
+        prefix: Expose only the keys under this prefix. Clients see the keys with the prefix removed.
+        read_only: Allow clients to read and watch, but not to write.
+        json: Key prefixes, as clients see them, under which clients read and write every value as JSON. For example,
+            ``etcdctl put flags/dark-mode false`` then stores Python's False. Invalid JSON is rejected under these
+            prefixes.
+        users: Maps each user name to ``{"password": "...", "read": [prefixes], "write": [prefixes]}``. If set, clients
+            must authenticate with a name and password. Write access implies read access. Configure the same users on
+            all of a cluster's gateways.
+        token_ttl_s: How many seconds a client can be idle before it must authenticate again. The default matches
+            etcd's.
+        hosts: Additional hostnames that JSON API clients may use to reach this gateway without TLS. Other names are
+            rejected to prevent DNS rebinding attacks from web pages. IP addresses are always accepted.
 
     Raises:
-        ConfigurationError: arguments that make no sense.
-        AddressError: when entered; the address cannot be bound.
+        ConfigurationError: An argument is invalid.
+        AddressError: The address cannot be bound. Raised when the gateway starts.
     """
 
     def __init__(
@@ -115,11 +119,11 @@ class EtcdGateway:
 
     @property
     def address(self) -> str:
-        """What the gateway listens at, for ``etcdctl --endpoints``; empty until it does."""
+        """The address the gateway is listening on, for ``etcdctl --endpoints``. Empty until the gateway has started."""
         return self._address
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Serve until cancelled, in a nursery of yours: ``await nursery.start(gateway.run)``."""
+        """Serve clients until cancelled. Start this in your own nursery with ``await nursery.start(gateway.run)``."""
         await self._serve(await self._listen(), task_status=task_status)
 
     async def __aenter__(self) -> Self:
@@ -145,7 +149,7 @@ class EtcdGateway:
                 yield
             except trio.Cancelled:
                 raise
-            except BaseException as exc:  # the nursery would wrap it
+            except BaseException as exc:  # the nursery would wrap it in an exception group
                 error = exc
             nursery.cancel_scope.cancel()
         if error is not None:
@@ -209,20 +213,20 @@ class EtcdGateway:
         log.info("etcd gateway started", address=self._address, access=access, encrypted=self._tls is not None)
 
     def _url(self) -> str:
-        """For the member lists of all gateways."""
+        """Return the client URL that every gateway advertises for this one in its member list."""
         host, port = _split(self._address)
-        if ipaddress.ip_address(host).is_unspecified:  # every address of this machine: take the one that peers dial
+        if ipaddress.ip_address(host).is_unspecified:  # bound to all interfaces: use the address that peers dial
             host = self._member_host() or host
         return f"{'http' if self._tls is None else 'https'}://{_join(host, port)}"
 
     def _allowed_hosts(self) -> set[str] | None:
-        """The host names by which clients of the JSON API may call this gateway. With TLS, the client checks."""
+        """Return the hostnames that JSON API clients may use, or None with TLS, where the client verifies the name."""
         if self._tls is not None:
             return None
         return {self._host, self._member_host(), socket.gethostname(), *self._hosts}
 
     def _member_host(self) -> str:
-        """The host that peers dial; empty without one."""
+        """Return the host part of this peer's advertised address, or an empty string if it has none."""
         status = self._cluster.status()
         member = status.members.get(status.node_id)
         return member.address.rpartition(":")[0].strip("[]") if member else ""
@@ -236,7 +240,7 @@ async def _delete_stale_texts(backend: Backend) -> None:
 
 
 def services_of(backend: Backend) -> dict[str, Mapping[str, Method]]:
-    """Full name of a service -> name of a method -> method."""
+    """Return a dict that maps each fully qualified gRPC service name to the service's methods, keyed by name."""
     return {
         "etcdserverpb.KV": KVService(backend).methods(),
         "etcdserverpb.Watch": WatchService(backend).methods(),
@@ -251,7 +255,7 @@ def services_of(backend: Backend) -> dict[str, Mapping[str, Method]]:
 
 
 def _split(address: str) -> tuple[str, int]:
-    """Host and port. Raises ConfigurationError."""
+    """Split an address into host and port. Raise ConfigurationError if it is malformed."""
     host, _, port = address.rpartition(":")
     if not host or not port.isascii() or not port.isdigit() or int(port) > PORT_MAX:
         raise ConfigurationError(

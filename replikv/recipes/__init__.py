@@ -1,6 +1,6 @@
-"""Recipes: locks, elections, queues and other tools on top of the replicated map.
+"""Recipes: locks, elections, queues and other coordination tools built on the replicated map.
 
-They use only the public API of ``replikv``: copy one to make your own.
+They use only replikv's public API, so you can copy one as the starting point for your own.
 """
 
 from replikv.recipes.barrier import Barrier, Passage

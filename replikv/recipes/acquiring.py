@@ -1,4 +1,4 @@
-"""Base classes for recipes that a task acquires by ``async with`` and releases at the end of the block."""
+"""Base classes for recipes that are acquired with ``async with`` and released when the block exits."""
 
 from __future__ import annotations
 
@@ -21,36 +21,38 @@ T = TypeVar("T")
 
 
 class User(Protocol):
-    """A block or a call on asyncio or threads, for which a task of trio uses a recipe."""
+    """A block or call in the asyncio or threads API, on whose behalf a trio task uses a recipe."""
 
     kind: str
     """Either "thread" or "task"."""
 
     @property
     def enclosing(self) -> Sequence[object]:
-        """The users whose bodies have called this one."""
+        """The users whose ``with`` blocks enclose this one."""
         ...
 
 
 current_user: Final[ContextVar[User | None]] = ContextVar("current_user", default=None)
-"""None for tasks of trio themselves."""
+"""The user that the current trio task is acting for, or None if the application uses trio directly."""
 
 
 class Holders:
-    """The contenders of one recipe: a task holds it when its turn has come."""
+    """Tracks the tasks that hold or wait for one recipe object, on top of its queue of contenders."""
 
     def __init__(self, store: Store, prefix: str, ttl_s: float) -> None:
         check_seconds("ttl_s", ttl_s)
         self.contenders = Contenders(store, prefix, ttl_s)
         self._store = store
-        # Tasks that hold or wait through this object. A task that entered twice would wait for itself.
+        # The tasks that hold or are waiting for the recipe through this object. A task that entered twice would
+        # deadlock.
         self._tasks: set[object] = set()
-        # Task -> its block, and the frame of its ``async with``. __aexit__ does not get the block that it ends.
+        # Maps each task to its context manager and the frame of its ``async with`` statement, because __aexit__ is not
+        # told which block is exiting.
         self._blocks: dict[trio.lowlevel.Task, tuple[AbstractAsyncContextManager[Any], FrameType | None]] = {}
 
     @contextlib.contextmanager
     def non_reentrant(self) -> Iterator[None]:
-        """Run the block. Raises RuntimeError if this task is in such a block already."""
+        """Guard against reentry: raise RuntimeError if the current task already holds or is waiting for the recipe."""
         self._store.check_thread()
         user = current_user.get()
         task = user or trio.lowlevel.current_task()
@@ -67,16 +69,17 @@ class Holders:
             self._tasks.remove(task)
 
     async def enter(self, block: AbstractAsyncContextManager[T]) -> T:
-        """Enter a block, in ``__aenter__`` of a recipe."""
+        """Enter a context manager and record it for the current task. Called from a recipe's ``__aenter__``."""
         statement = sys._getframe(1).f_back
         value = await block.__aenter__()
         self._blocks[trio.lowlevel.current_task()] = block, statement
         return value
 
     def pop_block(self) -> AbstractAsyncContextManager[Any]:
-        """Remove and return the block that ``__aexit__`` of a recipe ends. Raises RuntimeError if there is none.
+        """Remove and return the context manager that a recipe's ``__aexit__`` must exit, or raise RuntimeError.
 
-        Another task closes a generator that was left early. Trio reports that as an error, but the lease must end.
+        An abandoned async generator is closed by a different task from the one that entered the block. Trio reports
+        that as an error, but the lease must still be released.
         """
         task, statement = trio.lowlevel.current_task(), sys._getframe(1).f_back
         if task not in self._blocks:
@@ -97,14 +100,14 @@ class Holders:
         kind: str = "",
         nowait: bool = False,
     ) -> AsyncGenerator[Claim]:
-        """Run the block when it is this task's turn by the rule (see :meth:`Contenders.wait_turn`).
+        """Join the queue and enter the block once ``rule`` allows it (see :meth:`Contenders.wait_turn`).
 
-        With ``nowait``: run it now, or raise trio.WouldBlock.
+        With ``nowait``, raise trio.WouldBlock instead of waiting.
         """
         with self.non_reentrant():
             if nowait:
                 await self._store.barrier()
-                _check_free(rule(self.contenders.all()))  # usually this raises already, without the cost of a lease
+                _check_free(rule(self.contenders.all()))  # usually fails here, before paying for a lease
             async with self.contenders.join(value, kind=kind) as claim:
                 if nowait:
                     _check_free(rule(self.contenders.ahead_of(claim)))
@@ -113,7 +116,7 @@ class Holders:
 
 
 class Acquirable:
-    """At most ``limit`` holders at a time: the first contenders in line."""
+    """Base class for recipes that are held by the first ``limit`` contenders in the queue."""
 
     def __init__(self, store: Store, prefix: str, limit: int, ttl_s: float, owner: Any) -> None:
         self._holders = Holders(store, prefix, ttl_s)
@@ -130,7 +133,7 @@ class Acquirable:
         return await self._holders.pop_block().__aexit__(kind, error, traceback)
 
     def acquire_nowait(self) -> AbstractAsyncContextManager[Claim]:
-        """As the block itself, but raise trio.WouldBlock instead of waiting.
+        """Return a context manager that acquires the lock or semaphore, or raises trio.WouldBlock if it is taken.
 
         ::
 
@@ -140,17 +143,17 @@ class Acquirable:
             except trio.WouldBlock:
                 ...
 
-        It does not wait for other contenders, but it does wait for answers of the cluster. A failed attempt is a
-        contender for a moment, and may make another attempt fail.
+        This does not wait for other holders, but it does wait for the cluster to respond. A failed attempt may briefly
+        join the queue, which can cause a concurrent attempt to fail too.
         """
         return self._holders.hold(self._blockers, self._owner, nowait=True)
 
     def owners(self) -> list[Any]:
-        """The ``owner`` of each holder, as far as this process's replica knows, in the order in which they came."""
+        """Return the ``owner`` value of each current holder in order of arrival, according to the local replica."""
         return [entry.value for entry in self._holders.contenders.all()[: self._limit]]
 
     def _blockers(self, ahead: Sequence[Entry]) -> Sequence[Entry]:
-        # There is no room while ``limit`` contenders are ahead. Wait for the last ones: they release it last.
+        # Blocked while at least ``limit`` contenders are ahead. Wait for the closest ones, which will release last.
         return ahead[-self._limit :] if len(ahead) >= self._limit else ()
 
 

@@ -1,4 +1,4 @@
-"""Checks of the numbers that recipes get as arguments."""
+"""Validation of the recipes' numeric arguments."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ __all__ = ["check_count", "check_seconds"]
 
 
 def check_seconds(name: str, seconds: object, *, or_zero: bool = False) -> None:
-    """Raise ConfigurationError unless it is a number of seconds above 0; with ``or_zero``, 0 is allowed, too."""
+    """Raise ConfigurationError unless ``seconds`` is a positive, finite number (or zero, if ``or_zero`` is set)."""
     if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not math.isfinite(seconds):
         raise ConfigurationError(f"{name} must be a number of seconds, not {seconds!r:.100}")
     if seconds < 0 or (seconds == 0 and not or_zero):
@@ -18,6 +18,6 @@ def check_seconds(name: str, seconds: object, *, or_zero: bool = False) -> None:
 
 
 def check_count(name: str, count: object) -> None:
-    """Raise ConfigurationError unless it is an int of at least 1."""
+    """Raise ConfigurationError unless ``count`` is a positive int."""
     if type(count) is not int or count < 1:
         raise ConfigurationError(f"{name} must be an int of at least 1, not {count!r:.100}")

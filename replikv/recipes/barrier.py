@@ -1,4 +1,4 @@
-"""A barrier, at which a fixed number of parties wait for each other."""
+"""A distributed barrier, at which a fixed number of parties wait for each other."""
 
 from __future__ import annotations
 
@@ -17,16 +17,18 @@ __all__ = ["Barrier", "Passage"]
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Passage:
-    """The result that a party gets when the barrier opens."""
+    """The result that each party receives when the barrier opens."""
 
     generation: int
-    """The revision that opened the barrier: the same for all parties that pass together, and greater each time."""
+    """The revision that opened the barrier. It is shared by all parties that pass together, and increases each time."""
     index: int
-    """0 to parties - 1, in the order in which they came. So party 0, for example, can do what must happen once."""
+    """This party's arrival order, from 0 to ``parties - 1``. Use it to pick one party for work that must happen
+    once.
+    """
 
 
 class Barrier:
-    """Tasks of all processes wait until ``parties`` of them have come. Then they continue together, and it closes.
+    """A distributed barrier that blocks tasks in any process until ``parties`` of them have arrived.
 
     ::
 
@@ -36,29 +38,36 @@ class Barrier:
         async with barrier as passage:  # a double barrier
             ...
 
-    The block is entered when all parties have come, and left when all of them have left their blocks or have died. So
-    after the block, the work of all other parties is done or given up. A body that raises or is cancelled leaves at
-    once. A barrier can be used again. If more parties come than it takes, the first ones pass first.
+    Once enough parties have arrived, they are released together, and the barrier closes again so that it can be reused.
+    If more parties arrive than are needed, the earliest ones pass first.
 
-    A party that dies while it waits does not count any more after ``ttl_s``, and another one has to come. One
-    transaction opens the barrier for all its parties or for none, so no generation passes with too few parties. A party
-    that dies after that has passed.
+    Used as a context manager, this is a double barrier. The block is entered once all parties have arrived, and exiting
+    it waits until every party has left its block or died. After the block, all other parties have therefore finished or
+    abandoned their work. If the body raises an exception or is cancelled, the block exits without waiting.
 
-    Raises LeaseExpiredError if this process was cut off for too long, while it waited or in the body of a block, and
-    RuntimeError if this task is in a block of the barrier already. Cancelling leaves nothing behind: this party then
-    has not come, or has passed and left.
+    A party that dies while waiting stops counting after ``ttl_s``, and another must arrive in its place. A single
+    transaction opens the barrier for all of its parties or for none, so a generation never passes with too few. A party
+    that dies after that transaction counts as having passed.
+
+    A cancelled call leaves nothing behind: the party has either not arrived, or has passed and left.
 
     Args:
-        store: the map; its keys are below ``barriers/NAME/`` in it.
-        name: the name of the barrier, the same in every process. No slash.
-        parties: the same number in every process; some hundreds at most, since one command opens the barrier for all.
-        ttl_s: how long the cluster still counts a party that has died.
+        store: The map, or a scope of it. The barrier's keys are stored under ``barriers/NAME/``.
+        name: The name that identifies the barrier across processes. Must not contain a slash.
+        parties: The number of parties, which must be the same in every process. Limited to a few hundred, because a
+            single command opens the barrier for all of them.
+        ttl_s: How many seconds a party that has died still counts.
+
+    Raises:
+        LeaseExpiredError: This process was partitioned from the cluster for too long, while waiting or inside the
+            block.
+        RuntimeError: This task is already inside one of the barrier's blocks.
     """
 
     def __init__(self, store: Store, name: str, parties: int, *, ttl_s: float = 10.0) -> None:
         check_count("parties", parties)
-        # The value of a contender's key is None while it waits, and its index after it has passed. Then the revision of
-        # that change is the generation, and the key exists as long as the party is inside.
+        # A contender's value is None while it waits, and its index once it has passed. The revision of that change is
+        # the generation, and the key exists as long as the party is inside the barrier.
         self._holders = Holders(store, recipe_prefix(store, "barriers", name), ttl_s)
         self._contenders = self._holders.contenders
         self._store = store
@@ -70,11 +79,11 @@ class Barrier:
         return self._parties
 
     def waiting(self) -> int:
-        """The number of waiting parties, as far as this process's replica knows."""
+        """Return the number of parties currently waiting, according to the local replica."""
         return sum(entry.value is None for entry in self._contenders.all())
 
     async def wait(self) -> Passage:
-        """Return when all parties have come, this one included."""
+        """Wait until all parties, including this one, have arrived. A cancelled call leaves nothing behind."""
         with self._holders.non_reentrant():
             async with self._contenders.join() as claim:
                 return await self._pass(claim)
@@ -98,27 +107,30 @@ class Barrier:
 
     async def _pass(self, claim: Claim) -> Passage:
         while True:
-            with contextlib.suppress(LaggedError, CompactedError):  # then look again
+            with contextlib.suppress(LaggedError, CompactedError):  # reopen the watch and check again
                 async with self._store.watch(self._contenders.prefix, previous=False) as changes:
                     while True:
                         own_entry = self._contenders.entry_of(claim)
                         if own_entry.value is not None:
                             return Passage(own_entry.mod_revision, own_entry.value)
                         waiting = [entry for entry in self._contenders.all() if entry.value is None]
-                        # The last party opens the barrier, so that there is only one transaction. If that party dies
-                        # before, the parties are not complete.
+                        # Only the last party opens the barrier, so there is just one transaction. If that party dies
+                        # first, the barrier is one party short anyway.
                         if waiting[self._parties - 1 : self._parties] == [own_entry]:
                             await self._open(waiting[: self._parties])
                         else:
                             await anext(changes)
 
     async def _open(self, parties: Sequence[Entry]) -> None:
-        """Open the barrier for these parties, if all still exist. Else this replica knows it when this returns."""
+        """Open the barrier if all of these parties still exist. Either way, the replica is up to date on return."""
         compares = [Compare.mod_revision(entry.key, "==", entry.mod_revision) for entry in parties]
         puts = [Put(entry.key, index, lease=entry.lease) for index, entry in enumerate(parties)]
         await self._store.txn(compares, puts)
 
 
 def _is_inside(entry: Entry, claim: Claim, passage: Passage) -> bool:
-    """Whether this is another party of the same generation. The own key does not count: it may not be deleted yet."""
+    """Return whether the entry belongs to another party of the same generation.
+
+    The caller's own key is excluded, because it may not have been deleted yet.
+    """
     return entry.key != claim.key and entry.value is not None and entry.mod_revision == passage.generation

@@ -1,4 +1,4 @@
-"""Waiting for a change of the local replica."""
+"""Waiting for a change to the local replica."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ def _any_change(_: Change) -> bool:
 async def wait_changed(
     store: Store, prefix: str, *, since: int, wanted: Callable[[Change], bool] = _any_change
 ) -> None:
-    """Return after a change of a key with this prefix, after revision ``since``, for which ``wanted`` is true.
+    """Wait until a key under ``prefix`` has a change after revision ``since`` for which ``wanted`` returns true.
 
-    Read the replica, note ``store.revision``, and wait, without an await in between: then no change is missed. It may
-    return too early, if there were too many changes or ``since`` is compacted: so read the replica again. Cancelling
-    leaves nothing behind.
+    To avoid missing a change, read the replica, note ``store.revision`` and call this function with no ``await`` in
+    between. It may return early if there were too many changes or ``since`` has been compacted, so always read the
+    replica again afterwards. A cancelled call has no side effects.
     """
     try:
-        # Coalesced: the caller reads the replica, so only the newest change of a key matters.
+        # The caller rereads the replica, so only the latest change to each key matters and changes can be coalesced.
         async with store.watch(prefix, since=since, coalesce=True, previous=False) as changes:
             async for change in changes:
                 if wanted(change):

@@ -1,4 +1,4 @@
-"""A counter that all processes share."""
+"""A counter shared by all processes."""
 
 from __future__ import annotations
 
@@ -9,20 +9,20 @@ __all__ = ["Counter"]
 
 
 class Counter:
-    """An integer to which all processes can add. No increment is lost.
+    """A distributed integer counter that any process can increment atomically.
 
     ::
 
         orders = Counter(store, "orders")
         number = await orders.increment()
 
-    If all increments have the same sign, each gets a sum that no other gets: an order number, an id. The integer has no
-    limit, as in Python. An increment that returns has counted exactly once. One that raises OutcomeUnknownError may
-    have counted, or may count later.
+    As long as all increments have the same sign, each returns a unique value, which makes the counter suitable for
+    order numbers and IDs. Like any Python int, it cannot overflow. An increment that returns has been applied exactly
+    once. One that raises OutcomeUnknownError may have been applied, or may be applied later.
 
     Args:
-        store: the map; the key is ``counters/NAME``.
-        name: the name of the counter, the same in every process. No slash.
+        store: The map, or a scope of it. The value is stored in the key ``counters/NAME``.
+        name: The name that identifies the counter across processes. Must not contain a slash.
     """
 
     def __init__(self, store: Store, name: str) -> None:
@@ -31,22 +31,25 @@ class Counter:
 
     @property
     def key(self) -> str:
-        """The key of the number, for transactions and watches. Absent before the first increment."""
+        """The counter's key, for use in transactions and watches. The key does not exist until the first increment."""
         return self._key
 
     async def increment(self, by: int = 1) -> int:
-        """Add, and return the sum. EncodingError unless ``by`` is an int."""
+        """Add ``by`` to the counter, and return the new value. Raise EncodingError if ``by`` is not an int."""
         return await self._store.increment(self._key, by)
 
     async def get(self) -> int:
-        """The number, by a linearizable read: it includes all increments that returned before this call."""
+        """Return the counter's value, using a linearizable read.
+
+        The value includes every increment that completed before this call. A cancelled call has no side effects.
+        """
         return int(await self._store.get(self._key, 0))
 
     @property
     def local(self) -> int:
-        """The number in this process's replica, without a request to other peers."""
+        """The counter's value in the local replica, read without contacting other peers."""
         return int(self._store.local.get(self._key, 0))
 
     async def reset(self) -> int:
-        """Set the number to zero, and return the last sum. Later increments may return the same sums again."""
+        """Reset the counter to zero, and return its previous value. Later increments may repeat earlier values."""
         return int(await self._store.pop(self._key, 0))

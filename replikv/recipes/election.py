@@ -1,4 +1,4 @@
-"""An election: one candidate leads at a time, and publishes a value that all processes can read."""
+"""Leader election, in which one candidate leads at a time and publishes a value that every process can read."""
 
 from __future__ import annotations
 
@@ -18,36 +18,36 @@ __all__ = ["Elected", "Election", "Leader", "Leaders"]
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Leader:
-    """The leader, as other processes see it."""
+    """An election's leader, as seen by observers."""
 
     value: Any
     """The value that the leader has published."""
     token: int
-    """The leader's fencing token: later leaders have greater ones."""
+    """The leader's fencing token. Each later leader has a higher one."""
     revision: int
     """The revision at which the value was published."""
 
 
 class Elected:
-    """The leadership in the block of :meth:`Election.campaign`."""
+    """The leadership won in an election, as yielded by :meth:`Election.campaign`."""
 
     def __init__(self, store: Store, claim: Claim, scope: trio.CancelScope) -> None:
         self.claim = claim
-        """The key of this leadership, with its token and its fence."""
+        """The claim behind this leadership, which provides its key, fencing token and fence."""
         self._store = store
         self._scope = scope
         self._ended = trio.Event()
 
     @property
     def token(self) -> int:
-        """The fencing token: greater than those of all earlier leaders."""
+        """The fencing token, which is greater than that of every earlier leader."""
         return self.claim.token
 
     async def proclaim(self, value: Any) -> int:
-        """Replace the published value, and return the revision.
+        """Publish a new value, and return the revision of the change.
 
-        Raises LeaseExpiredError if another candidate may lead already; the value is not published then. A cancelled
-        call may have published it.
+        If the leadership has been lost, this raises LeaseExpiredError and publishes nothing. If the call is cancelled,
+        the value may still be published.
         """
         put = Put(self.claim.key, value, lease=self.claim.lease)
         done = await self._store.txn([self.claim.fence], [put])
@@ -59,9 +59,11 @@ class Elected:
         return done.revision
 
     async def resign(self) -> None:
-        """Give up the leadership: the body is cancelled, the block ends without an error, and the next candidate leads.
+        """Give up the leadership, so that the next candidate takes over.
 
-        Called in the body, it does not return. Called by another task, it returns when the block has ended.
+        The body of the ``campaign`` block is cancelled, and the block exits without an error. When called from the
+        body, this method therefore does not return. When called from another task, it returns once the block has
+        exited.
         """
         self._store.check_thread()
         self._scope.cancel()
@@ -69,10 +71,10 @@ class Elected:
 
 
 class Leaders:
-    """An async iterator of the present leader, and then of each new leader or new value; None if there is no leader.
+    """An async iterator that yields the current leader, and then each new leader or newly published value.
 
-    A slow reader may miss leaders and values that lasted only shortly, but never the newest one. Tokens only grow, and
-    so do the revisions of one token. It need not be closed.
+    It yields None when there is no leader. A slow reader may miss short-lived leaders and values, but never the latest
+    one. Tokens only increase, as do the revisions for a given token. The iterator does not need to be closed.
     """
 
     def __init__(self, store: Store, contenders: Contenders) -> None:
@@ -85,6 +87,7 @@ class Leaders:
         return self
 
     async def __anext__(self) -> Leader | None:
+        """Return the current leader on the first call, and wait for the next change on later calls."""
         self._store.check_thread()
         await trio.lowlevel.checkpoint()
         while True:
@@ -97,25 +100,25 @@ class Leaders:
 
 
 class Election:
-    """An election among candidates of all processes. The candidate that has waited longest leads.
+    """A leader election among candidates in any process. The candidate that has waited longest becomes the leader.
 
     ::
 
         election = Election(store, "scheduler")
         async with election.campaign({"url": "http://10.0.0.1:8000"}) as elected:
-            ...  # leads
+            ...  # this process is the leader
 
         async for leader in election.observe():
-            ...  # leader.value["url"], or None while there is no leader
+            ...  # use leader.value["url"]; leader is None while there is no leader
 
-    The guarantees are those of :class:`Lock`. If the leadership is lost, the body is cancelled and LeaseExpiredError is
-    raised. With ``elected.claim.fence`` as a condition, the cluster refuses writes that come too late. If you need no
-    published value, ``cluster.leading(name)`` is enough.
+    An election gives the same guarantees as a :class:`Lock`. If the leadership is lost, the body is cancelled and the
+    block raises LeaseExpiredError. Add ``elected.claim.fence`` to a transaction's comparisons to have the cluster
+    reject writes from a former leader. If you do not need to publish a value, ``cluster.leading(name)`` is simpler.
 
     Args:
-        store: the map; its keys are below ``elections/NAME/`` in it.
-        name: the name of the election, the same in every process. No slash.
-        ttl_s: how long the cluster waits for a leader that has died.
+        store: The map, or a scope of it. The election's keys are stored under ``elections/NAME/``.
+        name: The name that identifies the election across processes. Must not contain a slash.
+        ttl_s: How many seconds the cluster waits before replacing a leader that has died.
     """
 
     def __init__(self, store: Store, name: str, *, ttl_s: float = 10.0) -> None:
@@ -124,9 +127,10 @@ class Election:
 
     @contextlib.asynccontextmanager
     async def campaign(self, value: Any = None) -> AsyncGenerator[Elected]:
-        """Wait until this candidate leads, then run the block and publish ``value``. Leaving the block resigns.
+        """Return a context manager that waits to be elected, publishes ``value``, and resigns on exit.
 
-        If cancelled while it waits, it is not a candidate any more. Raises RuntimeError if this task campaigns already.
+        If the call is cancelled while waiting, the candidacy is withdrawn. Raises RuntimeError if this task is already
+        campaigning.
         """
         elected = None
         try:
@@ -139,16 +143,19 @@ class Election:
                 elected._ended.set()
 
     def observe(self) -> Leaders:
-        """Iterate over the leaders and their values: the present one, and each change that this replica applies."""
+        """Return an iterator over the current leader and each change of leader or value that this replica applies."""
         return Leaders(self._store, self._holders.contenders)
 
     async def leader(self) -> Leader | None:
-        """The present leader, or None, by a linearizable read."""
+        """Return the current leader, or None if there is none, using a linearizable read.
+
+        A cancelled call has no side effects.
+        """
         await self._store.barrier()
         return leader_of(self._holders.contenders)
 
 
 def leader_of(contenders: Contenders) -> Leader | None:
-    """The first contender in line, as this replica knows."""
+    """Return the first contender in the queue as a Leader, according to the local replica, or None if it is empty."""
     entries = contenders.all()
     return Leader(entries[0].value, entries[0].create_revision, entries[0].mod_revision) if entries else None

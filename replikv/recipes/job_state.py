@@ -1,7 +1,7 @@
-"""What the map holds of scheduled jobs. The shell and the page use these keys, too (``control/jobs.py``).
+"""How scheduled jobs are stored in the map. The CLI and the dashboard also use these keys (see ``control/jobs.py``).
 
-A job has two keys. ``state`` is a dict with the fields of :class:`JobState`. ``running`` exists during a run, with the
-lease of its process. Times are seconds since 1970.
+Each job has two keys. ``state`` is a dict with the fields of :class:`JobState`. ``running`` exists only during a run,
+and is attached to the lease of the process that is running the job. Times are Unix timestamps.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _origin: Final = trio.lowlevel.RunVar[float]("the time of day at the zero of a m
 
 
 def time_of_day() -> float:
-    """As ``time.time()``. Under trio's MockClock it passes as that does, so that a test need not wait for a job."""
+    """Return ``time.time()``. Under trio's MockClock, follow that clock so that tests need not wait for jobs."""
     if not hasattr(trio.lowlevel.current_clock(), "jump"):
         return time.time()
     _origin.set(_origin.get(time.time() - trio.current_time()))
@@ -30,7 +30,7 @@ def time_of_day() -> float:
 
 
 class JobKeys:
-    """The keys of a job, and the name of the leadership whose holder runs it."""
+    """A job's keys, and the name of the leadership whose holder runs the job."""
 
     def __init__(self, name: str) -> None:
         self.prefix = f"{PREFIX}{name}/"
@@ -41,36 +41,36 @@ class JobKeys:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class JobState:
-    """The plan of a job, and its last run."""
+    """A job's schedule and the record of its last run."""
 
     when: str = ""
-    """The timetable in words, by which ``next`` was computed."""
+    """A description of the trigger that ``next`` was computed from."""
     next: float = 0.0
     """When the next run is due."""
     paused: bool = False
     resumed: bool = False
-    """Whether a pause has ended, and ``next`` may still be within it."""
+    """Whether the job was just resumed, in which case ``next`` may still fall within the paused period."""
     asked: bool = False
-    """Whether somebody has asked for a run now."""
-    # -- of the last run --
+    """Whether an immediate run has been requested manually."""
+    # -- the last run --
     run: str = ""
-    """Its id, which is also the value of the key ``running``; empty before the first run."""
+    """The last run's ID, which is also the value of the ``running`` key. Empty before the first run."""
     due: float = 0.0
     started: float = 0.0
     node: str = ""
     outcome: RunOutcome = "done"
     duration_s: float = -1.0
-    """Negative if it is not known."""
+    """The duration of the last run, or a negative number if unknown."""
     error: str = ""
 
     @classmethod
     def of(cls, stored: object) -> JobState:
-        """The state that a value of the map describes. What is missing or has another type has its default."""
+        """Parse a stored value. Fields that are missing or have the wrong type get their defaults."""
         if not isinstance(stored, dict):
             return cls()
         fields = dataclasses.fields(cls)
         return cls(**{one.name: stored[one.name] for one in fields if type(stored.get(one.name)) is type(one.default)})
 
     def stored(self, **changes: object) -> dict[str, Any]:
-        """The value for the map, with some changes."""
+        """Return the dict to store in the map, with ``changes`` applied."""
         return dataclasses.asdict(self) | changes

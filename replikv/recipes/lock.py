@@ -1,4 +1,4 @@
-"""A lock among the tasks of all processes."""
+"""A distributed lock."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ __all__ = ["Lock"]
 
 
 class Lock(Acquirable):
-    """A fair lock among all processes of the cluster, with fencing tokens.
+    """A fair distributed lock with fencing tokens.
 
     ::
 
@@ -21,43 +21,46 @@ class Lock(Acquirable):
             ...
             await store.txn([held.fence], [Put("report", "done")])
 
-    Tasks get the lock in the order in which the cluster received their requests, whether they run in one process or in
-    several. A process that dies or is cut off loses the lock, or its place in line, after ``ttl_s``; a little later if
-    the leader changes meanwhile.
+    Tasks acquire the lock in the order in which the cluster received their requests, whether they run in one process or
+    in several. Two tasks that share a ``Lock`` object exclude each other just as two processes do. A process that dies
+    or is partitioned from the cluster loses the lock, or its position in the queue, after ``ttl_s`` (slightly later if
+    the leader changes during that time).
 
-    If the lock cannot be kept, the body is cancelled before another task can get the lock, and the block raises
-    LeaseExpiredError. This depends on the clock and the scheduling of this process: after a process was stopped, its
-    body may run on for a moment although the lock is lost. To exclude late writes, add ``held.fence`` to transactions,
-    or send ``held.token`` with writes to other systems, which must refuse a token below the greatest that they have
-    seen.
+    If the lock's lease cannot be renewed, the body is cancelled before anyone else can acquire the lock, and the block
+    raises LeaseExpiredError. This guarantee depends on the process's clock and scheduling: a process that was paused
+    may briefly keep running the body after it has lost the lock. To rule out late writes, add ``held.fence`` to your
+    transactions, or send ``held.token`` along with writes to external systems, which must reject any token lower than
+    the highest they have seen.
 
-    When the block ends or is cancelled, in any way, its key is deleted. If the cluster cannot be reached, the key
-    vanishes with its lease. An exception of the body leaves the block unchanged. Two tasks with the same ``Lock``
-    object exclude each other, as two processes do.
-
-    Raises, besides the exceptions of the body: LeaseExpiredError if the lock or the place in line was lost;
-    UnavailableError or OutcomeUnknownError (the lock is not held then); QuotaExceededError if there are too many
-    leases; RuntimeError if this task holds the lock already; ClusterClosedError.
+    The lock is released however the block exits, even on cancellation. If the cluster is unreachable, the lock's key
+    expires with its lease. An exception raised in the body propagates unchanged.
 
     Args:
-        store: the map; its keys are below ``locks/NAME/`` in it.
-        name: the name of the lock, the same in every process. No slash.
-        ttl_s: how long the cluster waits for a holder that has died. With a shorter time the next task gets the lock
-            sooner, but short network failures cost more locks.
-        owner: plain data that describes the holder to other processes: see :meth:`owners`.
+        store: The map, or a scope of it. The lock's keys are stored under ``locks/NAME/``.
+        name: The name that identifies the lock across processes. Must not contain a slash.
+        ttl_s: How many seconds the cluster waits before releasing the lock of a holder that has died. A shorter TTL
+            gives faster failover, but makes it more likely that a brief network outage causes the lock to be lost.
+        owner: Plain data that describes the holder to other processes. See :meth:`owners`.
+
+    Raises:
+        LeaseExpiredError: The lock, or the position in its queue, was lost.
+        UnavailableError, OutcomeUnknownError: The cluster did not respond in time. The lock is not held.
+        QuotaExceededError: There are too many leases.
+        RuntimeError: This task already holds the lock.
+        ClusterClosedError: The cluster is not running.
     """
 
     def __init__(self, store: Store, name: str, *, ttl_s: float = 10.0, owner: Any = None) -> None:
         super().__init__(store, recipe_prefix(store, "locks", name), 1, ttl_s, owner)
 
     def locked(self) -> bool:
-        """Whether the lock is held, as far as this process's replica knows. It may change at once."""
+        """Return whether the lock is held, according to the local replica. The answer can change at any moment."""
         return bool(self.owners())
 
     async def wait_released(self) -> None:
-        """Wait, without taking the lock, until all present holders and waiting tasks have released it.
+        """Wait until the current holder and all current waiters have released the lock, without acquiring it.
 
-        Later tasks may hold it by then. Cancelling leaves nothing behind.
+        A later arrival may hold the lock by the time this returns. A cancelled call has no side effects.
         """
         await self._store.barrier()
         waiting_for = self._holders.contenders.all()

@@ -1,4 +1,4 @@
-"""The prefixes of the keys of recipes."""
+"""Key prefixes for recipes."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ __all__ = ["check_store", "recipe_prefix"]
 
 
 def check_store(store: object) -> None:
-    """Raise ConfigurationError unless it is a store, or a scope of one."""
+    """Raise ConfigurationError unless the argument is a Store or a scope of one."""
     if not isinstance(store, Store):
         raise ConfigurationError(
             f"the first argument of a recipe must be a store (cluster.store), not {store!r:.100}: with a Cluster of"
@@ -17,10 +17,10 @@ def check_store(store: object) -> None:
 
 
 def recipe_prefix(store: Store, recipe: str, name: str) -> str:
-    """The prefix of all keys of a recipe with this name, such as ``locks/reports/``.
+    """Return the key prefix for a named recipe, such as ``locks/reports/``.
 
-    Raises ConfigurationError if ``store`` is not a store, and if the name is empty or has a slash: the keys of "a/b"
-    would be among those of "a".
+    Raises ConfigurationError if ``store`` is not a Store, or if the name is empty or contains a slash. Slashes are not
+    allowed because the keys of "a/b" would fall under the prefix of "a".
     """
     check_store(store)
     if not issubclass(type(name), str) or not name or "/" in name:
@@ -28,4 +28,4 @@ def recipe_prefix(store: Store, recipe: str, name: str) -> str:
             f"a name in {recipe} must be a str that is not empty and has no '/', not {name!r:.100}:"
             " to group names, use a scope of the store (store.scoped('group/'))"
         )
-    return f"{recipe}/{str.__str__(name)}/"  # str.__str__: the value of a member of a str enum
+    return f"{recipe}/{str.__str__(name)}/"  # str.__str__ returns the value of a string enum member

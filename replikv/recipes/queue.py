@@ -1,29 +1,29 @@
-"""A work queue that processes share: first in, first out, with at-least-once delivery.
+"""A distributed FIFO work queue with at-least-once delivery.
 
-The keys of a queue "mails" are below ``queues/mails/`` of its store. NUMBER has 20 digits:
+A queue named "mails" stores these keys under ``queues/mails/``, where NUMBER is zero-padded to 20 digits:
 
-- ``number``: the number of the last item. It only grows, so the order of the keys is that of the puts.
-- ``items/NUMBER``: an item that is not acknowledged.
-- ``claims/NUMBER``: the item has a consumer. The key is attached to the consumer's lease, and vanishes with it. Its
-  value is None. After a failure the claim stays without a consumer: it is attached to a lease that is not kept alive,
-  whose time to live is the pause before the next delivery. Its value is then the number of deliveries.
-- ``deliveries/NUMBER``: the version of this key is the number of deliveries.
-- ``dead/NUMBER``: an item that was set aside after too many deliveries.
-- ``failures/NUMBER``: the deliveries and the last error of a dead item. Earlier versions of replikv do not write it.
+- ``number``: the number of the latest item. It only increases, so keys sort in the order the items were put.
+- ``items/NUMBER``: an unacknowledged item.
+- ``claims/NUMBER``: marks the item as held by a consumer. The key has the value None and is attached to the consumer's
+  lease, so it is deleted with that lease. After a failure, the claim remains without a consumer: its value becomes the
+  delivery count, and it is attached to a lease that is never renewed and whose TTL is the backoff delay.
+- ``deliveries/NUMBER``: the version of this key is the delivery count.
+- ``dead/NUMBER``: an item that was dead-lettered after too many deliveries.
+- ``failures/NUMBER``: a dead item's delivery count and last error. Earlier releases do not write this key.
 
-Rules, each enforced by the comparisons of one transaction:
+Each of these invariants is enforced by the comparisons of a single transaction:
 
-1. An item has one consumer at a time: a claim is put only if there is none.
-2. An item is deleted only together with a claim that is still held, which its *fence* identifies. So a consumer that
-   has lost its claim cannot acknowledge an item that was delivered to another one.
-3. The transactions that claim an item or set it aside compare the number of deliveries. So they cannot act on an old
-   state, and no item is delivered more than ``max_deliveries`` times.
-4. An item keeps its key, and a claim is a separate key. So an item that is given back is at its old place.
-5. An item that waits for its next delivery has a claim. So consumers of all versions leave it alone until the pause is
-   over.
+1. An item has at most one consumer at a time, because a claim is created only if none exists.
+2. An item is deleted only together with a claim that is still held, as verified by the claim's *fence*. A consumer that
+   has lost its claim therefore cannot acknowledge an item that was redelivered to another consumer.
+3. Transactions that claim or dead-letter an item compare its delivery count. They therefore cannot act on stale state,
+   and no item is delivered more than ``max_deliveries`` times.
+4. An item keeps its key, and its claim is a separate key, so a requeued item keeps its original position.
+5. An item that is waiting to be retried has a claim, so consumers running any release skip it until the backoff delay
+   has passed.
 
-These rules do not depend on clocks. The leader ends leases, and the body of a lease's holder is cancelled before that
-(``store.lease``).
+These invariants do not depend on clocks. The leader expires leases, and the holder's block is cancelled before that
+happens (see ``store.lease``).
 """
 
 from __future__ import annotations
@@ -65,52 +65,55 @@ from replikv.recipes.names import recipe_prefix
 __all__ = ["DeadItem", "Delivery", "Queue", "QueueStatistics"]
 
 MAX_DELIVERIES: Final = 25
-"""River, Sidekiq: 25. With the pauses in between, an item that always fails is delivered for two and a half hours."""
+"""The same default as River and Sidekiq. With backoff, an item that always fails is retried for about 2.5 hours."""
 
 BACKOFF_MAX_S: Final = 600.0
-"""The longest pause between two deliveries of an item. Celery: 600."""
+"""The maximum delay between two deliveries of an item. Celery uses the same default."""
 
 ERROR_CHARACTERS_MAX: Final = 500
-"""The longest error message that is kept with a dead item."""
+"""The maximum length of the error message stored with a dead item."""
 
 PAGE_SIZE: Final = 64
-"""Items that are read together in the search for a free one: the first ones may all have a consumer."""
+"""The number of items read per batch when searching for a free one, since the first items may all be claimed."""
 
 CANDIDATES_MAX: Final = 8
-"""The most items that one command names, to claim the first that is still free. So under contention, as many processes
-each get an item in one round trip. An item costs about 400 bytes of the command."""
+"""The maximum number of candidate items in one command, which claims the first one that is still free.
+
+Under contention, up to this many processes can each claim an item in a single round trip. Each candidate adds about 400
+bytes to the command.
+"""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class QueueStatistics:
-    """The numbers of items in a queue, as this process's replica knows them."""
+    """A queue's item counts, according to the local replica."""
 
     waiting: int
-    """Items that can be taken now."""
+    """The number of items that can be taken now."""
     held: int
-    """Items that have a consumer."""
+    """The number of items currently held by a consumer."""
     dead: int
-    """Items that were set aside after too many deliveries."""
+    """The number of items that were dead-lettered after too many deliveries."""
     delayed: int = 0
-    """Items that have failed, and wait for their next delivery."""
+    """The number of failed items that are waiting to be retried."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class DeadItem:
-    """An item that was set aside, as :meth:`Queue.dead_items` lists it."""
+    """A dead-lettered item, as returned by :meth:`Queue.dead_items`."""
 
     number: int
-    """Its number in the queue, for ``revive`` and ``discard``."""
+    """The item's number in the queue, to pass to ``revive`` or ``discard``."""
     item: Any
     """The item that was put."""
     deliveries: int | None
-    """How often it was delivered. None if an earlier version of replikv set it aside."""
+    """The number of times the item was delivered, or None if an earlier release of replikv dead-lettered it."""
     error: str | None
-    """The exception of its last consumer; None if the consumer died or lost the item."""
+    """The exception raised by the item's last consumer, or None if that consumer died or lost its claim."""
 
 
 class _Plan(NamedTuple):
-    """The part of a command for one item: to claim it, or to set it aside."""
+    """The part of a command that claims or dead-letters one item."""
 
     number: str
     item: Any
@@ -120,7 +123,7 @@ class _Plan(NamedTuple):
 
 
 class Delivery:
-    """An item that is delivered to a consumer: the result of ``async with queue.receive()``."""
+    """An item delivered to a consumer, as yielded by :meth:`Queue.receive`."""
 
     __slots__ = (
         "_claim",
@@ -139,51 +142,55 @@ class Delivery:
         self._queue = queue
         self._claim = claim
         self.number = number
-        """The unique number of the item, which ``put`` returned. Use it to record which items are done."""
+        """The item's unique number, as returned by :meth:`Queue.put`. Use it to record which items are done."""
         self.item = item
-        """The item that was put: a copy for this consumer."""
+        """This consumer's own copy of the item."""
         self.count = count
-        """The number of deliveries, this one included. Above 1, an earlier consumer may have done the work."""
+        """The number of deliveries, including this one. If above 1, an earlier consumer may have done the work."""
         self.fence = claim.fence
-        """A comparison that is true while the claim is held: ``store.txn([delivery.fence], [Put(...)])`` does nothing
-        after the claim was lost."""
+        """A comparison that is true only while this consumer holds its claim on the item.
+
+        ``store.txn([delivery.fence], [Put(...)])`` does nothing once the claim has been lost.
+        """
         self.acknowledged = False
-        # Whether ``acknowledge`` was called. Then the end of the block does not acknowledge.
+        """Whether a call to :meth:`acknowledge` has succeeded."""
+        # Whether ``acknowledge`` was called, in which case exiting the block does not acknowledge the item.
         self._manual_ack = False
         # Cancels the body when the claim is lost.
         self._claim_guard: Subscription | None = None
-        # Whether the claim was already lost when the item was to be acknowledged.
+        # Whether an attempt to acknowledge the item found that the claim was already lost.
         self._lost = False
 
     def __repr__(self) -> str:
         return f"<Delivery {self.number} of {self._queue.name!r}, delivered {self.count} times>"
 
     async def acknowledge(self, *operations: Operation) -> None:
-        """Remove the item from the queue, and apply ``operations``, both at one revision or not at all.
+        """Remove the item from the queue and apply ``operations`` in a single atomic transaction.
 
-        So the effects of an item *in the map* happen exactly once. The rest of the block runs without the claim: if it
-        fails, the item is done all the same. If this is not called, the end of the block acknowledges the item.
+        Use this to make an item's effects *on the map* happen exactly once. The rest of the block runs without the
+        claim, and the item stays acknowledged even if the body later fails. If you do not call this method, the item is
+        acknowledged when the block exits.
 
-        If the call is cancelled or raises OutcomeUnknownError, it may have taken effect. If not, the item is delivered
-        again, as after any other error.
+        If the call is cancelled or raises OutcomeUnknownError, it may still have taken effect. If it did not, the item
+        is redelivered, as after any other error.
 
         Raises:
-            LeaseExpiredError: the claim was lost. Nothing was changed, and the item is delivered again.
-            RuntimeError: the item was acknowledged already.
+            LeaseExpiredError: The claim was lost. Nothing was changed, and the item will be redelivered.
+            RuntimeError: The item has already been acknowledged.
         """
         if self.acknowledged:
             raise RuntimeError(f"item {self.number} of queue {self._queue.name!r} was acknowledged already")
         self._manual_ack = True
         if self._claim_guard is not None:
-            self._claim_guard.cancel()  # else the deleted claim would count as lost, and cancel the body
+            self._claim_guard.cancel()  # otherwise deleting the claim would look like a loss and cancel the body
         await self._queue._acknowledge(self, operations)
         self.acknowledged = True
-        with contextlib.suppress(ReplikvError):  # a lease that cannot be revoked expires
+        with contextlib.suppress(ReplikvError):  # if revocation fails, the lease simply expires
             await self._claim.lease.revoke()
 
 
 class Queue:
-    """A work queue: any process puts items, any process takes them, and each item goes to one consumer at a time.
+    """A distributed work queue. Any process can put or take items, and each item goes to one consumer at a time.
 
     ::
 
@@ -193,33 +200,36 @@ class Queue:
         async with mails.take() as mail:
             await send(mail)
 
-    An item stays in the queue until it is acknowledged: the consumer leaves the block without an exception. If the
-    consumer raises an exception, dies, or is cut off for ``visibility_s``, the item is delivered again: *at least
-    once*. So either it must do no harm to process an item twice, or its effects are in the map, applied by
-    :meth:`Delivery.acknowledge`.
+    An item stays in the queue until it is acknowledged, which happens when the consumer leaves the block without an
+    exception. If the consumer raises an exception, dies, or is partitioned from the cluster for ``visibility_s``, the
+    item is redelivered. Delivery is therefore *at least once*: either make processing idempotent, or apply the item's
+    effects to the map through :meth:`Delivery.acknowledge`.
 
-    An item whose consumer raised an exception has *failed*. It is delivered again after a pause, which doubles with
-    each failure; the items after it are delivered meanwhile. After ``max_deliveries`` it is set aside, and a warning is
-    logged: see :meth:`dead_items`.
+    An item whose consumer raises an exception has *failed*. It is retried with exponential backoff, and later items are
+    delivered in the meantime. After ``max_deliveries`` deliveries, the item is dead-lettered and a warning is logged;
+    see :meth:`dead_items`.
 
-    Items are delivered in the order of their puts: if one ``put`` returned before another one began, its item comes
-    first. An item that was given back is at its old place.
+    Items are delivered in FIFO order: if one :meth:`put` returned before another started, its item comes first. A
+    requeued item keeps its original position.
 
-    Any number of tasks can share one object. Waiting costs no consensus, and only one of the waiting tasks of a process
-    watches the map.
+    Any number of tasks can share one Queue object. Waiting for an item needs no consensus round, and only one of a
+    process's waiting tasks watches the map.
 
     Args:
-        store: the map, or a scope of it. The queue's keys begin with ``queues/NAME/`` there.
-        name: the name of the queue, the same in every process. No slash.
-        visibility_s: how long after a consumer has died or was cut off its item is delivered again. A live consumer may
-            take longer: its lease is kept alive. SQS: 30; a shorter time notices dead consumers sooner.
-        max_deliveries: after so many deliveries without an acknowledgement, an item is *dead*: it is set aside for
-            :meth:`dead_items`, and does not come back by itself. The same in every process. None: no limit.
-        retry_after_s: the pause after the first failure of an item. It doubles with each failure, up to ten minutes. 0:
-            a failed item can be taken again at once, so one that always fails delays the others.
+        store: The map, or a scope of it. The queue's keys are stored under ``queues/NAME/``.
+        name: The name that identifies the queue across processes. Must not contain a slash.
+        visibility_s: How many seconds after a consumer dies or is partitioned its item is redelivered. A healthy
+            consumer may take longer than this, because its lease is renewed. The default matches Amazon SQS; a shorter
+            time detects dead consumers sooner.
+        max_deliveries: The number of unacknowledged deliveries after which an item is *dead*: it is moved to
+            :meth:`dead_items` and is not retried automatically. Use the same value in every process. None means no
+            limit.
+        retry_after_s: The delay in seconds after an item's first failure. It doubles with each further failure, up to
+            ten minutes. With 0, a failed item can be retaken immediately, so an item that always fails delays the
+            others.
 
     Raises:
-        ConfigurationError: an argument is invalid.
+        ConfigurationError: An argument is invalid.
     """
 
     def __init__(
@@ -237,6 +247,7 @@ class Queue:
             check_count("max_deliveries", max_deliveries)
         check_seconds("retry_after_s", retry_after_s, or_zero=True)
         self.name = name
+        """The name of the queue."""
         self._store = store
         self._visibility_s = visibility_s
         self._max_deliveries = max_deliveries
@@ -248,12 +259,12 @@ class Queue:
         self._dead = self._prefix + "dead/"
         self._failures = self._prefix + "failures/"
         self._claimants = Contenders(store, self._claims, visibility_s)
-        # Held by the one task of this process that watches for an item. The others wait for the lock, in order.
+        # Held by the one task in this process that is watching for an item. Other tasks queue up on the lock.
         self._watch_lock = trio.StrictFIFOLock()
         self._waiting: trio.CancelScope | None = None
-        # The items that tasks of this process are about to claim: each task tries another one.
+        # Items that tasks in this process are about to claim, so that each task tries a different one.
         self._reserved: set[str] = set()
-        # The number of items that a command names: doubled when other processes were faster.
+        # The number of candidate items per command. Doubled whenever other processes claim all of them first.
         self._candidates = 1
         self._log = get_logger("queue")
 
@@ -263,22 +274,25 @@ class Queue:
     # -- producers -----------------------------------------------------------------------------------------------------
 
     async def put(self, item: Any) -> int:
-        """Append an item, once, and return its number in the queue.
+        """Append an item to the queue, and return the item's number.
 
-        This takes two commands: one for the number, and one for the item. Puts of several tasks at the same time share
-        their writes to disk. To put many items from one task, use :meth:`put_many`.
+        This takes two commands: one to allocate the number and one to store the item. Concurrent puts share their disk
+        writes. To put many items from a single task, use :meth:`put_many`.
+
+        If the call is cancelled, the item may have been added or may be added later, but never more than once.
 
         Raises:
-            UnavailableError: the item was not put, and never will be.
-            OutcomeUnknownError: the item may have been put, or may be put later, once. So it is after a cancellation.
+            UnavailableError: The item was not added, and never will be.
+            OutcomeUnknownError: The item may have been added or may be added later, but never more than once.
         """
         return (await self.put_many([item]))[0]
 
     async def put_many(self, items: Iterable[Any]) -> range:
-        """Append items at one revision, with consecutive numbers, and return the numbers. Errors as :meth:`put`.
+        """Append several items atomically, and return their consecutive numbers.
 
-        Raises ValueTooLargeError for more than ``settings.operations_per_command_max`` items (1,024) or
-        ``settings.command_bytes_max`` bytes (2 MiB).
+        Raises the same errors as :meth:`put`, and ValueTooLargeError if there are more than
+        ``settings.operations_per_command_max`` items (1,024 by default) or they exceed ``settings.command_bytes_max``
+        bytes (2 MiB by default).
         """
         items = list(items)
         try:
@@ -295,49 +309,51 @@ class Queue:
 
     @contextlib.asynccontextmanager
     async def take(self) -> AsyncGenerator[Any]:
-        """Wait for an item, and hold it while the block runs. Leaving the block without an exception acknowledges it.
+        """Return a context manager that waits for an item, yields it, and acknowledges it if the block exits cleanly.
 
         ::
 
             async with queue.take() as item:
                 ...
 
-        If the body raises an exception, the item has failed: it is delivered again after a pause, and the exception
-        leaves the block unwrapped. If the body is cancelled, the item is given back; after its first delivery, without
-        a pause. If this process cannot renew its lease, the body is cancelled and LeaseExpiredError is raised, before
-        another consumer can get the item. The same happens if the claim's key is deleted. A call that is cancelled
-        while it waits leaves nothing behind.
+        If the body raises an exception, the exception propagates unchanged, and the item is retried after a backoff
+        delay. If the body is cancelled, the item is requeued, with no delay if this was its first delivery. If the call
+        is cancelled while waiting for an item, it leaves nothing behind.
+
+        If this process cannot renew its lease, the body is cancelled before another consumer can receive the item, and
+        the block raises LeaseExpiredError. The block raises the same error if the claim's key is deleted.
 
         Raises:
-            LeaseExpiredError: the claim was lost, or may have been lost at the end. The item is delivered again.
-            OutcomeUnknownError: at the end of the block: it is not known whether the item was acknowledged; if not, it
-                is delivered again. At the beginning: no item was delivered.
-            UnavailableError: at the end of the block: the item was not acknowledged, and is delivered again. At the
-                beginning: no item was delivered.
+            LeaseExpiredError: The claim was lost, or may have been lost as the block exited. The item will be
+                redelivered.
+            OutcomeUnknownError: On entry, no item was delivered. On exit, the item may or may not have been
+                acknowledged; if it was not, it will be redelivered.
+            UnavailableError: On entry, no item was delivered. On exit, the item was not acknowledged and will be
+                redelivered.
         """
         async with self.receive() as delivery:
             yield delivery.item
 
     @contextlib.asynccontextmanager
     async def take_nowait(self) -> AsyncGenerator[Any]:
-        """As :meth:`take`, but raises trio.WouldBlock if there is no item to take.
+        """Like :meth:`take`, but raise trio.WouldBlock if no item is available.
 
-        It does not wait for items, but it may wait for the cluster: before it raises, it makes sure that this process's
-        replica has all items that were put before the call.
+        This does not wait for new items, but it may wait for the cluster: before raising, it makes sure that the local
+        replica has every item that was put before the call.
         """
         async with self.receive_nowait() as delivery:
             yield delivery.item
 
     def receive(self) -> AbstractAsyncContextManager[Delivery]:
-        """As :meth:`take`, but with a :class:`Delivery`: the item, its number, its fence and more."""
+        """Like :meth:`take`, but yield a :class:`Delivery`, which adds the item's number, count and fence."""
         return self._receive(wait=True)
 
     def receive_nowait(self) -> AbstractAsyncContextManager[Delivery]:
-        """As :meth:`take_nowait`, but with a :class:`Delivery`."""
+        """Like :meth:`take_nowait`, but yield a :class:`Delivery` instead of the bare item."""
         return self._receive(wait=False)
 
     def __aiter__(self) -> Queue:
-        """Take one item after the other, without end.
+        """Iterate over the queue indefinitely, yielding one :meth:`take` context manager per item.
 
         ::
 
@@ -356,7 +372,7 @@ class Queue:
     async def _receive(self, *, wait: bool) -> AsyncGenerator[Delivery]:
         self._store.check_thread()
         while True:
-            # Wait without a lease: it is needed, and costs something, only when there is an item to claim.
+            # Leases are not free, so wait without one until there is an item to claim.
             number = await (self._reserve() if wait else self._reserve_or_raise())
             try:
                 async with self._store.lease(self._visibility_s) as lease:
@@ -376,10 +392,10 @@ class Queue:
             finally:
                 self._release(number)
 
-    # -- from free to claimed ------------------------------------------------------------------------------------------
+    # -- claiming items ------------------------------------------------------------------------------------------------
 
     async def _reserve(self) -> str:
-        """Wait for a free item, and reserve it: until its release, no other task of this process tries to claim it."""
+        """Wait for a free item and reserve it, so that no other task in this process tries to claim it."""
         async with self._watch_lock:
             while (number := self._reserve_nowait()) is None:
                 with trio.CancelScope() as self._waiting:
@@ -406,7 +422,7 @@ class Queue:
         return number
 
     def _release(self, number: str) -> None:
-        """End a reservation. Idempotent. The waiting task searches again, since the item may not have been claimed."""
+        """Release a reservation, and wake the waiting task in case the item is still unclaimed. Idempotent."""
         if number in self._reserved:
             self._reserved.remove(number)
             if self._waiting is not None:
@@ -417,7 +433,7 @@ class Queue:
         return change.key.startswith(self._items if put else self._claims)
 
     def _free(self, start: str = "") -> Iterator[str]:
-        """The items from ``start`` on, in order, that have no consumer and are not reserved."""
+        """Yield the numbers of the unclaimed, unreserved items in order, beginning at ``start``."""
         store, length = self._store, len(self._items)
         start = self._items + start
         while True:
@@ -431,7 +447,7 @@ class Queue:
             start = page[-1] + "\0"
 
     async def _claim(self, number: str, lease: Lease) -> Delivery | None:
-        """Claim a reserved item, or else the next free one, and end the reservation. None if no item is left."""
+        """Claim the reserved item or the next free one, and release the reservation. Return None if no item is left."""
         reserved: str | None = number
         while reserved is not None:
             try:
@@ -444,9 +460,10 @@ class Queue:
         return None
 
     async def _attempt(self, number: str, lease: Lease) -> Delivery | None:
-        """Claim an item, or else the next one that is still free when the command is applied.
+        """Try to claim an item, falling back to the next candidate that is still free when the command is applied.
 
-        None if other processes were faster, if the item was set aside instead, or if the command was too large.
+        Return None if other processes claimed the candidates first, the item was dead-lettered instead, or the command
+        was too large.
         """
         if self._items + number not in self._store or self._claims + number in self._store:
             return None  # another process has claimed or acknowledged it since the reservation
@@ -460,7 +477,7 @@ class Queue:
         except (ValueTooLargeError, QuotaExceededError):
             if len(plans) == 1:
                 raise
-            self._candidates = len(plans) // 2  # the limits of a command allow no more
+            self._candidates = len(plans) // 2  # the command exceeded a limit, so use fewer candidates
             return None
         for plan in plans:
             if result.succeeded:
@@ -475,7 +492,10 @@ class Queue:
         return None
 
     def _plan(self, number: str, lease: Lease) -> _Plan:
-        """The command for an item that is free as far as this replica knows. It does nothing if that is not true."""
+        """Build the transaction for an item that looks free in the local replica.
+
+        The transaction does nothing if the replica's view turns out to be stale.
+        """
         store = self._store
         item, claim, deliveries = self._items + number, self._claims + number, self._deliveries + number
         count = store.entry(deliveries).version if deliveries in store else 0
@@ -495,13 +515,13 @@ class Queue:
     # -- failures ------------------------------------------------------------------------------------------------------
 
     async def _fail(self, delivery: Delivery, error: BaseException | None) -> None:
-        """Begin the pause of an item that was not done, or set it aside. Does nothing if the claim is lost.
+        """Schedule a retry for an unfinished item, or dead-letter it. Do nothing if the claim has been lost.
 
-        If the cluster cannot be reached, the item is delivered again when the claim expires.
+        If the cluster is unreachable, the item is redelivered when the claim expires.
         """
         number, count = f"{delivery.number:020}", delivery.count
-        # A cancellation may mean that the process ends, or that the item always takes too long. So the first one does
-        # not count as a failure, and the item is delivered again at once.
+        # A cancellation may mean that the process is shutting down, or that the item always takes too long. The first
+        # one therefore does not count as a failure, and the item is redelivered immediately.
         failures = count if error is None or isinstance(error, Exception) else count - 1
         if delivery.acknowledged or not failures or not delivery._claim.lease.remaining_s:
             return
@@ -517,11 +537,11 @@ class Queue:
                 await self._store.txn([delivery.fence], [Put(self._claims + number, count, pause)])
 
     async def _grant_backoff_lease(self, failures: int) -> int:
-        """Grant a lease that ends with the pause after so many failures."""
+        """Grant a lease whose TTL is the backoff delay for the given number of failures."""
         longest_s = max(BACKOFF_MAX_S, self._retry_after_s)
         try:
             return await self._store.grant_lease(min(self._retry_after_s * 2 ** min(failures - 1, 32), longest_s))
-        except ConfigurationError:  # shorter than the cluster's shortest lease
+        except ConfigurationError:  # the delay is below the cluster's minimum TTL
             return await self._store.grant_lease(self._visibility_s)
 
     def _dead_letter_operations(self, number: str, item: Any, deliveries: int, error: str | None) -> list[Operation]:
@@ -542,7 +562,7 @@ class Queue:
             hint="dead_items() lists it, revive() puts it back",
         )
 
-    # -- done ----------------------------------------------------------------------------------------------------------
+    # -- acknowledgement -----------------------------------------------------------------------------------------------
 
     async def _acknowledge(self, delivery: Delivery, operations: Iterable[Operation] = ()) -> None:
         number = f"{delivery.number:020}"
@@ -559,18 +579,17 @@ class Queue:
 
     @property
     def size(self) -> int:
-        """The number of items that are not acknowledged, held ones included, as this process's replica has them.
-        O(log n)."""
+        """The number of unacknowledged items in the local replica, including held ones. Takes O(log n) time."""
         return self._count(self._items)
 
     def statistics(self) -> QueueStatistics:
-        """The numbers of items, as this process's replica has them. O(log n), plus O(1) per held or delayed item."""
+        """Return the item counts from the local replica. Takes O(log n) time, plus O(1) per held or delayed item."""
         claimed = [count is not None for count in self._store.values(self._claims)]
         delayed = sum(claimed)
         return QueueStatistics(self.size - len(claimed), len(claimed) - delayed, self._count(self._dead), delayed)
 
     def peek(self, default: Any = None) -> Any:
-        """The item that would be delivered next, as this process's replica has it. It stays in the queue."""
+        """Return the next deliverable item without removing it, or ``default`` if the local replica has none."""
         for key, item in self._store.items(self._items):
             if self._claims + key[len(self._items) :] not in self._store:
                 return item
@@ -582,7 +601,7 @@ class Queue:
     # -- dead items ----------------------------------------------------------------------------------------------------
 
     def dead_items(self) -> list[DeadItem]:
-        """The items that were set aside, in the order of the queue, as this process's replica has them."""
+        """Return the dead-lettered items in queue order, according to the local replica."""
         found = []
         for key, item in self._store.items(self._dead):
             number = key[len(self._dead) :]
@@ -591,11 +610,14 @@ class Queue:
         return found
 
     def dead_letters(self) -> dict[int, Any]:
-        """The dead items by number. :meth:`dead_items` also has their deliveries and errors."""
+        """Return the dead-lettered items, keyed by number. Use :meth:`dead_items` for delivery counts and errors."""
         return {dead.number: dead.item for dead in self.dead_items()}
 
     async def revive(self, number: int) -> bool:
-        """Put a dead item back at its old place, with no deliveries. Returns False if there is no such dead item."""
+        """Requeue a dead item at its original position, and reset its delivery count.
+
+        Returns False if there is no dead item with this number.
+        """
         dead, failures = f"{self._dead}{number:020}", f"{self._failures}{number:020}"
         await self._store.barrier()
         if dead not in self._store:
@@ -604,6 +626,6 @@ class Queue:
         return bool(await self._store.txn([Compare.version(dead, ">", 0)], [Delete(dead), Delete(failures), put]))
 
     async def discard(self, number: int) -> bool:
-        """Delete a dead item. Returns False if there is no such dead item."""
+        """Delete a dead item. Return False if there is no dead item with this number."""
         dead, failures = f"{self._dead}{number:020}", f"{self._failures}{number:020}"
         return bool(await self._store.txn([Compare.version(dead, ">", 0)], [Delete(dead), Delete(failures)]))

@@ -1,4 +1,4 @@
-"""A read-write lock: many readers, or one writer."""
+"""A distributed read-write lock."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ WRITE: Final = "write-"
 
 
 class ReadWriteLock:
-    """A lock that many readers or one writer hold, among the tasks of all processes of the cluster.
+    """A fair distributed lock that can be held by many readers or by a single writer.
 
     ::
 
@@ -27,18 +27,18 @@ class ReadWriteLock:
         async with lock.write() as held:
             ...
 
-    Tasks get the lock in the order in which they came: a reader that comes after a waiting writer waits, too. So
-    neither readers nor writers starve. A task that holds the lock cannot enter it again, neither to read nor to write,
-    and gets RuntimeError: with a writer in between, both would wait for ever.
+    Tasks acquire the lock in order of arrival. A reader that arrives after a waiting writer also waits, so neither
+    readers nor writers starve. The lock is not reentrant: a task that already holds it gets RuntimeError if it tries to
+    acquire it again in either mode, because a writer queued in between would cause a deadlock.
 
-    Leases, cancellation and errors are those of :class:`Lock`. A holder's token is greater than those of all earlier
-    holders that it excludes.
+    Leases, cancellation and errors work as for :class:`Lock`. A holder's token is greater than that of every earlier
+    holder it excludes.
 
     Args:
-        store: the map; its keys are below ``read-write-locks/NAME/`` in it.
-        name: the name of the lock, the same in every process. No slash.
-        ttl_s: how long the cluster waits for a holder that has died.
-        owner: plain data that describes the holder to other processes.
+        store: The map, or a scope of it. The lock's keys are stored under ``read-write-locks/NAME/``.
+        name: The name that identifies the lock across processes. Must not contain a slash.
+        ttl_s: How many seconds the cluster waits before releasing the lock of a holder that has died.
+        owner: Plain data that describes the holder to other processes.
     """
 
     def __init__(self, store: Store, name: str, *, ttl_s: float = 10.0, owner: Any = None) -> None:
@@ -46,19 +46,22 @@ class ReadWriteLock:
         self._owner = owner
 
     def read(self) -> AbstractAsyncContextManager[Claim]:
-        """Run the block while there is no writer."""
+        """Return a context manager that holds the lock in shared mode, which excludes writers."""
         return self._holders.hold(self._writer_ahead, self._owner, kind=READ)
 
     def write(self) -> AbstractAsyncContextManager[Claim]:
-        """Run the block while there is no reader and no other writer."""
+        """Return a context manager that holds the lock in exclusive mode, which excludes readers and other writers."""
         return self._holders.hold(Contenders.nearest, self._owner, kind=WRITE)
 
     def read_nowait(self) -> AbstractAsyncContextManager[Claim]:
-        """As :meth:`read`; raises trio.WouldBlock if a writer holds or waits. See :meth:`Lock.acquire_nowait`."""
+        """Like :meth:`read`, but raise trio.WouldBlock if a writer holds or is waiting for the lock.
+
+        See :meth:`Lock.acquire_nowait`.
+        """
         return self._holders.hold(self._writer_ahead, self._owner, kind=READ, nowait=True)
 
     def write_nowait(self) -> AbstractAsyncContextManager[Claim]:
-        """As :meth:`write`; raises trio.WouldBlock if any other task holds or waits."""
+        """Like :meth:`write`, but raise trio.WouldBlock if anyone else holds or is waiting for the lock."""
         return self._holders.hold(Contenders.nearest, self._owner, kind=WRITE, nowait=True)
 
     def _writer_ahead(self, ahead: Sequence[Entry]) -> Sequence[Entry]:

@@ -1,9 +1,9 @@
-"""A registry of services: all processes find the addresses, and an address vanishes with its process.
+"""A service registry, in which any process can look up addresses and an address disappears when its process dies.
 
-The keys are ``services/SERVICE/ADDRESS`` of the registry's store. Each is attached to the lease of the registration
-that has put it last. So if an address is registered twice, the later registration counts, and the end of the earlier
-one does not delete the key. Each registration watches its key, and puts it again when it is deleted: so the earlier
-registration is listed again when the later one ends.
+Endpoints are stored as ``services/SERVICE/ADDRESS`` keys in the registry's store. Each key is attached to the lease of
+the registration that wrote it last. If an address is registered twice, the later registration therefore wins, and
+ending the earlier one does not delete the key. Each registration watches its key and recreates it if it is deleted, so
+the earlier registration is listed again when the later one ends.
 """
 
 from __future__ import annotations
@@ -40,23 +40,23 @@ __all__ = ["Balancer", "Endpoint", "EndpointWatch", "NoEndpointError", "Registra
 
 
 class NoEndpointError(ReplikvError, LookupError):
-    """The service has no endpoint, as far as this process's replica knows."""
+    """The service has no endpoints, according to the local replica."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Endpoint:
-    """An address at which a service is offered."""
+    """An address at which a service is available."""
 
     service: str
     address: str
     metadata: dict[str, Any] = dataclasses.field(hash=False)
-    """The data that was registered with it: a zone, a version, a weight. A copy for the caller."""
+    """A copy of the metadata registered with the endpoint, such as a zone, version or weight."""
     registration: int
-    """The lease of the registration: a new one for each registration."""
+    """The ID of the registration's lease, which is different for each registration."""
 
 
 class ServiceRegistry:
-    """Services and their endpoints.
+    """A registry for service discovery: servers register their endpoints, and clients look them up.
 
     ::
 
@@ -71,13 +71,13 @@ class ServiceRegistry:
         async with payments.endpoint() as endpoint:
             await call(endpoint.address)
 
-    Lookups read this process's replica: they need no I/O, and work while the cluster has no leader. A listed endpoint
-    may have failed since: only a call shows that.
+    Lookups read the local replica, so they need no I/O and keep working while the cluster has no leader. A listed
+    endpoint may have failed in the meantime, which you can only find out by calling it.
 
     Args:
-        store: the map, or a scope of it. Keys begin with ``services/`` there.
-        ttl_s: how long a process that has died or was cut off is still listed. 10: longer than an election or a short
-            pause of the process. Until then, the balancer avoids endpoints that fail.
+        store: The map, or a scope of it. The registry's keys are stored under ``services/``.
+        ttl_s: How many seconds a dead or partitioned process stays listed. The default is long enough to outlast an
+            election or a brief process pause. Until the entry expires, a balancer avoids endpoints that fail.
     """
 
     def __init__(self, store: Store, *, ttl_s: float = 10.0) -> None:
@@ -92,41 +92,41 @@ class ServiceRegistry:
     async def register(
         self, service: str, address: str, *, metadata: dict[str, Any] | None = None
     ) -> AsyncGenerator[Registration]:
-        """Offer a service while the block runs.
+        """Return a context manager that lists an endpoint for a service while the block runs.
 
-        The block begins when a majority has the endpoint on disk, and its end removes the endpoint.
+        The block is entered once a majority has the endpoint on disk, and exiting it removes the endpoint. An exception
+        raised in the body propagates unchanged. If the call is cancelled, the endpoint disappears within ``ttl_s`` at
+        the latest.
 
-        If the process dies or is cut off, the endpoint vanishes within ``ttl_s``. The block of a process that is cut
-        off runs on, since its clients may still reach it. It is registered again when it reaches the cluster.
+        If the process dies or is partitioned from the cluster, the endpoint also disappears within ``ttl_s``. A
+        partitioned process keeps running the body, because clients may still be able to reach it, and registers again
+        once it reconnects.
 
-        An address is listed once: a new registration replaces an older one. So a process that was killed and started
-        again is found at once. If the new registration ends while the older one still exists, the older one is listed
-        again. So it is if its key is deleted.
-
-        An exception of the body leaves the block unwrapped. After a cancellation, the endpoint vanishes within
-        ``ttl_s`` at the latest.
+        Each address is listed only once, and a new registration replaces an older one, so a process that is killed and
+        restarted is discovered immediately. An older registration that is still active is listed again when the newer
+        one ends. An endpoint is also listed again if its key is deleted.
 
         Args:
-            service: the name of the service. No slash.
-            address: any text that clients need to connect.
-            metadata: plain data.
+            service: The name of the service. Must not contain a slash.
+            address: Any string that tells clients how to connect.
+            metadata: Plain data to publish with the endpoint.
 
         Raises:
-            ConfigurationError: the name is invalid, or the address is not a str.
-            EncodingError: the metadata is not plain data, or too large.
-            UnavailableError, OutcomeUnknownError: at the beginning: the service could not be registered.
+            ConfigurationError: The name is invalid, or the address is not a str.
+            EncodingError: The metadata is not plain data, or is too large.
+            UnavailableError, OutcomeUnknownError: The service could not be registered when the block was entered.
         """
         if not isinstance(address, str):
             raise ConfigurationError(f"an address must be a str, not {address!r:.100}")
         prefix = recipe_prefix(self._store, "services", service)
-        # str.__str__: the values of members of a str enum.
+        # str.__str__ returns the value of a string enum member.
         registration = Registration(
             self._store, self._ttl_s, prefix, str.__str__(service), str.__str__(address), metadata
         )
         self._store.check_thread()
         failure: BaseException | None = None
         async with trio.open_nursery() as nursery:
-            # Caught here and raised outside the nursery: else it would be wrapped in a group.
+            # Catch the exception and re-raise it outside the nursery, which would otherwise wrap it in a group.
             try:
                 await nursery.start(registration._keep_registered)
                 yield registration
@@ -139,7 +139,7 @@ class ServiceRegistry:
     # -- for clients ---------------------------------------------------------------------------------------------------
 
     def resolve(self, service: str) -> list[Endpoint]:
-        """The endpoints of a service, by address, as this process's replica has them; empty if there are none. O(n)."""
+        """Return a service's endpoints from the local replica, sorted by address, or an empty list. Takes O(n) time."""
         prefix = recipe_prefix(self._store, "services", service)
         name = str.__str__(service)
         return [
@@ -148,48 +148,50 @@ class ServiceRegistry:
         ]
 
     def services(self) -> list[str]:
-        """The names of the services that have endpoints, as this process's replica has them."""
+        """Return the names of all services that have endpoints, according to the local replica."""
         return sorted({key.split("/", 2)[1] for key in self._store.keys("services/")})
 
     def watch(self, service: str) -> EndpointWatch:
-        """Iterate over the lists of endpoints: first the present list, then a new one after each change.
+        """Return an iterator that yields a service's current list of endpoints, and a new list after each change.
 
         ::
 
             async for endpoints in registry.watch("payments"):
                 ...
 
-        The first list comes at once. A slow reader may miss lists, but never the newest one. The iteration ends only
-        with ClusterClosedError. It need not be closed.
+        The first list is yielded immediately. A slow reader may miss intermediate lists, but never the latest one.
+        Iteration continues until it raises ClusterClosedError. The iterator does not need to be closed.
         """
         return EndpointWatch(self, self._store, service)
 
     def balancer(self, service: str, *, retry_after_s: float = 5.0) -> Balancer:
-        """A :class:`Balancer`, which picks the endpoints in turn and avoids those that have just failed.
+        """Return a :class:`Balancer` that picks a service's endpoints round-robin, avoiding recent failures.
 
         Args:
-            service: the name of the service.
-            retry_after_s: how long an endpoint is avoided after a failure. 5: half of the default ``ttl_s``, after
-                which a dead process vanishes by itself.
+            service: The name of the service.
+            retry_after_s: How many seconds to avoid an endpoint after a failure. The default is half of the default
+                ``ttl_s``, after which a dead process is removed automatically.
         """
         return Balancer(self, self._store, service, retry_after_s)
 
 
 class Registration:
-    """A registered service: the result of ``async with registry.register(...)``."""
+    """A registered service endpoint, as yielded by :meth:`ServiceRegistry.register`."""
 
     def __init__(
         self, store: Store, ttl_s: float, prefix: str, service: str, address: str, metadata: dict[str, Any] | None
     ) -> None:
         self.service = service
+        """The name of the service."""
         self.address = address
+        """The registered address."""
         self.metadata = dict(metadata or {})
-        """The metadata that was given last."""
+        """The most recently supplied metadata."""
         self._store = store
         self._ttl_s = ttl_s
         self._key = prefix + address
         self._lease = 0
-        # Puts of the key, one at a time: the newest metadata is put last.
+        # Serializes writes to the key, so that the latest metadata is written last.
         self._writing = trio.Lock()
         self._log = get_logger("registry")
 
@@ -197,15 +199,15 @@ class Registration:
         return f"<Registration of {self.service!r} at {self.address!r}>"
 
     async def update(self, metadata: dict[str, Any]) -> None:
-        """Replace the metadata. Watches receive the change.
+        """Replace the endpoint's metadata. Watchers are notified of the change.
 
-        If the call is cancelled or raises OutcomeUnknownError, the metadata may have been replaced.
+        If the call is cancelled or raises OutcomeUnknownError, the metadata may still have been replaced.
 
         Raises:
-            EncodingError, QuotaExceededError, UnavailableError: the metadata was not replaced.
-            LeaseExpiredError: this registration is not listed now: this process was cut off, or another registration
-                has the address. It is listed again, with the new metadata, when the cluster can be reached, or when
-                the other registration has ended.
+            EncodingError, QuotaExceededError, UnavailableError: The metadata was not replaced.
+            LeaseExpiredError: This registration is not currently listed, because this process was partitioned from the
+                cluster or another registration has taken over the address. It will be listed again, with the new
+                metadata, once the cluster is reachable or the other registration ends.
         """
         self._store.check_thread()
         async with self._writing:
@@ -215,7 +217,7 @@ class Registration:
                 done = await self._store.txn(
                     [Compare.lease(self._key, "==", self._lease)],
                     [put],
-                    [Txn([Compare.version(self._key, "==", 0)], [put])],  # the key was deleted just now
+                    [Txn([Compare.version(self._key, "==", 0)], [put])],  # the key was just deleted
                 )
                 listed = done.succeeded or done.results[0].succeeded
             except LeaseExpiredError:
@@ -232,7 +234,7 @@ class Registration:
 
     @trio.lowlevel.enable_ki_protection
     async def _keep_registered(self, *, task_status: trio.TaskStatus[None]) -> None:
-        """Register, and again after each loss of the lease, until cancelled. Raises errors of the first time only."""
+        """Register, and re-register whenever the lease is lost, until cancelled. Only the first attempt can raise."""
         begun = False
         while True:
             try:
@@ -260,16 +262,19 @@ class Registration:
                 self._lease = lease.id
 
     async def _restore_key_when_deleted(self, lease: Lease) -> None:
-        """List the endpoint again whenever its key is deleted, until cancelled. Another registration may replace it."""
+        """Recreate the endpoint's key whenever it is deleted, until cancelled.
+
+        If another registration overwrites the key, leave it in place.
+        """
         key, other = self._key, None
         while True:
             revision = self._store.revision
             holder = self._store.entry(key).lease if key in self._store else 0
             if holder == 0:
                 await self._put_key(lease, Compare.version(key, "==", 0))
-            elif holder is None:  # the application has put the key without a lease: keep its value
+            elif holder is None:  # the application overwrote the key without a lease; keep its value
                 await self._store.attach(key, lease)
-            elif holder == self._lease != lease.id:  # this registration's own, from before it was cut off
+            elif holder == self._lease != lease.id:  # this registration's previous lease, from before a partition
                 await self._put_key(lease, Compare.lease(key, "==", holder))
             else:
                 if holder not in (lease.id, other):
@@ -284,7 +289,7 @@ class Registration:
 
 
 class EndpointWatch:
-    """An async iterator of lists of endpoints, made by ``registry.watch(service)``."""
+    """An async iterator over a service's lists of endpoints, as returned by :meth:`ServiceRegistry.watch`."""
 
     def __init__(self, registry: ServiceRegistry, store: Store, service: str) -> None:
         self._registry = registry
@@ -292,13 +297,14 @@ class EndpointWatch:
         self._service = service
         self._prefix = recipe_prefix(self._store, "services", service)
         self._revision = 0
-        """The revision of the last list, or an earlier one."""
+        """The revision at which the last list of endpoints was read, or an earlier one."""
         self._last_yielded: list[Endpoint] | None = None
 
     def __aiter__(self) -> EndpointWatch:
         return self
 
     async def __anext__(self) -> list[Endpoint]:
+        """Return the current endpoints on the first call, and wait for the next change on later calls."""
         self._store.check_thread()
         if self._last_yielded is None:
             await trio.lowlevel.checkpoint()
@@ -317,12 +323,14 @@ class EndpointWatch:
 
 
 class Balancer:
-    """Picks the endpoints of a service in turn. Made by ``registry.balancer(service)``: one per process and service.
+    """A round-robin load balancer for a service's endpoints, as returned by :meth:`ServiceRegistry.balancer`.
 
-    An endpoint that has failed is avoided for ``retry_after_s`` by trio's clock. If all have failed, the one that
-    failed longest ago is picked. A new registration at the same address counts as a new endpoint.
+    Create one balancer per service in each process. An endpoint that fails is avoided for ``retry_after_s`` seconds, as
+    measured by trio's clock. If every endpoint has failed, the one that failed longest ago is picked. A new
+    registration at the same address counts as a new endpoint.
 
-    Failures are known to this process only: other processes may still reach the endpoint. Picks read the local replica.
+    Failures are tracked only within this process, because other processes may still be able to reach the endpoint.
+    Endpoints are read from the local replica.
     """
 
     def __init__(self, registry: ServiceRegistry, store: Store, service: str, retry_after_s: float) -> None:
@@ -333,12 +341,12 @@ class Balancer:
         self._prefix = recipe_prefix(self._store, "services", service)
         self._retry_after_s = retry_after_s
         self._last = ""
-        """The address that was picked last. The next pick is the first address after it."""
+        """The most recently picked address. The next pick is the first address that sorts after it."""
         self._failed: dict[tuple[str, int], float] = {}
-        """(address, registration) -> time of the last failure, for endpoints that are still listed."""
+        """Maps (address, registration) to the time of the last failure, for endpoints that are still listed."""
 
     def pick(self) -> Endpoint:
-        """The next endpoint. O(n). Raises NoEndpointError if there is none."""
+        """Return the next endpoint, in O(n) time. Raise NoEndpointError if the service has none."""
         endpoints = self._registry.resolve(self._service)
         if not endpoints:
             raise NoEndpointError(
@@ -357,26 +365,26 @@ class Balancer:
         return chosen
 
     def report_failure(self, endpoint: Endpoint) -> None:
-        """Avoid an endpoint for ``retry_after_s``."""
+        """Mark an endpoint as failed, so that it is avoided for ``retry_after_s`` seconds."""
         self._store.check_thread()
         self._failed[_name(endpoint)] = trio.current_time()
 
     def report_success(self, endpoint: Endpoint) -> None:
-        """Use an endpoint again at once, also after a reported failure."""
+        """Mark an endpoint as healthy, so that it can be picked again immediately even after a reported failure."""
         self._failed.pop(_name(endpoint), None)
 
     @contextlib.asynccontextmanager
     async def endpoint(self) -> AsyncGenerator[Endpoint]:
-        """The next endpoint, for a call. Waits while there is none.
+        """Return a context manager that yields the next endpoint, waiting until one is available.
 
-        An exception of the body counts as a failure. A timeout counts if it is set inside the block::
+        An exception raised in the body counts as a failure of the endpoint. For a timeout to count, set it inside the
+        block::
 
             async with payments.endpoint() as endpoint:
                 with trio.fail_after(1.0):
                     await call(endpoint.address)
 
-        A cancellation from outside does not count.
-
+        Cancellation from outside the block does not count as a failure.
         """
         self._store.check_thread()
         await trio.lowlevel.checkpoint()

@@ -1,4 +1,4 @@
-"""One run of a job in this process: the call of its function, and how that has ended."""
+"""A single run of a job in this process: calling the job's function and recording the outcome."""
 
 from __future__ import annotations
 
@@ -21,40 +21,42 @@ from replikv.recipes.job_state import RunOutcome
 __all__ = ["Attempt", "Awaiter", "Run"]
 
 Awaiter: TypeAlias = Callable[[Callable[[], Awaitable[None]]], Awaitable[None]]
-"""Runs an async function in the event loop of the application, for a task of trio."""
+"""A function that runs an async function in the application's event loop on behalf of a trio task."""
 
 ERROR_CHARACTERS_MAX: Final = 500
-"""Of an error in the map. The log has all of it."""
+"""The maximum length of an error message stored in the map. The full error is logged."""
 
 THREAD_POLL_INTERVAL_S: Final = 0.02
-"""How often the end of a thread is looked for that was told to end."""
+"""How often to check whether a job's thread has finished after it was asked to stop."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Run:
-    """A run of a job, for a function that takes an argument. The same on trio, asyncio and threads."""
+    """Details of the current run, passed to job functions that take an argument. Shared by all three APIs."""
 
     name: str
     """The name of the job."""
     due: datetime.datetime
-    """When the run was due, in UTC. A run that is repeated has the same time again."""
+    """The time at which the run was due, in UTC. A repeated run keeps its original due time."""
     token: int
-    """The fencing token: greater than those of all earlier runs."""
+    """The fencing token, which is greater than that of every earlier run."""
     fence: Compare
-    """True until the run has ended or lost its lease: ``cluster.store.txn([run.fence], [...])``."""
+    """A comparison that holds until the run finishes or loses its lease: ``cluster.store.txn([run.fence], [...])``."""
     lost: threading.Event
-    """Set when the lease is lost or the cluster stops: a plain function should return. An async one is cancelled."""
+    """Set when the lease is lost or the cluster shuts down. A regular function should then return; a coroutine is
+    cancelled.
+    """
     _lease: Lease = dataclasses.field(repr=False)
 
     @property
     def remaining_s(self) -> float:
-        """For how long surely no other run begins, by the clock of this process; 0 when that time is over."""
+        """The seconds left, by this process's clock, before another run could start; 0 once that time is up."""
         return 0.0 if self.lost.is_set() else self._lease.remaining_s
 
 
 @contextlib.contextmanager
 def _cancelled_by_clock(run: Run) -> Iterator[None]:
-    """Cancel a task of asyncio when the time of the run is up: the thread of the peer may get no turn."""
+    """Cancel the current asyncio task when the run's lease expires, even if the peer's thread cannot get the GIL."""
     task = asyncio.current_task() if asyncio._get_running_loop() is not None else None
     if task is None:
         yield
@@ -77,7 +79,7 @@ def _cancelled_by_clock(run: Run) -> Iterator[None]:
 
 
 class Attempt:
-    """A run from before it is claimed in the map, until its end is written there."""
+    """Tracks a run from just before it is claimed in the map until its outcome is recorded there."""
 
     def __init__(
         self, function: Callable[..., object], takes_run: bool, on_error: Callable[[BaseException], None]
@@ -88,7 +90,7 @@ class Attempt:
         self._in_thread = False
         self._now = trio.lowlevel.current_clock().current_time  # works in any thread
         self._began = 0.0
-        # What a plain function has returned to be awaited, as a lambda around an async one does.
+        # The awaitable returned by a regular function, such as a lambda that wraps an async function.
         self._awaitable: Awaitable[object] | None = None
         self.id = uuid.uuid4().hex
         self.outcome: RunOutcome = "not begun"
@@ -96,43 +98,45 @@ class Attempt:
         self.duration_s = -1.0
 
     async def call(self, run: Run, awaiter: Awaiter | None) -> None:
-        """Call the function, unless the lease is lost before. Raises only a cancellation, which a thread outlives.
+        """Call the job's function, unless the lease has already been lost.
 
-        Without an ``awaiter``, the application has no event loop, and an async function gets one in its thread.
+        The only exception this raises is cancellation, which does not stop a function that is running in a thread. If
+        ``awaiter`` is None, the application has no event loop, so an async function gets its own loop in the job's
+        thread.
         """
         try:
             if awaiter is not None and inspect.iscoroutinefunction(self._function):
                 await awaiter(lambda: self._finish(run, self._begin(run)))
                 return
-            # A limiter of its own: the application may be using all of trio's threads.
+            # Use a dedicated limiter, because the application may be using all of trio's worker threads.
             await trio.to_thread.run_sync(
                 self._in_own_thread, run, awaiter is None, abandon_on_cancel=True, limiter=trio.CapacityLimiter(1)
             )
             if self._awaitable is not None and awaiter is not None:
                 await awaiter(lambda: self._finish(run, self._awaitable))
-        except Exception as exc:  # for example: no thread can be started
+        except Exception as exc:  # for example, the thread could not be started
             self._fail(run, exc)
         finally:
             run.lost.set()
 
     async def wait_thread(self) -> None:
-        """Return when no thread runs the function. After :meth:`call`, none begins to."""
+        """Wait until the function is no longer running in a thread. It cannot start once :meth:`call` has finished."""
         while self._in_thread:  # noqa: ASYNC110 - the event loop may end before the thread
             await trio.sleep(THREAD_POLL_INTERVAL_S)
 
     def _in_own_thread(self, run: Run, with_loop: bool) -> None:
-        self._in_thread = True  # before the look at ``lost``, which ``call`` sets before anybody looks at this
+        self._in_thread = True  # set before checking ``lost``; ``call`` sets ``lost`` before this flag is read
         try:
             awaitable = self._awaitable = self._begin(run)
             if awaitable is not None and with_loop:
                 asyncio.run(self._finish_until_lost(run, awaitable))
-        except BaseException as exc:  # nothing cancels or interrupts this thread: the function has raised it
+        except BaseException as exc:  # this thread is never cancelled or interrupted, so the function raised it
             self._fail(run, exc)
         finally:
             self._in_thread = False
 
     def _begin(self, run: Run) -> Awaitable[object] | None:
-        """Call the function, and return what is left to await."""
+        """Call the function, and return its result if that still has to be awaited."""
         if not run.remaining_s:
             return None
         self.outcome, self._began = "cut off", self._now()
@@ -140,7 +144,7 @@ class Attempt:
             result = self._function(run) if self._takes_run else self._function()
             if inspect.isawaitable(result):
                 return result
-            if not self._takes_run or run.remaining_s:  # else it may have returned because it was told to
+            if not self._takes_run or run.remaining_s:  # otherwise it may have returned early because of ``lost``
                 self.outcome = "done"
         return None
 
@@ -151,7 +155,7 @@ class Attempt:
                 self.outcome = "done"
 
     async def _finish_until_lost(self, run: Run, awaitable: Awaitable[object]) -> None:
-        """For ``asyncio.run``, which cancels the task that is left."""
+        """Await the job until it finishes or the lease is lost. ``asyncio.run`` then cancels the task if necessary."""
         task = asyncio.create_task(self._finish(run, awaitable))
         while not task.done() and run.remaining_s:
             await asyncio.wait([task], timeout=THREAD_POLL_INTERVAL_S)

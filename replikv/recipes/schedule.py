@@ -1,11 +1,12 @@
-"""Jobs that run in one process of the cluster.
+"""Scheduled jobs, each of which runs in only one of the cluster's processes.
 
-1. Each job is a leadership. Only its holder looks at the clock.
-2. A run begins after one transaction has moved the time of the next run on, and has put the key ``running`` with the
-   holder's lease. The transaction compares the revision of the job's state. So a due run is claimed once, whoever
-   believes to be the holder. A plan goes back only if clocks differ by more than ``SKEW_S``.
-3. No run is claimed while the key ``running`` exists. The end of the run deletes it, and so does the end of the lease.
-4. A process that has claimed a run and could not call the function writes that down, and the run is claimed again.
+1. Each job has a named leadership, and only its holder checks the clock.
+2. Before a run starts, a single transaction advances the next run time and creates the ``running`` key with the
+   holder's lease. The transaction compares the revision of the job's state, so a due run is claimed only once, even if
+   several processes believe they are the holder. The next run time moves backwards only if clocks differ by more than
+   ``SKEW_S``.
+3. No run is claimed while the ``running`` key exists. The key is deleted when the run finishes or the lease expires.
+4. If a process claims a run but cannot call the function, it records that, and the run is claimed again.
 """
 
 from __future__ import annotations
@@ -45,20 +46,20 @@ Missed: TypeAlias = Literal["once", "all", "skip"]
 CutOff: TypeAlias = Literal["skip", "repeat"]
 
 LATE_S: Final = 60.0
-"""How late a run may begin with ``missed="skip"``: longer than a takeover, or a restart."""
+"""The maximum lateness of a run with ``missed="skip"``. Long enough to cover a failover or a restart."""
 
 SKEW_S: Final = 86_400.0
-"""By how much clocks may differ. A plan that is further ahead counts as made by a wrong clock."""
+"""The maximum tolerated clock skew. A run scheduled further ahead than this is attributed to a faulty clock."""
 
 SLEEP_MAX_S: Final = 30.0
-"""The longest sleep: the time of day may be set meanwhile, or the machine suspended."""
+"""The maximum sleep duration, because the wall clock may be adjusted or the host suspended during a sleep."""
 
 RETRY_S: Final = 1.0
-"""The pause after the cluster has refused something or has not answered, and before a process repeats its own run."""
+"""The delay before retrying a failed or unanswered request, and before a process repeats its own aborted run."""
 
 
 class Schedule:
-    """Jobs that run in one process of the cluster, for as long as the cluster runs.
+    """A scheduler for recurring jobs, which runs each job in one of the cluster's processes while the cluster is up.
 
     ::
 
@@ -67,13 +68,15 @@ class Schedule:
         @schedule.every(minutes=5)
         async def refresh_rates() -> None: ...
 
-    Every process declares the same jobs, before the start of the cluster or after it. A function takes no argument, or
-    a :class:`Run`. An async one runs in the application's event loop, and a plain one in a thread. If it raises, the
-    error is logged, and the next run comes as planned. See docs/jobs.md.
+    Declare the same jobs in every process, either before or after the cluster starts. A job function takes either no
+    arguments or a :class:`Run`. Async functions run in the application's event loop, and regular functions run in a
+    separate thread. If a job raises an exception, the error is logged, and the next run takes place as scheduled. See
+    docs/jobs.md.
 
     Args:
-        cluster: the cluster, which need not run yet.
-        ttl_s: how long the others wait for a process that has died, as in :meth:`Store.lease`.
+        cluster: The cluster, which does not have to be running yet.
+        ttl_s: How many seconds the other processes wait before taking over from one that has died. See
+            :meth:`Store.lease`.
     """
 
     def __init__(self, cluster: Cluster, *, ttl_s: float = 5.0) -> None:
@@ -85,7 +88,7 @@ class Schedule:
         check_seconds("ttl_s", ttl_s)
         self._cluster = cluster
         self._ttl_s = ttl_s
-        # The faces for asyncio and threads replace it.
+        # The asyncio and threads APIs override this.
         self._awaiter: Awaiter | None = lambda function: function()
 
     def every(
@@ -99,12 +102,23 @@ class Schedule:
         missed: Missed = "once",
         cut_off: CutOff = "skip",
     ) -> Callable[[JobFunction], JobFunction]:
-        """A decorator: run the function at this distance. A job that the cluster does not know yet runs at once.
+        """Return a decorator that runs a function at a fixed interval.
 
-        ``name`` is the job's name in the whole cluster, by default that of the function. ``missed`` is for runs that
-        could not begin in time: "once" makes one run for all of them, "all" makes each, and "skip" none that is more
-        than a minute late. ``cut_off`` is for a run whose process has stopped, died or lost its lease: with "repeat"
-        it begins again. Raises ConfigurationError.
+        A job that is new to the cluster runs immediately.
+
+        Args:
+            days: The days in the interval. The four units are added together.
+            hours: The hours in the interval.
+            minutes: The minutes in the interval.
+            seconds: The seconds in the interval.
+            name: The job's cluster-wide name. Defaults to the function's name.
+            missed: What to do about runs that could not start on time. ``"once"`` performs a single run in place of all
+                of them, ``"all"`` performs each one, and ``"skip"`` drops any run that is more than a minute late.
+            cut_off: What to do about a run that was aborted because its process stopped, died or lost its lease.
+                ``"repeat"`` starts the run again, and ``"skip"`` does not.
+
+        Raises:
+            ConfigurationError: An argument is invalid, or the function cannot be used as a job.
         """
         return self._decorator(Every(days, hours, minutes, seconds), name, missed, cut_off)
 
@@ -117,9 +131,17 @@ class Schedule:
         missed: Missed = "once",
         cut_off: CutOff = "skip",
     ) -> Callable[[JobFunction], JobFunction]:
-        """A decorator: run the function at the times of a cron line, such as ``"0 3 * * *"``, in a time zone.
+        """Return a decorator that runs a function on a cron schedule. Requires the ``replikv[cron]`` extra.
 
-        Needs the extra ``cron``. The other arguments are those of :meth:`every`. Raises ConfigurationError.
+        Args:
+            line: A five-field cron expression, such as ``"0 3 * * *"``.
+            zone: The time zone in which the expression is evaluated, such as ``"Europe/Berlin"``.
+            name: The job's cluster-wide name. Defaults to the function's name.
+            missed: What to do about runs that could not start on time. See :meth:`every`.
+            cut_off: What to do about a run that was aborted. See :meth:`every`.
+
+        Raises:
+            ConfigurationError: An argument is invalid, or the function cannot be used as a job.
         """
         return self._decorator(Cron(line, zone), name, missed, cut_off)
 
@@ -147,11 +169,11 @@ class Schedule:
 
 
 def _takes_run(function: object) -> bool:
-    """Whether the function has to get the run. Raises ConfigurationError unless it can be a job."""
+    """Return whether the function expects a Run argument. Raise ConfigurationError if it cannot be used as a job."""
     if callable(function) and not inspect.isgeneratorfunction(function) and not inspect.isasyncgenfunction(function):
         try:
             signature = inspect.signature(function)
-        except ValueError:  # some functions in C have none
+        except ValueError:  # some C functions have no signature
             return False
         for count in (1, 0) if list(signature.parameters)[:1] == ["run"] else (0, 1):
             with contextlib.suppress(TypeError):
@@ -170,23 +192,24 @@ class _Job:
     cut_off: CutOff
 
     def planned(self, state: JobState, now: float) -> JobState:
-        """The state with the next run by this declaration, while no run is under way."""
+        """Return the state with the next run time recomputed for this job's trigger. No run may be in progress."""
         due = state.next
         if state.when != self.trigger.description and not 0 < due <= now:
             due = self.trigger.first(now, state.due)
         elif not due or (state.resumed and due <= now):
             due = self.trigger.after(now, now)
         elif self.missed == "skip" and due < now - LATE_S and not state.paused:
-            # Half of the time, so that the run which is found is not too late itself when it is claimed.
+            # Go back only half of LATE_S, so that the selected run is not itself too late by the time it is claimed.
             due = self.trigger.after(now - LATE_S / 2, now - LATE_S / 2)
         elif self.missed != "all" and due > self.trigger.after(now + SKEW_S, now + SKEW_S):
-            # Not with "all": if this clock is the wrong one, the next holder would repeat every run since its time.
+            # Skipped for "all": if this process's clock is the faulty one, the next holder would repeat every run since
+            # that clock's time.
             due = self.trigger.after(now, now)
         outcome = "cut off" if state.outcome == "running" else state.outcome
         return dataclasses.replace(state, when=self.trigger.description, next=due, resumed=False, outcome=outcome)
 
     def claimed(self, state: JobState, now: float) -> JobState | None:
-        """The state with the run that is to begin now; None if there is none."""
+        """Return the state updated for the run that should start now, or None if no run is due."""
         if not state.paused:
             if state.outcome in ("cut off", "not begun") and self.cut_off == "repeat":
                 return state
@@ -199,7 +222,7 @@ class _Job:
 
 
 class _Runner:
-    """One job in this process, from a start of the cluster to its stop."""
+    """Runs one job in this process, from cluster startup to shutdown."""
 
     def __init__(self, job: _Job, cluster: Cluster, awaiter: Awaiter | None) -> None:
         self._job = job
@@ -209,11 +232,11 @@ class _Runner:
         self._node = cluster.status().node_id
         self._keys = JobKeys(job.name)
         self._log = get_logger("jobs", node=self._node, job=job.name)
-        # The run whose end is not in the map yet.
+        # The run whose outcome has not been recorded in the map yet.
         self._attempt: Attempt | None = None
 
     async def run(self, ttl_s: float) -> None:
-        """Be a candidate for the job, also after a loss, and run it while this process leads."""
+        """Campaign for the job's leadership, and run the job while holding it. Campaign again after each loss."""
         while True:
             try:
                 await self._end_run()
@@ -232,7 +255,7 @@ class _Runner:
                 await trio.sleep(RETRY_S)
 
     async def _step(self, leadership: Leadership) -> None:
-        """Correct the plan, or make a run, or wait."""
+        """Perform one scheduling step: update the next run time, execute a due run, or wait."""
         store, keys, now = self._store, self._keys, time_of_day()
         if keys.running in store:
             await wait_changed(store, keys.prefix, since=store.revision)
@@ -256,7 +279,8 @@ class _Runner:
         running = state.stored(
             run=attempt.id, started=time_of_day(), node=self._node, outcome="running", duration_s=-1.0, error=""
         )
-        # A stop waits for the answer: it could not give a run back that is claimed only later. The peer's end ends it.
+        # Shielded so that shutdown waits for the response: it could not release a run whose claim commits later. The
+        # wait is bounded, because the request fails when the peer stops.
         with trio.CancelScope(shield=True):
             claim = await self._store.txn(unchanged, [Put(keys.state, running), Put(keys.running, attempt.id, lease)])
         await trio.lowlevel.checkpoint_if_cancelled()
@@ -266,14 +290,14 @@ class _Runner:
             lost = ExpiringEvent(lambda: lease.remaining_s)
             await attempt.call(Run(job.name, due, claim.revision, fence, lost, lease), self._awaiter)
         await self._end_run()
-        if attempt.outcome == "cut off":  # by itself, and perhaps every time
+        if attempt.outcome == "cut off":  # the run aborted on its own, and may do so every time
             await trio.sleep(RETRY_S)
 
     def _log_failure(self, error: BaseException) -> None:
         self._log.exception("a job has failed", exc_info=error)
 
     async def _end_run(self) -> None:
-        """Write how the last run of this process has ended, unless a later one has begun."""
+        """Record the outcome of this process's last run, unless a later run has already started."""
         attempt, keys = self._attempt, self._keys
         if attempt is None:
             return

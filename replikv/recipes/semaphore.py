@@ -1,4 +1,4 @@
-"""A semaphore among the tasks of all processes."""
+"""A distributed semaphore."""
 
 from __future__ import annotations
 
@@ -13,22 +13,23 @@ __all__ = ["Semaphore"]
 
 
 class Semaphore(Acquirable):
-    """A semaphore that at most ``limit`` tasks of all processes hold at a time: for a licence, or a slow service.
+    """A distributed semaphore that at most ``limit`` tasks, across all processes, can hold at a time.
 
-    ::
+    Use it to share a fixed number of licenses, or to limit the load on a slow service::
 
         async with Semaphore(store, "crawlers", 3):
             ...
 
-    Tasks get it in the order in which they came. Leases, cancellation, errors and ``held.fence`` are those of
-    :class:`Lock`. Tokens only identify the holders: a greater token does not exclude a smaller one.
+    Tasks acquire the semaphore in order of arrival. Leases, cancellation, errors and the claim's ``fence`` work as for
+    :class:`Lock`. Tokens only identify holders: a higher token does not invalidate a lower one.
 
     Args:
-        store: the map; its keys are below ``semaphores/NAME/`` in it.
-        name: the name of the semaphore, the same in every process. No slash.
-        limit: the same number in every process. While processes with two limits run, the greater one counts.
-        ttl_s: how long the cluster waits for a holder that has died.
-        owner: plain data that describes the holder to other processes.
+        store: The map, or a scope of it. The semaphore's keys are stored under ``semaphores/NAME/``.
+        name: The name that identifies the semaphore across processes. Must not contain a slash.
+        limit: The maximum number of holders, which should be the same in every process. While processes disagree, the
+            higher limit applies.
+        ttl_s: How many seconds the cluster waits before releasing the slot of a holder that has died.
+        owner: Plain data that describes the holder to other processes.
     """
 
     def __init__(self, store: Store, name: str, limit: int, *, ttl_s: float = 10.0, owner: Any = None) -> None:
@@ -37,5 +38,5 @@ class Semaphore(Acquirable):
 
     @property
     def limit(self) -> int:
-        """The greatest number of holders at a time."""
+        """The maximum number of concurrent holders."""
         return self._limit

@@ -1,4 +1,4 @@
-"""When the runs of a job are due. Times are seconds since 1970."""
+"""Triggers, which compute when a job's runs are due. Times are Unix timestamps."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _NICKNAMES: Final = {
 
 
 class Every:
-    """Runs at a fixed distance. Raises ConfigurationError."""
+    """A trigger that fires at a fixed interval. Raises ConfigurationError if the interval is invalid."""
 
     def __init__(self, days: float, hours: float, minutes: float, seconds: float) -> None:
         parts = {"days": days, "hours": hours, "minutes": minutes, "seconds": seconds}
@@ -39,16 +39,22 @@ class Every:
         self.description = f"every {self._period_s / _UNITS[unit]:.10g} {unit}"
 
     def first(self, now: float, last: float) -> float:
-        """The first run by this timetable. The last run by another one was due at ``last``; 0 if there was none."""
+        """Return this trigger's first run time.
+
+        ``last`` is when the job's last run was due under its previous trigger, or 0 if it has never run.
+        """
         return max(now, last + self._period_s) if last else now
 
     def after(self, due: float, now: float) -> float:
-        """The run after one that was due then, and begins now. After a late one, the distance counts from now."""
+        """Return the next run time after a run that was due at ``due`` and starts ``now``.
+
+        If that run is late, the interval is measured from ``now``.
+        """
         return (due if now - due <= self._period_s / 10 else now) + self._period_s
 
 
 class Cron:
-    """Runs at the times of a cron line, in a time zone. Raises ConfigurationError."""
+    """A trigger that fires on a cron schedule in a time zone. Raises ConfigurationError if either is invalid."""
 
     def __init__(self, line: str, zone: str) -> None:
         try:
@@ -66,7 +72,7 @@ class Cron:
         self._line = " ".join(fields)
         self._times = cronsim.CronSim
         try:
-            if len(fields) != 5:  # libraries do not agree on what a sixth one means
+            if len(fields) != 5:  # cron libraries disagree on the meaning of a sixth field
                 raise cronsim.CronSimError("wrong number of fields")
             next(self._times(self._line, datetime.datetime.now(self._zone)))
         except (cronsim.CronSimError, ValueError, StopIteration) as exc:
@@ -77,14 +83,14 @@ class Cron:
         self.description = f"{self._line} {zone}"
 
     def first(self, now: float, last: float) -> float:
-        """As :meth:`Every.first`."""
+        """Return this trigger's first run time. See :meth:`Every.first`."""
         return self.after(last, now)
 
     def after(self, due: float, now: float) -> float:
-        """The run after one that was due then, and begins now."""
+        """Return the next run time after a run that was due at ``due`` and starts ``now``."""
         moment = max(due, now)
         times = self._times(self._line, datetime.datetime.fromtimestamp(moment, self._zone))
-        # In the hour that comes twice, the first result may be in its first pass, and so in the past.
+        # During the repeated hour at the end of daylight saving time, the first result may be in the past.
         while (found := next(times).timestamp()) <= moment:
             pass
         return found

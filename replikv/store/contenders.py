@@ -1,20 +1,21 @@
-"""Contenders that wait in line for one thing: the base of leaderships, locks and semaphores.
+"""A queue of contenders for one resource: the foundation of leaderships, locks and semaphores.
 
-A contender is a key with a lease of its own. Three rules make the order:
+A contender is a key with its own lease. Three rules establish the order:
 
-1. The name of the key has the id of its lease, which is never granted twice. So the key is made only once. Its create
-   revision, the *token*, is its place in the line: the same on every replica, and greater than all earlier tokens.
-2. A contender looks for earlier contenders after its replica has applied its own key, and so all smaller revisions. It
-   finds all earlier contenders then. No contender can get a place before it later, so their number only shrinks.
-3. It waits until keys are deleted: by their owners, or by the cluster when their lease ends. The clock of the leader
-   decides when a lease ends. The clocks of contenders have no influence on the order.
+1. The key's name includes its lease ID, which is never assigned twice, so the key is created only once. Its create
+   revision, the *token*, is its queue position. The token is the same on every replica and greater than all earlier
+   tokens.
+2. A contender looks for earlier contenders only after its replica has applied its own key, and with it every earlier
+   revision, so it finds all of them. Nobody can join ahead of it later, so their number only decreases.
+3. A contender waits for keys to be deleted, either by their owners or by the cluster when a lease expires. Only the
+   leader's clock decides when a lease expires; the contenders' clocks do not affect the order.
 
-So the tokens of holders that exclude each other grow: a contender waits while a key with a smaller token is there, and
-a deleted key never comes back.
+It follows that mutually exclusive holders have increasing tokens: a contender waits as long as a key with a lower token
+exists, and a deleted key never reappears.
 
-Replicas agree on the present holder. Whether a process knows that it is *no longer* the holder depends on its own
-clock: the block of ``store.lease`` is cancelled before the cluster ends the lease, unless the clock or the process was
-paused. Where that is not enough, use the token: see :attr:`Claim.fence`.
+Replicas agree on the current holder, but a process depends on its own clock to notice that it is *no longer* the
+holder. The body of a ``store.lease`` block is cancelled before the cluster expires the lease, unless the clock or the
+process was paused. Where that is not enough, use the token: see :attr:`Claim.fence`.
 """
 
 from __future__ import annotations
@@ -46,48 +47,51 @@ from replikv.store.watches.subscriptions import Subscription
 __all__ = ["Claim", "Contenders", "Rule"]
 
 Rule: TypeAlias = Callable[[Sequence[Entry]], Sequence[Entry]]
-"""Takes the earlier contenders, in order, and returns those to wait for. If it returns none, the wait is over."""
+"""A function that takes the earlier contenders, in order, and returns those to wait for. An empty result ends the
+wait.
+"""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Claim:
-    """The claim of a contender, or of the holder of a lock: its key, with the fencing token and the fence."""
+    """The claim of a contender or lock holder: its key, its lease and its fencing token."""
 
     key: str
+    """The key that represents this claim in the map."""
     token: int
-    """The create revision of the key. Of two holders that exclude each other, the later one has the greater token."""
+    """The fencing token: the key's create revision. Of two mutually exclusive holders, the later has the higher one."""
     lease: Lease
-    """The lease of the key. The key stays for at least ``lease.remaining_s``, also if no renewal succeeds."""
+    """The key's lease. The key will exist for at least ``lease.remaining_s`` seconds, even if every renewal fails."""
 
     @property
     def fence(self) -> Compare:
-        """A comparison that holds as long as the claim does, for transactions that must not come too late.
+        """A comparison that is true only while the claim is held. Use it to keep a former holder from writing.
 
         ::
 
             await store.txn([held.fence], [Put("report", "done")])
 
-        The cluster compares when it applies the transaction. So after the claim was lost, the transaction does nothing
-        (``succeeded`` is False), even if this process does not know of the loss. Use it in the store (the scope) of the
-        claim.
+        The comparison is evaluated when the cluster applies the transaction. If the claim has been lost by then, the
+        transaction does nothing (``succeeded`` is False), even if this process has not noticed the loss yet. Use the
+        fence with the same store or scope that the claim was made in.
         """
         return Compare.create_revision(self.key, "==", self.token)
 
 
 class Contenders:
-    """Processes that wait in line, each with a key under one prefix: the base of locks, for your own recipes.
+    """A fair queue of processes, each with a key under a common prefix. Use it to build your own lock-like recipes.
 
     ::
 
         contenders = Contenders(store, "leases-of-rooms/12/", ttl_s=10)
         async with contenders.join("ann") as claim:
             await contenders.wait_turn(claim)
-            ...  # alone
+            ...  # exclusive access
 
     Args:
-        store: the map.
-        prefix: of the keys of contenders, and of no others. End it with a separator.
-        ttl_s: how long the cluster waits for a contender that does not answer.
+        store: The map, or a scope of it.
+        prefix: The prefix of the contenders' keys, which no other keys may share. End it with a separator.
+        ttl_s: How many seconds an unresponsive contender keeps its position in the queue.
     """
 
     def __init__(self, store: Store, prefix: str, ttl_s: float) -> None:
@@ -102,22 +106,22 @@ class Contenders:
 
     @property
     def prefix(self) -> str:
-        """The prefix of the keys of all contenders."""
+        """The prefix shared by all contenders' keys."""
         return self._prefix
 
-    # -- the contenders, as this process's replica knows them ----------------------------------------------------------
+    # -- reading the queue from the local replica ----------------------------------------------------------------------
 
     def all(self) -> list[Entry]:
-        """All contenders, in the order in which they came. O(n log n)."""
+        """Return all contenders in the local replica, in order of arrival. Takes O(n log n) time."""
         return sorted(self._store.entries(self._prefix), key=lambda entry: entry.create_revision)
 
     def ahead_of(self, claim: Claim) -> list[Entry]:
-        """The earlier contenders, in order. Raises LeaseExpiredError if the claim is lost."""
+        """Return the contenders ahead of a claim, in order. Raise LeaseExpiredError if the claim has been lost."""
         self.entry_of(claim)
         return [entry for entry in self.all() if entry.create_revision < claim.token]
 
     def entry_of(self, claim: Claim) -> Entry:
-        """The entry of a claim's key. Raises LeaseExpiredError if the claim is lost."""
+        """Return the entry for a claim's key. Raise LeaseExpiredError if the claim has been lost."""
         if not self._exists(claim):
             raise _lost(claim.key, None)
         return self._store.entry(claim.key)
@@ -126,20 +130,24 @@ class Contenders:
         store = self._store
         return claim.key in store and store.entry(claim.key).create_revision == claim.token
 
-    # -- taking part ---------------------------------------------------------------------------------------------------
+    # -- joining and waiting -------------------------------------------------------------------------------------------
 
     @contextlib.asynccontextmanager
     @trio.lowlevel.enable_ki_protection
     async def join(self, value: Any = None, *, kind: str = "") -> AsyncGenerator[Claim]:
-        """Be a contender for a block: the last in line when the block is entered.
+        """Return a context manager that joins the back of the queue and yields the new :class:`Claim`.
 
-        The value of the key is ``value``. After the prefix, its name begins with ``kind``. If the lease cannot be kept
-        alive, the body is cancelled *before* the cluster deletes the key. If the key is deleted elsewhere, the body is
-        cancelled as soon as this process's replica knows. In both cases the block raises LeaseExpiredError. Leaving the
-        block deletes the key, also after a cancellation. If that fails, the lease expires by itself. An exception of
-        the body leaves as it is.
+        If the claim's lease cannot be renewed, the body is cancelled *before* the cluster deletes the key. If the key
+        is deleted elsewhere, the body is cancelled as soon as this process's replica applies the deletion. In both
+        cases, the block raises LeaseExpiredError.
 
-        Raises as ``store.lease`` and ``store.put`` when it is entered.
+        Leaving the block deletes the key, even on cancellation. If the deletion fails, the key expires with its lease.
+        An exception raised in the body propagates unchanged. Entering the block can raise the same errors as
+        :meth:`Store.lease` and :meth:`Store.put`.
+
+        Args:
+            value: The value to store in the contender's key.
+            kind: A label that is inserted into the key's name, directly after the prefix.
         """
         async with self._store.lease(self._ttl_s) as lease:
             key = f"{self._prefix}{check_text('kind', kind)}{lease.id:016x}"
@@ -149,11 +157,14 @@ class Contenders:
 
     @contextlib.asynccontextmanager
     async def guard(self, claim: Claim) -> AsyncGenerator[Subscription]:
-        """Run the block while the key of a claim is there. For keys that you have put yourself: :meth:`join` calls it.
+        """Return a context manager that monitors a claim's key, and yields the subscription that watches it.
+
+        Use this for keys that you put yourself; :meth:`join` calls it for you.
 
         If the key is deleted elsewhere, the body is cancelled and the block raises LeaseExpiredError. If another
-        process puts the key without its lease, the key is attached to the lease again, with the new value, since it
-        must not outlive its holder. Cancel the subscription before you delete the key yourself.
+        process overwrites the key without its lease, the key keeps the new value but is reattached to the lease,
+        because it must not outlive its holder. Call the subscription's ``cancel()`` method before deleting the key
+        yourself.
         """
         store, key = self._store, claim.key
         body = trio.CancelScope()
@@ -167,14 +178,14 @@ class Contenders:
                 body.cancel()
 
         def on_error(_: Exception) -> None:
-            # Changes were missed: this replica has installed a snapshot with a shorter history.
+            # Some changes were missed, because this replica installed a snapshot with a shorter history.
             if not self._exists(claim):
                 losses.append(None)
                 body.cancel()
 
         subscription = store.subscribe(on_change, key=key, previous=False, on_error=on_error)
         try:
-            self.entry_of(claim)  # the subscription gives later changes
+            self.entry_of(claim)  # the subscription reports only later changes
             with body:
                 yield subscription
         finally:
@@ -192,36 +203,41 @@ class Contenders:
                 await self._store.attach(claim.key, claim.lease)
 
     def _is_detached(self, claim: Claim) -> bool:
-        """Whether the key was put without the lease of the claim."""
+        """Return whether the claim's key was overwritten without the claim's lease."""
         return self._exists(claim) and self._store.entry(claim.key).lease != claim.lease.id
 
     @staticmethod
     def nearest(ahead: Sequence[Entry]) -> Sequence[Entry]:
-        """The rule of an exclusive claim: wait only for the contender directly before.
+        """Return only the contender directly ahead. This is the :meth:`wait_turn` rule for exclusive claims.
 
-        So each release wakes one contender.
+        With this rule, each release wakes exactly one contender.
         """
         return ahead[-1:]
 
     async def wait_turn(self, claim: Claim, rule: Rule = nearest) -> None:
-        """Return when the rule returns no contender to wait for: by default, when all earlier ones are gone."""
+        """Wait until a claim is no longer blocked: by default, until all earlier contenders are gone.
+
+        ``rule`` is called with the earlier contenders, in order, and returns those to wait for. The wait ends when it
+        returns none. A cancelled call has no side effects.
+        """
         self._store.check_thread()
         await trio.lowlevel.checkpoint()
         while entries := rule(self.ahead_of(claim)):
             await self.wait_gone([entry.key for entry in entries])
 
     async def wait_gone(self, keys: Collection[str]) -> None:
-        """Return when one of these keys of contenders is gone. May return earlier: check again after it.
+        """Wait until any of the given contender keys is deleted. This may return early, so check again afterwards.
 
-        A single key has a watch of its own, so that a release wakes only the next contender. For several keys, all keys
-        of the prefix are watched.
+        A single key is watched on its own, so that a release wakes only the next contender. With several keys, the
+        whole prefix is watched. A cancelled call has no side effects.
         """
         key = next(iter(keys)) if len(keys) == 1 else None
         prefix = self._prefix if key is None else ""
-        # A watch is served by the replica of this process, and sends nothing, however many contenders wait.
+        # Watches are served by the local replica, so waiting causes no network traffic, however many contenders there
+        # are.
         with contextlib.suppress(LaggedError, CompactedError):
             async with self._store.watch(prefix, key=key, kinds=("delete", "expire"), previous=False) as changes:
-                if any(key not in self._store for key in keys):  # deleted before the watch began
+                if any(key not in self._store for key in keys):  # deleted before the watch started
                     return
                 async for change in changes:
                     if change.key in keys:

@@ -1,9 +1,10 @@
-"""Named leadership among the processes of an application, with fencing tokens: ``cluster.leading()``.
+"""Named leaderships with fencing tokens, for an application's processes. Implements ``cluster.leading()``.
 
-It uses the map alone. Each candidate is a contender (store/contenders.py): it has a key below the name, with a lease.
-The create_revision of the key is the candidate's place in line, and later its token. So tokens only grow. Two processes
-never lead at once, except that a paused one may not know yet that it lost (docs/locks.md). A candidate that loses its
-place becomes the last candidate. A leader that loses its key gets LeaseExpiredError.
+Leaderships are built entirely on the map. Each candidate is a contender (see store/contenders.py), with a leased key
+under the leadership's name. That key's create_revision is the candidate's queue position and later its fencing token,
+so tokens only increase. Two processes never lead at the same time, although a paused process may not yet have noticed
+that it lost the leadership (see docs/locks.md). A candidate that loses its key rejoins at the back of the queue. A
+leader that loses its key raises LeaseExpiredError.
 """
 
 from __future__ import annotations
@@ -27,35 +28,39 @@ __all__ = ["PREFIX", "Leadership", "LeadershipRound", "candidates", "lead"]
 T = TypeVar("T")
 
 PREFIX: Final = "_replikv/leading/"
-"""Keys are PREFIX, the name (% and / escaped as in a URL), a slash, and the lease in 16 hexadecimal digits."""
+"""Each key consists of PREFIX, the name (with % and / percent-encoded), a slash, and the lease ID as 16 hex digits."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Leadership:
-    """A named leadership that this process holds, inside the block that ``cluster.leading()`` opens."""
+    """A named leadership held by this process, as yielded by :meth:`Cluster.leading`."""
 
     name: str
+    """The name of the leadership."""
     token: int
-    """The fencing token: greater than those of all earlier leaders of this name. Send it with writes to other systems,
-    which must refuse a smaller token than the greatest that they have seen. In the map, use ``fence``."""
+    """The fencing token, which is greater than that of every earlier leader with this name.
+
+    Send it along with writes to external systems, which must reject any token lower than the highest they have seen.
+    For writes to the map, use :attr:`fence`.
+    """
     key: str
-    """The key in ``cluster.store`` that exists as long as this process leads. Its value is the node id."""
+    """The key in ``cluster.store`` that exists as long as this process is the leader. Its value is the node ID."""
     lease: Lease
-    """The lease of this leadership: keys that are put with it vanish before another process may lead."""
+    """The lease behind this leadership. Keys attached to it are deleted before another process can take over."""
 
     @property
     def fence(self) -> Compare:
-        """A comparison that is true as long as this process leads: ``store.txn([leadership.fence], [...])``."""
+        """A comparison that holds only while this process is the leader: ``store.txn([leadership.fence], [...])``."""
         return Compare.create_revision(self.key, "==", self.token)
 
     @property
     def remaining_s(self) -> float:
-        """For how long this process surely leads, even if the lease cannot be renewed; 0 when that time is over."""
+        """The number of seconds this process is guaranteed to remain leader without a lease renewal; 0 once expired."""
         return self.lease.remaining_s
 
 
 class LeadershipRound(Generic[T]):
-    """One round of ``Cluster.lead``, on any face: a block around the leadership that ends quietly if that is lost."""
+    """One round of ``Cluster.lead``, in any API: a context manager that suppresses the error from a lost leadership."""
 
     def __init__(self, name: str, function: Callable[..., T]) -> None:
         self._name = name
@@ -64,7 +69,7 @@ class LeadershipRound(Generic[T]):
 
     @contextlib.contextmanager
     def running(self, leadership: Any) -> Iterator[Callable[[], T]]:
-        """The block in which the function runs. The value is the function, with the leadership if it needs one."""
+        """Wrap the function's execution. Yield the function, bound to the leadership if it requires an argument."""
         call = self._function
         try:
             inspect.signature(call).bind()
@@ -73,7 +78,7 @@ class LeadershipRound(Generic[T]):
         try:
             yield call
         except LeaseExpiredError as exc:
-            if leadership.remaining_s:  # so it is about another lease
+            if leadership.remaining_s:  # the leadership is still held, so a different lease expired
                 self._function_error = exc
             raise
         except (UnavailableError, OutcomeUnknownError) as exc:
@@ -92,7 +97,7 @@ class LeadershipRound(Generic[T]):
 
 
 def candidates(name: str) -> str:
-    """The prefix of the keys of all candidates under a name, the leader included."""
+    """Return the key prefix shared by all candidates for a leadership, including the current leader."""
     if not issubclass(type(name), str) or not name:
         raise ConfigurationError(f"the name of a leadership must be a str that is not empty, not {name!r:.100}")
     return PREFIX + str.__str__(name).replace("%", "%25").replace("/", "%2F") + "/"
@@ -100,7 +105,7 @@ def candidates(name: str) -> str:
 
 @contextlib.asynccontextmanager
 async def lead(store: Store, name: str, node_id: str, ttl_s: float) -> AsyncGenerator[Leadership]:
-    """As :meth:`Cluster.leading`, on the whole map."""
+    """Implement :meth:`Cluster.leading`. ``store`` must be the unscoped map."""
     contenders = Contenders(store, candidates(name), ttl_s)
     log = get_logger("leadership", node=node_id)
     leads = False

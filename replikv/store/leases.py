@@ -1,9 +1,9 @@
-"""Leases: keys that are deleted when the process that holds their lease ends.
+"""Leases, which let the cluster delete a process's keys when that process exits or dies.
 
-The leader and the holder each count the time of a lease, on their own clocks. The leader counts from the *arrival* of a
-keep-alive request (see ``peer/leases/server.py``). The holder counts from *sending* the request, and uses nine tenths
-of the granted time. So the holder stops before the cluster deletes the keys, unless one clock runs a tenth faster than
-the other. The time of day is never used.
+The leader and the holder each track a lease's TTL on their own clocks. The leader measures from when a keep-alive
+request *arrives* (see ``peer/leases/server.py``). The holder measures from when it *sent* the request, and relies on
+only 90% of the TTL. The holder therefore stops before the cluster deletes the keys, unless one clock runs 10% faster
+than the other. Wall-clock time is never used.
 """
 
 from __future__ import annotations
@@ -33,13 +33,13 @@ from replikv.store.replicator import Replicator
 __all__ = ["KEEP", "HeldLease", "Keep", "Lease", "LeaseStatus", "held_leases", "lease_id"]
 
 MARGIN: Final = 0.1
-"""The part of the granted time that a holder does not use: its clock may be slower than the leader's by this much."""
+"""The fraction of the TTL that a holder leaves unused, to allow for its clock running slower than the leader's."""
 RENEWALS: Final = 3
-"""Keep-alive requests within the time of a lease: one may be lost, and the next one late. etcd: 3."""
+"""The number of keep-alive requests per TTL. Three, as in etcd, tolerates one lost request followed by a late one."""
 
 
 class _Keep(enum.Enum):
-    """An enum of one member, as the type of ``ABSENT``."""
+    """A single-member enum, so that the sentinel can be used in type annotations, like ``ABSENT``."""
 
     KEEP = "KEEP"
 
@@ -50,7 +50,7 @@ class _Keep(enum.Enum):
 
 
 KEEP: Final = _Keep.KEEP
-"""As the ``lease`` of a put: the key keeps its lease, or stays without one."""
+"""Pass as the ``lease`` of a put to leave the key's current lease, or lack of one, unchanged."""
 
 Keep: TypeAlias = Literal[_Keep.KEEP]
 """The type of :data:`KEEP`."""
@@ -58,34 +58,34 @@ Keep: TypeAlias = Literal[_Keep.KEEP]
 
 @runtime_checkable
 class HeldLease(Protocol):
-    """A lease that this process holds, in a program on trio, on asyncio or on threads."""
+    """A lease held by this process, from any of the trio, asyncio and threads APIs."""
 
     @property
     def id(self) -> int:
-        """The id, as in ``Entry.lease``."""
+        """The lease ID, as reported in ``Entry.lease``."""
         ...
 
     @property
     def remaining_s(self) -> float:
-        """How long the holder may rely on the lease."""
+        """The number of seconds for which the holder can still rely on the lease."""
         ...
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class LeaseStatus:
-    """The state of a lease, as the leader counts."""
+    """The state of a lease, as reported by the leader."""
 
     id: int
     ttl_s: float
-    """The time to live, which each keep-alive grants again."""
+    """The time to live in seconds. Each keep-alive resets the remaining time to this value."""
     remaining_s: float
-    """The time until it expires, unless it is kept alive. The leader may grant more, and never less."""
+    """The seconds until the lease expires if it is not renewed. The leader may allow more time, but never less."""
     keys: tuple[str, ...]
-    """The keys attached to it, in order. In a scope: the keys of the scope, relative to it."""
+    """The keys attached to the lease, in sorted order. A scope lists only its own keys, relative to its prefix."""
 
 
 class Lease(ProcessLocal):
-    """A lease that this process holds, inside the block that ``store.lease()`` opens."""
+    """A lease held by this process, as yielded by :meth:`Store.lease`."""
 
     __slots__ = (
         "__weakref__",
@@ -111,30 +111,30 @@ class Lease(ProcessLocal):
         self._replicator = replicator
         self._revoke = revoke
         self.id: Final = lease
-        """The id, as in ``Entry.lease``. It is never granted again."""
+        """The lease ID, as reported in ``Entry.lease``. The cluster never assigns the same ID twice."""
         self.ttl_s: Final = ttl_s
-        """The time to live in seconds, which each keep-alive grants again."""
-        # As trio.current_time, in any thread.
+        """The time to live in seconds. Each renewal resets the remaining time to this value."""
+        # Equivalent to trio.current_time, but callable from any thread.
         self._now = trio.lowlevel.current_clock().current_time
         self._stall_detector = current_stall_detector()
-        # When the last answered request was sent. The body is cancelled when the time counted from then is up.
+        # When the last successful request was sent. The deadline for cancelling the body is measured from here.
         self._sent = sent
-        # The part of the TTL that the holder counts on.
+        # The portion of the TTL that the holder may rely on.
         self._span_s = min(ttl_s, replicator.lease_holders.reliance_max_s())
         self._scope = trio.CancelScope(deadline=self._expires)
         self._keep_alive_scope = trio.CancelScope()
-        # Whether the holder has ended it.
+        # Whether the holder has revoked or released the lease.
         self._ended = False
-        # Whether the block was entered.
+        # Whether the ``async with`` block has been entered.
         self._held = False
-        # Whether the time was up before an answer came: the body was cancelled.
+        # Whether the deadline passed before a renewal succeeded, which cancels the body.
         self._overdue = False
-        # The cause of the loss, if that is known.
+        # Why the lease was lost, if known.
         self._loss: ReplikvError | None = None
         register_at_fork(self)
 
     def _after_fork_in_child(self) -> None:
-        """Called in a forked child, in which the lease is not kept alive."""
+        """Invalidate the lease in a forked child, where nothing renews it."""
         self._now = _no_time
 
     def __repr__(self) -> str:
@@ -146,23 +146,28 @@ class Lease(ProcessLocal):
 
     @property
     def _lost(self) -> bool:
-        """Whether the time is up, or was up once: then the body was cancelled, though an answer may have come since."""
+        """Whether the deadline has ever passed. If so, the body was cancelled, even if a renewal succeeded later."""
         return self._overdue or self._scope.cancel_called or trio.current_time() >= self._expires
 
     @property
     def remaining_s(self) -> float:
-        """How long the holder may rely on the lease without another answer; 0 when it is over. Works in any thread."""
+        """The number of seconds for which the holder can rely on the lease without another renewal.
+
+        This is 0 once the lease has been lost or revoked. Can be read from any thread.
+        """
         if self._ended or self._overdue or self._loss is not None:
             return 0.0
         return max(0.0, self._expires - self._now())
 
     async def revoke(self) -> bool:
-        """End the lease now, delete its keys, and return whether it was there.
+        """Revoke the lease now and delete its keys, and return whether the lease still existed.
 
-        Its keys are deleted at one revision if they are few. The body continues, and the block does not raise, unless
-        the lease was lost before: then the body was cancelled, and the block raises although its body has revoked the
-        lease. The lease is not kept alive any more from this call on: if the call fails or is cancelled, the lease
-        expires by itself. Raises as :meth:`Store.put`.
+        The keys are deleted at a single revision unless there are very many; see :meth:`Store.revoke_lease`. The body
+        of the lease's block keeps running, and the block exits without an error. However, if the lease had already been
+        lost, the body has been cancelled and the block still raises.
+
+        Renewal stops as soon as this method is called. If the call is cancelled or fails, the lease simply expires.
+        Raises the same errors as :meth:`Store.put`.
         """
         self._replicator.check_thread()
         self._ended = True
@@ -174,25 +179,27 @@ class Lease(ProcessLocal):
             self._replicator.lease_holders.remove(self.id)
 
     def cleanup(self) -> trio.CancelScope:
-        """A shield for the last calls of a body, which work also when the body was cancelled.
+        """Return a shielded cancel scope for cleanup calls that must run even if the body was cancelled.
 
         ::
 
+            try:
+                ...
             finally:
                 with lease.cleanup():
                     await store.put("workers/a", "stopped")
 
-        It ends, without an error, after ``settings.shutdown_timeout_s``. Blocks that are left one after the other share
-        that time.
+        The scope exits silently after ``settings.shutdown_timeout_s``, a budget shared by blocks that exit in
+        succession.
         """
         return trio.CancelScope(deadline=self._replicator.shutdown_deadline.deadline(), shield=True)
 
-    # -- for the block -------------------------------------------------------------------------------------------------
+    # -- used by the context manager -----------------------------------------------------------------------------------
 
     @contextlib.contextmanager
     @trio.lowlevel.enable_ki_protection
     def _hold(self) -> Iterator[None]:
-        """The body runs during this block."""
+        """Register the lease as held by the current task while the body of its block runs."""
         held, task = held_leases(), trio.lowlevel.current_task()
         held.setdefault(task, []).append(self)
         self._held = True
@@ -204,15 +211,16 @@ class Lease(ProcessLocal):
                 del held[task]
 
     def _left_s(self) -> float:
-        """The time until the body has to end, for a body in another thread, which does not rely on the event loop.
+        """Return the seconds until the body must stop. Lets a body in another thread check without the event loop.
 
-        Invariant: once this has returned 0, the lease stays lost and its block raises, also if a renewal comes.
+        Invariant: once this has returned 0, the lease stays lost and its block raises, even if a renewal succeeds
+        later.
         """
         if self._overdue or self._loss is not None:
             return 0.0
         if self._ended:
             return math.inf
-        now = self._now()  # first: a renewal between the two readings must not look like a loss
+        now = self._now()  # read the clock first, so that a concurrent renewal is not mistaken for a loss
         if (left_s := self._expires - now) > 0:
             return left_s
         self._overdue = True
@@ -223,7 +231,7 @@ class Lease(ProcessLocal):
         sent, ttl_ms, _ = await self._replicator.query_lease(self.id, renew=True)
         if not ttl_ms:
             raise LeaseExpiredError(no_lease(self.id))
-        # Before the block is entered, the lease may be overdue and then be renewed.
+        # Until the block is entered, an overdue lease can still be rescued by a renewal.
         if self._held and self._scope.cancel_called:
             self._overdue = True
         self._sent = max(self._sent, sent)
@@ -233,12 +241,12 @@ class Lease(ProcessLocal):
 
     @trio.lowlevel.enable_ki_protection
     async def _keep_alive(self) -> None:
-        """Keep the lease alive. This task of the peer ends with the block, or with the cluster."""
+        """Renew the lease periodically. Runs as a task of the peer until the block exits or the cluster shuts down."""
         with self._keep_alive_scope:
             try:
                 while True:
                     await trio.sleep_until(self._sent + self._span_s / RENEWALS)
-                    with contextlib.suppress(UnavailableError):  # the time of the holder is counted meanwhile
+                    with contextlib.suppress(UnavailableError):  # the holder's deadline still applies while retrying
                         await self._renew()
             except ReplikvError as exc:
                 self._lose(exc)
@@ -247,18 +255,18 @@ class Lease(ProcessLocal):
                     self._stop()
 
     def _stop(self) -> None:
-        """The cluster is closing: the body has to end."""
+        """Mark the lease as lost and cancel the body, because the cluster is shutting down."""
         self._lose(
             ClusterClosedError(f"the cluster was closed while lease {self.id} was held: it is not kept alive any more")
         )
 
     def _lose(self, loss: ReplikvError) -> None:
-        if self._loss is None and not self._ended:  # after a revocation, an older answer may still come
+        if self._loss is None and not self._ended:  # a stale response may arrive after a revocation
             self._loss = loss
             self._scope.cancel()
 
     async def _release(self) -> None:
-        """Revoke the lease after the body has ended. If there is no time for that, it expires by itself."""
+        """Revoke the lease after the body has finished. If revocation times out, the lease is left to expire."""
         self._keep_alive_scope.cancel()
         if self._ended or isinstance(self._loss, LeaseExpiredError) or trio.current_time() >= self._expires:
             return
@@ -268,17 +276,17 @@ class Lease(ProcessLocal):
             self._replicator.shutdown_deadline.answered()
 
     def _error(self) -> ReplikvError | None:
-        """The error of a block whose body ended without one, though the lease was lost.
+        """Return the error that the block must raise if the lease was lost but the body raised nothing, or None.
 
-        The block raises it also if the body has revoked the lease since: the body was cancelled, and the scope has
-        caught that cancellation.
+        The error is raised even if the body revoked the lease after losing it, because the body was cancelled and the
+        cancel scope has swallowed that cancellation.
         """
         if not self._lost or (self._ended and not self._scope.cancel_called):
             return None
         return self._reason()
 
     def _reason(self) -> ReplikvError:
-        """Why the lease is lost. From any thread."""
+        """Return an error that explains why the lease was lost. Can be called from any thread."""
         stall = self._stall_detector.stall(self.ttl_s)
         cause = f"; {stall}" if stall else ""
         if isinstance(self._loss, LeaseExpiredError):
@@ -295,7 +303,7 @@ _held: Final = trio.lowlevel.RunVar[dict[trio.lowlevel.Task, list[Lease]]]("held
 
 
 def held_leases() -> dict[trio.lowlevel.Task, list[Lease]]:
-    """Each task of this event loop that is in the block of a lease -> its leases. The dict stays up to date."""
+    """Return a live dict that maps each task in this event loop to the leases whose blocks it is currently in."""
     try:
         return _held.get()
     except LookupError:
@@ -308,10 +316,10 @@ def _no_time() -> float:
 
 
 def lease_id(lease: HeldLease | int | None) -> int:
-    """The id of a lease for a command, 0 for none.
+    """Return the lease ID to encode in a command, or 0 for no lease.
 
-    Raises LeaseExpiredError if the block of the lease has ended or its time is up, ClusterClosedError if the cluster is
-    closing, and ConfigurationError for what is no lease.
+    Raises LeaseExpiredError if the lease's block has exited or its deadline has passed, ClusterClosedError if the
+    cluster is shutting down, and ConfigurationError if the argument is not a lease.
     """
     if lease is None:
         return 0

@@ -1,4 +1,4 @@
-"""The synchronous reads of the map: from the replica of this process, without I/O or ``await``, in any thread."""
+"""Synchronous reads of the map. They are served from this process's replica, without I/O, and work in any thread."""
 
 from __future__ import annotations
 
@@ -20,11 +20,12 @@ __all__ = ["LocalMap", "LocalReads"]
 
 
 class LocalReads(Hints, ProcessLocal):
-    """Reads of the replica's state at the time of the call, in any thread.
+    """Thread-safe reads of the local replica's current state.
 
-    All of them raise ClusterClosedError once the cluster is closed.
+    Every method raises ClusterClosedError once the cluster has shut down.
 
-    A key that cannot be stored (of another type, too long) is absent, as in any mapping.
+    As in any mapping, a key that could never be stored (because it has the wrong type or is too long) is simply
+    reported as missing.
     """
 
     __slots__ = ("_prefix", "_recent", "_replicator")
@@ -33,14 +34,14 @@ class LocalReads(Hints, ProcessLocal):
         self._replicator = replicator
         self._recent = replicator.replica.keyspace.value_cache
         self._prefix = prefix
-        """The scope: the prefix of every key of this map in the map of the whole cluster."""
+        """The scope: the prefix that is prepended to each key to form its key in the whole map."""
 
     # -- one key -------------------------------------------------------------------------------------------------------
 
     def __getitem__(self, key: str) -> Any:
-        """The value under a key, the caller's own copy. O(1). Raises KeyError."""
-        # This is the path of most reads, which costs two to three times as much as a dict in a class of one's own.
-        # ``_read`` does the same, and the rest.
+        """Return a copy of a key's value from the local replica, in O(1) time. Raise KeyError if the key is missing."""
+        # Fast path for most reads. It costs two to three times as much as a dict lookup wrapped in a user-defined
+        # class. ``_read`` handles every case, including this one.
         if type(key) is str:
             cell = self._recent.get(self._prefix + key)
             if cell:
@@ -49,11 +50,13 @@ class LocalReads(Hints, ProcessLocal):
         return self._read(key, RAISE)
 
     def __contains__(self, key: object) -> bool:
-        """Whether the key is there. O(1)."""
+        """Return whether the key exists in the local replica, in O(1) time."""
         return self._record(key) is not None
 
     def entry(self, key: str) -> Entry:
-        """The value with its revisions. O(1). Raises KeyError.
+        """Return a key's value and revision metadata from the local replica, in O(1) time.
+
+        Raises KeyError if the key is missing.
 
         >>> store.entry("feature/dark-mode")
         Entry(key='feature/dark-mode', value=True, create_revision=1, mod_revision=1, version=1, lease=None)
@@ -66,15 +69,16 @@ class LocalReads(Hints, ProcessLocal):
     # -- all keys, in order --------------------------------------------------------------------------------------------
 
     def __len__(self) -> int:
-        """How many keys there are. O(log n); O(1) without a scope."""
+        """Return the number of keys in the local replica. Takes O(1) time, or O(log n) in a scope."""
         return self.count() if self._prefix else read_consistent(self._replicator, len, count_slowly)
 
     def count(
         self, prefix: str = "", *, start: str | None = None, stop: str | None = None, revision: int | None = None
     ) -> int:
-        """The number of keys that :meth:`keys` would return, without a step for each. O(log n).
+        """Return the number of keys that :meth:`keys` would yield, in O(log n) time.
 
-        With a ``revision``, the number at that revision. O(changes since then), or O(keys) if these are fewer.
+        With ``revision``, count the keys as of that revision. This takes time proportional to the number of changes
+        since then or to the number of keys, whichever is smaller.
 
         >>> store.count("feature/")
         2
@@ -87,9 +91,11 @@ class LocalReads(Hints, ProcessLocal):
         return count_at(self._replicator, keys, check_count("revision", revision, 0))
 
     def __iter__(self) -> Iterator[str]:
+        """Iterate over the local replica's keys in ascending order."""
         return self.keys()
 
     def __reversed__(self) -> Iterator[str]:
+        """Iterate over the local replica's keys in descending order."""
         return self.keys(reverse=True)
 
     def keys(
@@ -102,19 +108,28 @@ class LocalReads(Hints, ProcessLocal):
         limit: int | None = None,
         revision: int | None = None,
     ) -> Iterator[str]:
-        """The keys in order, as of this call: changes while the iterator is used make no difference.
+        """Return an iterator over the local replica's keys, in sorted order.
 
-        ``start`` is included and ``stop`` is not, in both directions. ``limit`` counts in the direction of iteration.
-        O(log n) to begin and for each slice, O(1) per key. An iterator keeps its revision in memory until it ends. If
-        that takes too much memory, it raises CompactedError.
-
-        With a ``revision``, the keys as of that revision. Raises CompactedError if it is below the retained history,
-        and FutureRevisionError if this replica has not reached it.
+        The iterator reads the map as of this call, so later changes do not affect it. Starting the scan and fetching
+        each batch take O(log n) time, and each key takes O(1). A scan pins its revision in memory until it finishes,
+        and raises CompactedError if that would take too much memory.
 
         >>> list(store.keys("feature/", limit=2))
         ['feature/dark-mode', 'feature/search']
         >>> list(store.keys(start="a", stop="g", reverse=True))
         ['feature/search', 'feature/dark-mode']
+
+        Args:
+            prefix: Include only keys with this prefix.
+            start: The inclusive lower bound, regardless of direction.
+            stop: The exclusive upper bound, regardless of direction.
+            reverse: Iterate in descending order.
+            limit: The maximum number of keys, counted in the direction of iteration.
+            revision: Read the keys as of this revision instead of the latest one.
+
+        Raises:
+            CompactedError: ``revision`` is older than the retained history.
+            FutureRevisionError: This replica has not reached ``revision`` yet.
         """
         length = len(self._prefix)
         return (key[length:] for key, _ in self._scan(prefix, start, stop, reverse, limit, revision))
@@ -129,7 +144,9 @@ class LocalReads(Hints, ProcessLocal):
         limit: int | None = None,
         revision: int | None = None,
     ) -> Iterator[tuple[str, Any]]:
-        """As :meth:`keys`, with the values. Each value is decoded when the iterator reaches it.
+        """Return an iterator over ``(key, value)`` pairs in key order. Takes the same arguments as :meth:`keys`.
+
+        Values are decoded lazily during iteration.
 
         >>> for key, value in store.items("feature/"):
         ...     print(key, value)
@@ -150,7 +167,7 @@ class LocalReads(Hints, ProcessLocal):
         limit: int | None = None,
         revision: int | None = None,
     ) -> Iterator[Any]:
-        """As :meth:`items`, the values only, in the order of their keys.
+        """Return an iterator over the values in key order. Takes the same arguments as :meth:`keys`.
 
         >>> list(store.values("feature/", reverse=True))
         ['beta', True]
@@ -168,7 +185,9 @@ class LocalReads(Hints, ProcessLocal):
         limit: int | None = None,
         revision: int | None = None,
     ) -> Iterator[Entry]:
-        """As :meth:`items`, with the revisions: the :meth:`entry` of each key, all as of one revision of the map.
+        """Return an iterator over each key's :meth:`entry`, in key order and all from the same revision.
+
+        Takes the same arguments as :meth:`keys`.
 
         >>> [entry.version for entry in store.entries("feature/")]
         [1, 1]
@@ -181,7 +200,7 @@ class LocalReads(Hints, ProcessLocal):
 
     @property
     def revision(self) -> int:
-        """The newest revision that this replica has applied, 0 before the first. Scopes have that of the whole map."""
+        """The latest revision that this replica has applied, initially 0. A scope reports the whole map's revision."""
         keyspace = self._keyspace()
         if keyspace.sequence & 1:
             wait_for_writer(self._replicator, keyspace)
@@ -189,7 +208,9 @@ class LocalReads(Hints, ProcessLocal):
 
     @property
     def local(self) -> LocalMap:
-        """The same replica as a :class:`collections.abc.Mapping`, for code that takes one. Its ``get`` is synchronous.
+        """The local replica as a read-only :class:`collections.abc.Mapping`, for code that expects one.
+
+        Unlike the store's own ``get``, this mapping's ``get`` is a synchronous local read.
 
         >>> store.local.get("feature/none", "off")
         'off'
@@ -197,10 +218,10 @@ class LocalReads(Hints, ProcessLocal):
         return LocalMap(self)
 
     def check_thread(self) -> None:
-        """Raise WrongThreadError unless the caller runs in the event loop of the cluster.
+        """Raise WrongThreadError unless the caller is running in the cluster's event loop.
 
-        Every awaited operation does this itself. Recipes that have locks or events of their own call it before they use
-        those.
+        Every async operation performs this check automatically. Recipes call it before using their own trio locks or
+        events.
         """
         self._replicator.check_thread()
 
@@ -209,7 +230,10 @@ class LocalReads(Hints, ProcessLocal):
         return self._replicator.replica.keyspace
 
     def _read(self, key: object, default: Any) -> Any:
-        """The value under a key, or the default; KeyError if that is RAISE. See ``machine/value_cache.py``."""
+        """Return a key's value, or ``default`` if it is missing. Raise KeyError instead if ``default`` is RAISE.
+
+        Also populates the value cache; see ``machine/value_cache.py``.
+        """
         name = self._prefix + key if isinstance(key, str) else ""
         cell = self._recent.get(name)
         fills = cell is not None and not cell and not self._replicator.replica.keyspace.sequence & 1
@@ -236,13 +260,13 @@ class LocalReads(Hints, ProcessLocal):
             if sequence & 1:
                 return record_during_change(replicator, self._prefix + key)
             record = keyspace.get(self._prefix + key)
-            if keyspace.sequence == sequence and replicator.replica.keyspace is keyspace:  # no change came between
+            if keyspace.sequence == sequence and replicator.replica.keyspace is keyspace:  # no concurrent write
                 return record
 
     def _scan(
         self, prefix: str, start: str | None, stop: str | None, reverse: bool, limit: int | None, revision: int | None
     ) -> Iterator[tuple[str, Record]]:
-        # The scan pins its revision here, before the caller's generator takes its first step.
+        # The scan pins its revision now, rather than when the caller's generator is first advanced.
         keys = range_of(self._prefix, prefix, start, stop)
         if limit is not None:
             check_count("limit", limit, 0)
@@ -252,9 +276,10 @@ class LocalReads(Hints, ProcessLocal):
 
 
 class LocalMap(Mapping[str, Any]):
-    """The local replica as a read-only mapping. Changes are awaited operations of the store.
+    """The local replica as a read-only mapping. To make changes, use the store's methods.
 
-    Two reads with an ``await`` between them may see two revisions. One iteration sees one revision.
+    Separate reads may see different revisions, unless both run in the peer's event loop without yielding to it in
+    between. A single iteration always sees a single revision.
     """
 
     __slots__ = ("_reads",)
@@ -278,15 +303,15 @@ class LocalMap(Mapping[str, Any]):
         return reversed(self._reads)
 
     def keys(self) -> KeysView[str]:
-        """The keys, in order."""
+        """Return a view of the keys in sorted order."""
         return KeysView(self)
 
     def items(self) -> ItemsView[str, Any]:
-        """The pairs, in the order of their keys. Each iteration is of one revision."""
+        """Return a view of the ``(key, value)`` pairs in key order. Each iteration sees a single revision."""
         return _Items(self._reads, self)
 
     def values(self) -> ValuesView[Any]:
-        """The values, likewise."""
+        """Return a view of the values in key order. Each iteration sees a single revision."""
         return _Values(self._reads, self)
 
     def __repr__(self) -> str:
@@ -294,7 +319,7 @@ class LocalMap(Mapping[str, Any]):
 
 
 class _Items(ItemsView[str, Any]):
-    """The iterator of ItemsView looks up each key in the present map, and fails for one that was deleted meanwhile."""
+    """An ItemsView that scans one revision. The default iterator would fail on a key deleted during iteration."""
 
     def __init__(self, reads: LocalReads, mapping: Mapping[str, Any]) -> None:
         super().__init__(mapping)
@@ -305,7 +330,7 @@ class _Items(ItemsView[str, Any]):
 
 
 class _Values(ValuesView[Any]):
-    """As :class:`_Items`."""
+    """A ValuesView that scans a single revision, for the same reason as :class:`_Items`."""
 
     def __init__(self, reads: LocalReads, mapping: Mapping[str, Any]) -> None:
         super().__init__(mapping)

@@ -1,4 +1,4 @@
-"""The replicated map, as an application sees it."""
+"""The public interface of the replicated map."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ from replikv.store.watches.watch import Watch, WatchOptions
 
 __all__ = ["Store"]
 
-MAP: Final = int(CommandKind.MAP)  # an IntEnum member costs an attribute look-up per command
+MAP: Final = int(CommandKind.MAP)  # using the IntEnum member would cost an attribute lookup per command
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
@@ -56,26 +56,30 @@ _unpack_revision: Final = struct.Struct(">xQ").unpack_from
 
 
 class Store(LocalReads):
-    """One map, sorted by key, the same on every peer of the cluster: ``cluster.store``.
+    """The replicated map, sorted by key and identical on every peer. Available as ``cluster.store``.
 
-    Keys are str; the empty str is one, too. Wherever a key goes, a member of a str enum stands for its value. Values
-    are plain data: None, bool, int, float, str, bytes, list, dict, tuple (comes back as list), set, datetime, date,
-    Decimal, UUID. They are encoded by the call and decoded for each reader: changing an object after it was put, or
-    read, changes no replica.
+    Keys are strings, including the empty string. A member of a string enum can be used wherever a key is expected.
+    Values are plain data: None, bool, int, float, str, bytes, list, dict, tuple (read back as a list), set, datetime,
+    date, Decimal and UUID. Values are encoded on write and decoded for each reader, so mutating an object after writing
+    or reading it never affects a replica. The map's *revision* increases by one with each command that changes
+    something.
 
-    Reads without ``await`` are from the replica of this process, which may be behind the newest committed state. They
-    see everything that this process has awaited. Awaited operations work from any peer. Unless their docstring says
-    otherwise, they return when a majority has the change on disk and this replica has applied it, they take effect once
-    however often the network fails, and they raise
+    Local reads, such as ``store[key]`` and :meth:`items`, are served from this process's replica. They may lag behind
+    the latest committed state, but they always reflect the operations that this process has completed.
 
-    - EncodingError, or ValueTooLargeError: the key or the value cannot be stored; nothing was proposed;
-    - LeaseExpiredError: the lease of the put has ended; QuotaExceededError: the map would exceed a limit of the
-      cluster. Nothing was changed;
-    - UnavailableError: surely not applied within ``settings.request_timeout_s``;
-    - OutcomeUnknownError: it may have been applied, or may be later. ``cluster.outcome(error.token)`` settles it;
-    - ClusterClosedError.
+    All other operations go through the cluster, and work on any peer. Unless documented otherwise, a write returns once
+    a majority has it on disk and this replica has applied it. It takes effect only once, however often the network
+    fails, and it can raise these errors:
 
-    A cancelled operation may have been applied, or may be later. *Revisions* count the commands that changed something.
+    - EncodingError or ValueTooLargeError: the key or value cannot be stored. Nothing was proposed.
+    - LeaseExpiredError: the given lease has expired or was revoked. Nothing was changed.
+    - QuotaExceededError: the map would exceed one of the cluster's limits. Nothing was changed.
+    - UnavailableError: the write was definitely not applied within ``settings.request_timeout_s``.
+    - OutcomeUnknownError: the write may have been applied, or may be applied later. Call
+      ``cluster.outcome(error.token)`` to find out.
+    - ClusterClosedError: the cluster is not running.
+
+    If a write is cancelled, it may have been applied, or may be applied later.
     """
 
     __slots__ = ("_hub", "_key_bytes_max", "_propose", "_settings", "_value_bytes_max")
@@ -92,9 +96,10 @@ class Store(LocalReads):
         return f"<Store {self._prefix!r}>" if self._prefix else "<Store>"
 
     def scoped(self, prefix: str) -> Store:
-        """The same interface for the keys under a prefix, relative to it. Takes no time; scopes nest.
+        """Return a view of the keys under a prefix, with the same interface and with keys relative to the prefix.
 
-        Revisions are those of the whole map. No separator is added to ``prefix``: end it with one.
+        Scopes are free to create and can be nested. They share the revision numbers of the whole map. No separator is
+        appended to ``prefix``, so include one yourself.
 
         >>> list(store.scoped("feature/").keys())
         ['dark-mode', 'search']
@@ -110,11 +115,11 @@ class Store(LocalReads):
         upgrade: Mapping[int, Upgrade] | None = None,
         ignore_unknown: bool = False,
     ) -> TypedStore[T]:
-        """The keys under a prefix, with values of one class instead of plain data.
+        """Return a view of the keys under a prefix whose values are instances of one class instead of plain data.
 
-        The class is a dataclass or an attrs class, or with ``replikv[msgspec]`` or ``replikv[pydantic]`` installed, a
-        msgspec Struct or a pydantic model. The map stores a dict of its fields, and of ``"schema-version"``, which
-        untyped readers can read, too. Call this once, and keep the result.
+        The class can be a dataclass or an attrs class, a msgspec Struct (with ``replikv[msgspec]``), or a pydantic
+        model (with ``replikv[pydantic]``). Each value is stored as a dict of its fields plus ``"schema-version"``, so
+        untyped readers can still read it. Call this method once and keep the result.
 
         ::
 
@@ -122,38 +127,45 @@ class Store(LocalReads):
             await users.put("ann", User("Ann", email="ann@example.org"))
 
         Args:
-            prefix: of all keys. No separator is added: end it with one.
-            record_class: the class.
-            version: of the class. Raise it when stored values of the old class cannot be read as the new one.
-            upgrade: version -> a function that converts the fields of this version to those of the next one, both as
-                plain data. 0 is the version of values that were put untyped.
-            ignore_unknown: whether to ignore stored fields that the class does not have. They are lost when the value
-            is
-                put again. By default they are an error.
+            prefix: The prefix of all keys. No separator is appended, so include one yourself.
+            record_class: The class of the values.
+            version: The schema version. Increase it when values stored by the old class can no longer be read as the
+                new one.
+            upgrade: Maps each version to a function that converts that version's fields to those of the next version,
+                both as plain data. Values that were written without a type have version 0.
+            ignore_unknown: Ignore stored fields that the class does not define, instead of treating them as an error.
+                Such fields are lost when the value is written back.
 
-        Raises ConfigurationError, with the reason, for a class that cannot be stored.
+        Raises:
+            ConfigurationError: Instances of the class cannot be stored. The message explains why.
         """
         schema = Schema(record_class, version, upgrade or {}, ignore_unknown, self._value_bytes_max)
         return TypedStore(self.scoped(prefix), schema)
 
-    # -- changes of one key --------------------------------------------------------------------------------------------
+    # -- single-key writes ---------------------------------------------------------------------------------------------
 
     async def put(
         self, key: str, value: Any, *, lease: HeldLease | int | Keep | None = None, ttl_s: float | None = None
     ) -> int:
         """Set a key, and return the revision of the change.
 
-        With a ``lease`` the key is deleted when the lease ends. Without one it stays, also if it had a lease before.
-        With ``lease=replikv.KEEP`` the key keeps its lease, or stays without one. If the key is absent, that raises
-        LeaseExpiredError: a key that had a lease must not come back without one.
+        See :class:`Store` for the errors that any write can raise.
 
-        With ``ttl_s`` the key gets a lease of its own, which nobody keeps alive: it is deleted after that time, or
-        later if the leader changes. The lease counts against ``settings.leases_max`` until then.
+        Args:
+            key: The key to set.
+            value: The new value.
+            lease: A lease, or a lease ID, to attach the key to. The key is deleted when the lease expires or is
+                revoked. By default the key is permanent, even if it had a lease before. Pass ``replikv.KEEP`` to leave
+                the key's current lease (or lack of one) unchanged. ``KEEP`` raises LeaseExpiredError if the key does
+                not exist, so that an expired key cannot come back without a lease.
+            ttl_s: Delete the key after this many seconds, or later if the leader changes. The key gets a dedicated
+                lease that is never renewed, and that counts against ``settings.leases_max`` until it expires. Cannot be
+                combined with ``lease``.
         """
         if ttl_s is not None:
             if lease is not None:
                 raise ConfigurationError("a key has one lease: give either lease= or ttl_s=")
-            self._key(key), self._value(key, value)  # what cannot be stored costs no lease
+            self._key(key), self._value(key, value)  # validate first, so that a bad put does not waste a lease
             lease = await self.grant_lease(ttl_s)
         if lease is KEEP:
             return (await self.txn((), [Put(key, value, KEEP)])).revision
@@ -166,12 +178,12 @@ class Store(LocalReads):
         return revision
 
     async def delete(self, key: str) -> bool:
-        """Delete a key, and return whether it was there. A delete of nothing takes no revision."""
+        """Delete a key, and return whether it existed. Deleting a missing key does not create a new revision."""
         result = await self._run(commands.encode_delete(self._key(key)))
         return commands.decode_outcome_result(result).done
 
     async def pop(self, key: str, default: Any = RAISE) -> Any:
-        """Delete a key and return its value, or ``default`` if it was not there. Without a default: KeyError."""
+        """Delete a key and return its value. If the key is missing, return ``default`` if given, or raise KeyError."""
         result = await self._run(commands.encode_pop(self._key(key)))
         value = commands.decode_old_value_result(result).value
         if value is not None:
@@ -181,9 +193,9 @@ class Store(LocalReads):
         return default
 
     async def setdefault(self, key: str, value: Any, *, lease: HeldLease | int | None = None) -> Any:
-        """Set a key unless it is there, and return its value after that, as a reader gets it.
+        """Set a key only if it does not exist, and return the key's resulting value as a reader would see it.
 
-        The ``lease`` is for a key that is set. An existing key keeps its own.
+        ``lease`` applies only if the key is created. An existing key keeps its current lease.
         """
         data = self._value(key, value)
         number = await self._lease(lease)
@@ -192,9 +204,10 @@ class Store(LocalReads):
         return decode_value(data if old is None else old)
 
     async def increment(self, key: str, by: int = 1) -> int:
-        """Add to an int, 0 if the key is not there, and return the sum.
+        """Atomically add ``by`` to an integer value, and return the new value. A missing key counts as 0.
 
-        Raises EncodingError if the stored value is not an int (a bool is not). Then nothing was added, on any replica.
+        Raises EncodingError, without changing any replica, if the stored value is not an int. A bool is not accepted as
+        an int.
         """
         if type(by) is not int:
             raise EncodingError(f"increment adds an int, not {type(by).__qualname__}: {short_repr(by)}")
@@ -205,19 +218,20 @@ class Store(LocalReads):
     async def compare_and_set(
         self, key: str, expected: Any | Absent, value: Any | Absent, *, lease: HeldLease | int | Keep | None = None
     ) -> bool:
-        """Set a key if it holds a value equal to ``expected``, and return whether it did.
+        """Set a key only if its current value equals ``expected``, and return whether it was set.
 
-        Equality is Python's, of the values as a reader would get them: ``1 == 1.0 == True``. But nan equals nan, so a
-        loop of reading and setting ends when there are no other writers. ``ABSENT`` stands for no value: as
-        ``expected`` the key must be absent, as ``value`` the key is deleted. ``lease`` is as in ``put``. If nothing is
-        set, this takes no revision.
+        Values are compared after decoding, using Python equality, so ``1 == 1.0 == True``. The one exception is that
+        NaN equals NaN, which guarantees that a read-modify-write loop terminates when there are no other writers.
+
+        Pass ``ABSENT`` as ``expected`` to require that the key does not exist, or as ``value`` to delete the key.
+        ``lease`` works as in :meth:`put`. A failed comparison does not create a new revision.
         """
         name = self._key(key)
         old = None if expected is ABSENT else self._value(key, expected)
         new = None if value is ABSENT else self._value(key, value)
         change = Delete(key) if new is None else Put(key, value, lease)
         payload = commands.encode_compare_and_set(name, old, new, 0 if lease is KEEP else await self._lease(lease))
-        self._check_size(len(payload))  # of two values
+        self._check_size(len(payload))  # the command holds two values
         if old is not None and not equals_itself(old):
             return await self._set_if_same(key, decode_value(old), change)
         if lease is KEEP:
@@ -225,9 +239,10 @@ class Store(LocalReads):
         return commands.decode_outcome_result(await self._run(payload)).done
 
     async def _set_if_same(self, key: str, expected: Any, change: Put | Delete) -> bool:
-        """As ``compare_and_set``, for a value that contains a nan, and so does not equal itself for a replica.
+        """Implement ``compare_and_set`` for a value containing NaN, which never compares equal on a replica.
 
-        It is compared here, with the value of this replica. Then the change is made if the key has not changed since.
+        The value is compared locally instead, and the change is then applied only if the key has not been modified
+        since.
         """
         fresh = False
         while True:
@@ -235,7 +250,7 @@ class Store(LocalReads):
             if record is not None and same_values(expected, decode_value(value_of(record))):
                 if await self.txn([Compare.mod_revision(key, "==", mod_revision_of(record))], [change]):
                     return True
-                fresh = True  # this replica has applied the change that was in between
+                fresh = True  # this replica has now applied the conflicting change
             elif fresh:
                 return False
             else:
@@ -245,9 +260,10 @@ class Store(LocalReads):
     async def replace(
         self, key: str, value: Any, *, revision: int, lease: HeldLease | int | Keep | None = None
     ) -> bool:
-        """Set a key if its ``mod_revision`` is still ``revision`` (0: if it is not there), and return whether it was.
+        """Set a key only if its ``mod_revision`` still equals ``revision``, and return whether it was set.
 
-        Unlike ``compare_and_set``, it notices a value that was changed and changed back. ``lease`` is as in ``put``.
+        Pass ``revision=0`` to require that the key does not exist. Unlike :meth:`compare_and_set`, this detects a value
+        that was changed and then changed back. ``lease`` works as in :meth:`put`.
         """
         check_count("revision", revision, 0)
         if lease is KEEP:
@@ -257,15 +273,17 @@ class Store(LocalReads):
         result = await self._run(commands.encode_replace(self._key(key), data, revision, number))
         return commands.decode_outcome_result(result).done
 
-    # -- changes of many keys ------------------------------------------------------------------------------------------
+    # -- multi-key writes ----------------------------------------------------------------------------------------------
 
     async def update(self, mapping: Mapping[str, Any], *, lease: HeldLease | int | Keep | None = None) -> int:
-        """Set many keys at one revision, and return it: no reader ever sees a part of the update.
+        """Set several keys atomically, and return the revision of the change. Readers never see a partial update.
 
-        Raises ValueTooLargeError for more than ``settings.operations_per_command_max`` keys, or more than
-        ``settings.command_bytes_max`` bytes of keys and values. An empty mapping changes nothing, and returns the
-        newest revision of this replica. ``lease`` is as in ``put``, for all keys. With ``replikv.KEEP``, the limit is a
-        third as many keys.
+        An empty mapping changes nothing and returns this replica's latest revision. ``lease`` works as in :meth:`put`
+        and applies to every key.
+
+        Raises:
+            ValueTooLargeError: There are more than ``settings.operations_per_command_max`` keys (a third of that with
+                ``replikv.KEEP``), or the keys and values exceed ``settings.command_bytes_max`` bytes.
         """
         if not isinstance(mapping, Mapping):
             raise EncodingError(f"update takes a mapping, not {type(mapping).__qualname__}: make it a dict")
@@ -291,11 +309,11 @@ class Store(LocalReads):
         return commands.decode_put_result(await self._run(payload))
 
     async def delete_prefix(self, prefix: str) -> int:
-        """Delete all keys that begin with ``prefix`` (``""``: all keys), and return how many there were.
+        """Delete every key that starts with ``prefix``, and return the number of keys deleted.
 
-        Up to ``settings.operations_per_command_max`` keys are deleted atomically. More keys take several steps in key
-        order, each of them atomic and a revision of its own. If a step fails, the earlier ones have taken effect: call
-        this again.
+        An empty prefix deletes all keys. Up to ``settings.operations_per_command_max`` keys are deleted atomically.
+        Larger ranges are deleted in key order in several atomic batches, each with its own revision. If a batch fails,
+        the earlier batches remain in effect; call the method again to finish.
         """
         data = self._key(check_text("prefix", prefix))
         payload = commands.encode_delete_prefix(data, self._operations_max())
@@ -311,7 +329,7 @@ class Store(LocalReads):
     async def txn(
         self, compares: Iterable[Compare], then: Iterable[Operation], otherwise: Iterable[Operation] = ()
     ) -> TxnResult:
-        """Do ``then`` if all comparisons hold, otherwise ``otherwise``: atomically, in one round trip.
+        """Atomically run ``then`` if all comparisons hold, or ``otherwise`` if they do not, in a single round trip.
 
         ::
 
@@ -321,18 +339,23 @@ class Store(LocalReads):
             if not taken:
                 print("held by", taken.results[0].value)
 
-        Operations are Put, Delete, DeleteRange, Get, GetRange and Txn. They are done in order. Reads see the earlier
-        writes, and all changes have one revision. All comparisons, those of a nested Txn included, are of the state
-        before. No key may be put twice, or put and deleted.
+        The available operations are Put, Delete, DeleteRange, Get, GetRange and Txn. They run in order, reads see the
+        transaction's earlier writes, and all changes share one revision. All comparisons, including those in a nested
+        Txn, are evaluated against the state before the transaction. A key cannot be put twice, or both put and deleted.
 
-        Limits: comparisons, operations and the keys of their ranges are together at most
-        ``settings.operations_per_command_max``. The records that are read take at most 2 MiB, unless it is a single
-        one. Txns are nested at most 16 deep.
+        The comparisons, the operations and the keys in their ranges together must not exceed
+        ``settings.operations_per_command_max``. A transaction can read at most 2 MiB, unless it reads only a single
+        record. Transactions can be nested up to 16 levels deep.
 
-        Raises, beside what every operation does, DuplicateKeyError for a key that would be written twice,
-        ConfigurationError for any other transaction that makes no sense, RangeTooLargeError where its ranges turned out
-        to have too many keys, QuotaExceededError where a limit of the map was reached, LeaseExpiredError for a Put with
-        a lease that is gone: then nothing was changed, on any replica.
+        In addition to the errors listed under :class:`Store`, this can raise the following, none of which changes any
+        replica.
+
+        Raises:
+            DuplicateKeyError: A key would be written twice.
+            ConfigurationError: The transaction is invalid in some other way.
+            RangeTooLargeError: The transaction's ranges contain too many keys.
+            QuotaExceededError: The map has reached one of its limits.
+            LeaseExpiredError: A Put refers to a lease that no longer exists.
         """
         txn = Txn(compares, then, otherwise)
         while True:
@@ -350,10 +373,10 @@ class Store(LocalReads):
                 (inner,) = result.results
                 assert isinstance(inner, TransactResult)
                 return convert_result(txn, inner, revision, self._prefix)
-            # The lease of a KEEP was changed meanwhile. This replica has applied that change by now.
+            # The lease of a key put with KEEP changed concurrently. This replica has now applied that change, so retry.
 
     async def transact(self, fn: Callable[[Transaction, *Ts], T], *args: *Ts) -> T:
-        """Run ``fn(tx, *args)`` as one transaction, again after a conflict, and return what it returns.
+        """Run ``fn(tx, *args)`` as a single transaction, retrying on conflict, and return its result.
 
         ::
 
@@ -365,30 +388,36 @@ class Store(LocalReads):
 
             await store.transact(transfer, "accounts/alice", "accounts/bob", 10)
 
-        The function is synchronous. It reads one revision of this replica, and its writes are collected until it
-        returns. They are made at one revision if nothing that the function has read was changed meanwhile, by any peer.
-        Otherwise the function runs again, on the newer state: so it must only compute. Transactions are strictly
-        serializable: each takes effect at one moment between the call and its return, and all that it has read, missing
-        keys and ranges included, is the state of that moment. This holds for transactions that only read, too; they
-        propose nothing.
+        The function must be synchronous. It reads from a single revision of this replica, and its writes are buffered
+        until it returns. The writes are then committed at one revision, provided that no peer has changed anything the
+        function read. Otherwise the function runs again on the newer state, so it must have no side effects.
 
-        An exception of the function passes to the caller, after the state that it has read was confirmed. Nothing is
-        changed then.
+        Transactions are strictly serializable: each takes effect at a single point between the call and its return, and
+        everything it read, including missing keys and ranges, reflects the state at that point. This also holds for
+        read-only transactions, which propose nothing.
 
-        All runs share one ``settings.request_timeout_s``. Raises as every operation does; UnavailableError also if what
-        the function reads was changed in every run; QuotaExceededError and LeaseExpiredError as ``txn`` does.
+        If the function raises an exception, nothing is changed, and the exception propagates to the caller once the
+        function's reads have been validated.
+
+        All attempts share a single ``settings.request_timeout_s``. In addition to the errors listed under
+        :class:`Store`, this raises UnavailableError if every attempt conflicts with another write. It raises
+        QuotaExceededError and LeaseExpiredError in the same cases as :meth:`txn`.
         """
         return await run_transaction(self._replicator, self._propose, self._prefix, fn, args)
 
-    # -- reads that wait -----------------------------------------------------------------------------------------------
+    # -- linearizable reads and history --------------------------------------------------------------------------------
 
     async def get(self, key: str, default: Any = None, *, revision: int | None = None) -> Any:
-        """The value under a key, or ``default``: linearizable, from any peer.
+        """Return a key's value, or ``default`` if the key is missing. The read is linearizable on any peer.
 
-        With a ``revision``, the value at that revision. The past does not change, so this needs no other peer, unless
-        this replica has not reached the revision. Raises CompactedError for a revision below the retained history, and
-        FutureRevisionError for one that does not exist yet. Never raises OutcomeUnknownError. Cancelling it has no
-        effect on the map.
+        With ``revision``, return the value as of that revision. History is immutable, so such a read contacts other
+        peers only if this replica has not reached the revision yet.
+
+        This method never raises OutcomeUnknownError. A cancelled call has no side effects.
+
+        Raises:
+            CompactedError: ``revision`` is older than the retained history.
+            FutureRevisionError: ``revision`` does not exist yet.
         """
         self._key(key)
         if revision is None:
@@ -399,21 +428,26 @@ class Store(LocalReads):
         return default if record is None else decode_value(value_of(record))
 
     async def compact(self, revision: int) -> int:
-        """Delete the history below a revision, on every peer, and return the oldest revision that can still be read.
+        """Discard the history before ``revision`` on every peer, and return the oldest revision that is still readable.
 
-        Rarely needed: the leader limits the history by ``settings.history_revisions``, ``history_bytes_max`` and
-        ``history_age_s``. The revision itself can still be read, and watched from; earlier ones raise CompactedError.
-        The present state does not change. Iterators that exist continue, and so do watches that keep up. In a scope,
-        too, it compacts the whole map. Raises FutureRevisionError for a revision that does not exist yet.
+        This is rarely needed, because the leader compacts the history automatically according to
+        ``settings.history_revisions``, ``history_bytes_max`` and ``history_age_s``.
+
+        You can still read or watch from ``revision`` itself, but earlier revisions raise CompactedError. The current
+        state is unaffected, as are open iterators and watches that are keeping up. Compaction always applies to the
+        whole map, even when called on a scope.
+
+        Raises:
+            FutureRevisionError: ``revision`` does not exist yet.
         """
         await self._reach(check_count("revision", revision, 0))
         return commands.decode_compact_result(await self._run(commands.encode_compact(revision)))
 
     async def barrier(self) -> None:
-        """Return when this replica has applied everything that was committed before the call.
+        """Wait until this replica has applied everything that was committed before the call.
 
-        Synchronous reads after it are at least as new as that. Raises UnavailableError if no leader has answered in
-        time. Cancelling it has no effect on the map.
+        Local reads made afterwards are at least that fresh. Raises UnavailableError if no leader responds in time. A
+        cancelled call has no side effects.
         """
         await self._replicator.barrier()
 
@@ -434,7 +468,7 @@ class Store(LocalReads):
         snapshot: bool = False,
         buffer: int = 1024,
     ) -> AbstractAsyncContextManager[Watch]:
-        """Every committed change of the keys that begin with ``prefix``: once, in revision order, without a gap.
+        """Watch the keys that start with ``prefix``, receiving each committed change once, in order and without gaps.
 
         ::
 
@@ -442,45 +476,47 @@ class Store(LocalReads):
                 async for change in changes:
                     ...
 
-        From the moment when the block is entered, no change is missed: not by a change of leader, not by a snapshot
-        that this replica installs, and not by a restart with ``since=`` the last revision that was processed.
+        Once the watch has started, no change is missed, even if the leader changes or this replica installs a snapshot.
+        To resume after a restart without missing a change, pass the last revision you processed as ``since``. The watch
+        starts when the block is entered.
 
         Args:
-            prefix: "" for all keys (of the scope).
-            key: this key only; not together with a prefix or range.
-            start: only keys from this one on. With ``stop`` or ``prefix``, all conditions must hold.
-            stop: only keys below this one.
-            kinds: only changes of these kinds, as in ``{"delete", "expire"}``; all by default. The state of
-                ``snapshot`` consists of puts.
-            previous: whether to set ``Change.previous`` and ``Change.previous_entry``. Without it they are None, which
-                saves their decoding.
-            progress: whether to add marks: changes of kind "progress". All changes up to the revision of a mark come
-                before it. There is one at the end of the state, one at the end of the history, and one when there was
-                no change for ``settings.watch_progress_interval_s`` while other keys were changed. The revision of a
-                mark can be used for ``since=``, and stays within the history. :meth:`Watch.request_progress` requests a
-                single mark.
-            coalesce: whether to keep only the newest of the waiting changes of each key. It has its own revision, and
-            as
-                ``previous`` the value before the oldest of them (``created`` likewise). So many changes of few keys
-                never make a reader lag. Revisions still ascend, but a reader may see a part of an ``update`` whose
-                other keys were changed again.
-            since: begin after this revision, with changes from the retained history. If this replica has not reached
-            it,
-                entering the block waits for that. By default the watch begins when the block is entered.
-            snapshot: begin with the state at the time when the block is entered: as puts without a previous value, in
-                key order, all with the revision of that state. Later changes follow. Not together with ``since``.
-            buffer: how many changes may wait for the reader; a single revision may be larger.
+            prefix: Watch only keys with this prefix. The default matches every key in the scope.
+            key: Watch only this key. Cannot be combined with a prefix or range.
+            start: Watch only keys greater than or equal to this one. If combined with ``stop`` or ``prefix``, a key
+                must satisfy every condition.
+            stop: Watch only keys less than this one.
+            kinds: Report only these kinds of change, such as ``{"delete", "expire"}``. Defaults to all kinds. The
+                initial state from ``snapshot`` is reported as puts.
+            previous: Whether to populate ``Change.previous`` and ``Change.previous_entry``. If false, both are None,
+                which saves decoding them.
+            progress: Whether to emit progress notifications, which are changes of kind "progress". A notification
+                guarantees that all changes up to its revision have been delivered. One is sent after the initial state,
+                one after the history has been replayed, and one whenever only unwatched keys have changed for
+                ``settings.watch_progress_interval_s``. Its revision can be passed as ``since``, which keeps your
+                bookmark within the retained history. Use :meth:`Watch.request_progress` to request a single
+                notification.
+            coalesce: Whether to keep only the latest pending change for each key, so that frequent changes to a few
+                keys never make the reader lag. A coalesced change has its own revision, but takes ``previous`` and
+                ``created`` from the oldest change it replaces. Revisions still increase, but the reader may see only
+                part of an ``update`` if its other keys have changed again.
+            since: Start after this revision, replaying changes from the retained history. If this replica has not
+                reached the revision yet, starting the watch waits until it has. By default, only new changes are
+                reported.
+            snapshot: First report the state at the start of the watch, as puts in key order that have no previous value
+                and all carry that state's revision. Later changes follow. Cannot be combined with ``since``.
+            buffer: The maximum number of changes waiting to be read. A single revision may exceed this limit.
 
         Raises:
-            CompactedError: when the block is entered, ``since`` is below the retained history; or from the iterator,
-            the
-                reader was so slow that the next changes are no longer retained.
-            LaggedError: from the iterator: the buffer was full. A watch with ``since=error.revision`` continues without
-                a gap.
-            ConfigurationError: arguments contradict each other; or, when the block is entered, ``settings.watches_max``
-                watches are open in this process.
-            FutureRevisionError: when the block is entered, the revision ``since`` does not exist yet.
-            ClusterClosedError: when the block is entered, or from the iterator, which never ends without an error.
+            CompactedError: At the start, if ``since`` is older than the retained history. During iteration, if the
+                reader fell so far behind that the next changes have been compacted.
+            LaggedError: During iteration, if the buffer overflowed. Open a new watch with ``since=error.revision`` to
+                resume without a gap.
+            ConfigurationError: The arguments conflict or, at the start, this process already has
+                ``settings.watches_max`` open watches.
+            FutureRevisionError: At the start, if the revision ``since`` does not exist yet.
+            ClusterClosedError: At the start or during iteration, if the cluster is not running. Iteration only ever
+                ends with an exception.
         """
         selection = select(self._prefix, prefix, key, start, stop, kinds)
         options = WatchOptions(selection, self._prefix, check_count("buffer", buffer, 1), previous, progress, coalesce)
@@ -515,22 +551,28 @@ class Store(LocalReads):
         buffer: int = 1024,
         on_error: Callable[[Exception], object] | None = None,
     ) -> Subscription:
-        """Call ``callback(change)`` for each change, as :meth:`watch` would give it, from this call on.
+        """Call ``callback(change)`` for every change from now on. The options are the same as for :meth:`watch`.
 
-        Both callbacks may be plain or async functions. They run in a task of the subscription, one call at a time, in
-        order. A slow callback delays nothing else. If it raises, the error is logged, ``on_error`` is called with it,
-        and the next change follows: a change is never repeated. With ``snapshot=True`` the state at this call comes
-        first.
+        ``callback`` and ``on_error`` may be regular or async functions. They run in the subscription's own task, one
+        call at a time and in order, so a slow callback delays nothing else. If ``callback`` raises an exception, the
+        exception is logged and passed to ``on_error``, and delivery continues with the next change; a change is never
+        redelivered. With ``snapshot=True``, the current state is delivered first.
 
-        If the callback does not keep up, ``on_error`` gets a LaggedError, and the changes follow from the retained
-        history. If they are no longer retained, ``on_error`` gets a CompactedError, and changes are missed. The
-        subscription then continues from the oldest retained revision, ``error.revision``; with ``snapshot=True``, with
-        the present state, so ``on_error`` should discard the former one. The subscription ends with the cluster, or by
-        its ``cancel()``.
+        If the callback falls behind, ``on_error`` receives a LaggedError, and the subscription catches up from the
+        retained history. If that part of the history has been compacted, ``on_error`` receives a CompactedError, and
+        some changes are missed. The subscription then resumes from the oldest retained revision, ``error.revision``.
+        With ``snapshot=True``, it delivers the current state again instead, so ``on_error`` should discard any state
+        received earlier.
 
-        Raises CompactedError for a ``since`` below the retained history, ConfigurationError as ``watch`` does, and
-        ClusterClosedError. This call cannot wait to find out whether the revision ``since`` exists. If it does not,
-        ``on_error`` gets the FutureRevisionError, it is logged, and the subscription ends.
+        The subscription lasts until you call its ``cancel()`` method or the cluster shuts down.
+
+        This call does not wait to check that the revision ``since`` exists. If it does not exist, a FutureRevisionError
+        is logged and passed to ``on_error``, and the subscription stops.
+
+        Raises:
+            CompactedError: ``since`` is older than the retained history.
+            ConfigurationError: In the same cases as :meth:`watch`.
+            ClusterClosedError: The cluster is not running.
         """
         selection = select(self._prefix, prefix, key, start, stop, kinds)
         options = WatchOptions(selection, self._prefix, check_count("buffer", buffer, 1), previous, progress, coalesce)
@@ -552,7 +594,7 @@ class Store(LocalReads):
         return subscription
 
     async def _reach_bookmark(self, since: int | None) -> None:
-        """Wait until this replica has this revision, also while there is no leader.
+        """Wait until this replica has reached the revision ``since``, retrying while there is no leader.
 
         Raises FutureRevisionError if the revision does not exist.
         """
@@ -561,7 +603,7 @@ class Store(LocalReads):
                 return await self._reach(since or 0)
 
     async def _reach(self, revision: int) -> None:
-        """Return when this replica has a revision. Raises FutureRevisionError and UnavailableError."""
+        """Wait until this replica has reached a revision. May raise FutureRevisionError or UnavailableError."""
         self.check_thread()
         if revision <= self._keyspace().revision:
             await trio.lowlevel.checkpoint()
@@ -583,7 +625,7 @@ class Store(LocalReads):
     # -- leases --------------------------------------------------------------------------------------------------------
 
     def lease(self, ttl_s: float = 10.0) -> AbstractAsyncContextManager[Lease]:
-        """Hold a lease for a block: keys that are put with it are deleted when the block ends or this process dies.
+        """Return a context manager that holds a lease, whose keys are deleted when the block exits or the process dies.
 
         ::
 
@@ -591,23 +633,27 @@ class Store(LocalReads):
                 await store.put("services/a", "10.0.0.1:80", lease=lease)
                 ...
 
-        The lease is kept alive in the background, also across changes of leader. The holder counts from sending the
-        last request that was answered, and uses nine tenths of the granted time. If that time is up, because the
-        cluster did not answer, the body is cancelled *before* the cluster deletes the keys, and the block raises
-        LeaseExpiredError. It raises the same if the lease was revoked elsewhere. A process that was paused may continue
-        after its lease has ended: where that matters, use a fencing token (docs/locks.md).
+        The lease is renewed in the background, even across leader changes. The holder relies on it for 90% of the TTL,
+        measured from when it sent the last successful renewal. If that time runs out because the cluster is not
+        responding, the body is cancelled *before* the cluster deletes the keys, and the block raises LeaseExpiredError.
+        The block raises the same error if the lease is revoked elsewhere. A process that was paused may keep running
+        after its lease has expired; where that matters, use a fencing token (see docs/locks.md).
 
-        Leaving the block revokes the lease, also when the block is cancelled. That takes at most
-        ``settings.shutdown_timeout_s``, which blocks that are left one after the other share. If it fails, the lease
-        expires by itself. An exception of the body leaves unwrapped. When the cluster closes before the block ends, the
-        body is cancelled, the lease is revoked after the body, and the block raises ClusterClosedError. If entering the
-        block is cancelled, a lease may be left, which expires.
+        Leaving the block revokes the lease, even on cancellation. Revocation takes at most
+        ``settings.shutdown_timeout_s``, a budget shared by blocks that exit in succession. If revocation fails, the
+        lease simply expires. An exception raised in the body propagates unchanged.
+
+        If the cluster shuts down while the block is active, the body is cancelled, the lease is revoked once the body
+        has finished, and the block raises ClusterClosedError. If the call is cancelled while entering the block, it may
+        leave behind a lease, which expires on its own.
+
+        Entering the block can raise the same errors as :meth:`put`, including QuotaExceededError if there are too many
+        leases.
 
         Args:
-            ttl_s: how long the keys outlive a process that died. At least two heartbeats. With less than three times
-                ``settings.election_timeout_s``, a change of leader may end the lease.
-
-        Raises as :meth:`put` when it is entered; QuotaExceededError when there are too many leases.
+            ttl_s: How long the keys outlive a process that has died, in seconds. Must be at least two heartbeat
+                intervals. If it is less than three times ``settings.election_timeout_s``, the lease may be lost during
+                a leader change.
         """
         return self._leased(ttl_s)
 
@@ -619,7 +665,7 @@ class Store(LocalReads):
         lease = Lease(self._replicator, self.revoke_lease, await self.grant_lease(ttl_s), ttl_s, sent)
         self._replicator.shutdown_deadline.answered()
         await self._replicator.hold_lease(lease.id)
-        if trio.current_time() - sent > ttl_s / 2:  # the grant took so long that little time is left for the body
+        if trio.current_time() - sent > ttl_s / 2:  # the grant was slow, leaving little time for the body
             await lease._renew()
         self._replicator.start_soon(lease._keep_alive, f"lease {lease.id}")
         lease_holders = self._replicator.lease_holders
@@ -636,16 +682,22 @@ class Store(LocalReads):
         if error is not None:
             raise error
 
-    async def grant_lease(self, ttl_s: float, *, id: int | None = None) -> int:  # noqa: A002  # as LeaseStatus.id
-        """Grant a lease that you keep alive yourself by :meth:`keep_alive`, and return its id.
+    async def grant_lease(self, ttl_s: float, *, id: int | None = None) -> int:  # noqa: A002  # matches LeaseStatus.id
+        """Grant a lease that you renew yourself with :meth:`keep_alive`, and return its ID.
 
-        It expires ``ttl_s`` after this call at the earliest. If this is cancelled, a lease may be left, which expires.
-        Raises as :meth:`put`, and QuotaExceededError if there are too many leases.
+        If the call is cancelled, it may leave behind a lease, which expires on its own. Besides the errors below, this
+        can raise the same errors as :meth:`put`.
 
-        By default the id is a new one. With ``id=`` you choose it, from 1 to 2**63 - 1, for processes that find a lease
-        by a number that they agree on. Raises LeaseExistsError if there is a lease with this id. The id of a lease that
-        has ended can be chosen again. The 2**40 ids from 2**48 on cannot be chosen, since the cluster itself grants
-        them. Raises UnavailableError while a member runs a version of replikv without chosen ids.
+        Args:
+            ttl_s: The time to live. The lease expires no sooner than this many seconds after the call.
+            id: An explicit lease ID from 1 to 2**63 - 1, for processes that locate a lease by an agreed number. The
+                2**40 IDs starting at 2**48 are reserved for the cluster. The ID of an expired or revoked lease can be
+                reused. By default, the cluster assigns a new ID.
+
+        Raises:
+            QuotaExceededError: There are too many leases.
+            LeaseExistsError: A lease with this ``id`` already exists.
+            UnavailableError: ``id`` was given, but a member runs an earlier release that does not support explicit IDs.
         """
         ttl_ms = self._ttl_ms(ttl_s)
         if id is None:
@@ -661,11 +713,15 @@ class Store(LocalReads):
         return id
 
     async def keep_alive(self, lease: HeldLease | int) -> float:
-        """Grant a lease its full time again, and return that, in seconds from the call.
+        """Renew a lease for its full TTL, and return that TTL in seconds.
 
-        This writes nothing. Count from before the call, and use a little less, since your clock is not the leader's.
-        Raises LeaseExpiredError if the lease has ended, and UnavailableError if the leader has not answered in time.
-        The lease may have been kept alive then, as after a cancellation.
+        Renewal does not write to the log. Measure the TTL from just before the call, and leave a safety margin, because
+        your clock may differ from the leader's. If the call is cancelled or raises UnavailableError, the lease may
+        still have been renewed.
+
+        Raises:
+            LeaseExpiredError: The lease has expired or was revoked.
+            UnavailableError: The leader did not respond in time.
         """
         number = lease_id(lease)
         _, ttl_ms, _ = await self._replicator.query_lease(number, renew=True)
@@ -674,10 +730,11 @@ class Store(LocalReads):
         return ttl_ms / 1000
 
     async def revoke_lease(self, lease: HeldLease | int) -> bool:
-        """End a lease, delete the keys attached to it, and return whether it was there.
+        """Revoke a lease and delete its keys, and return whether the lease existed.
 
-        Up to ``settings.operations_per_command_max`` keys are deleted at one revision. More keys take several steps,
-        and from the first one on, no key can be attached to the lease. If this is interrupted, the leader completes it.
+        Up to ``settings.operations_per_command_max`` keys are deleted at a single revision. Larger sets are deleted in
+        several batches, and no key can be attached to the lease after the first batch. If the call is cancelled or
+        fails partway through, the leader completes the revocation.
         """
         number = lease_id(lease)
         payload = commands.encode_revoke(number)
@@ -694,9 +751,13 @@ class Store(LocalReads):
         return begun
 
     async def time_to_live(self, lease: HeldLease | int) -> LeaseStatus:
-        """The remaining time of a lease, as the leader counts, and its keys. Does not keep the lease alive.
+        """Return a lease's remaining time, as measured by the leader, and its keys. This does not renew the lease.
 
-        Raises LeaseExpiredError if the lease has ended, and UnavailableError.
+        A cancelled call has no side effects.
+
+        Raises:
+            LeaseExpiredError: The lease has expired or was revoked.
+            UnavailableError: The leader did not respond in time.
         """
         number = lease_id(lease)
         _, ttl_ms, left_ms = await self._replicator.query_lease(number, renew=False)
@@ -708,36 +769,37 @@ class Store(LocalReads):
         return LeaseStatus(number, ttl_ms / 1000, left_ms / 1000, keys)
 
     def leases(self) -> list[int]:
-        """The ids of all leases, ascending. In scopes, too, those of the whole cluster.
+        """Return the IDs of all leases in the cluster in ascending order, even when called on a scope.
 
-        A local read, as :meth:`keys`. A lease that is being revoked is left out.
+        Like :meth:`keys`, this is a local read. Leases that are being revoked are omitted.
         """
         self._replicator.check_open()
         table = self._replicator.replica.map.leases.table
-        return sorted(lease for lease in list(table) if table.get(lease))  # a list: another thread may call this
+        return sorted(lease for lease in list(table) if table.get(lease))  # copied, as this may run in another thread
 
     async def attach(self, key: str, lease: HeldLease | int) -> bool:
-        """Attach a key to this lease instead of its former one, and return whether the key was there. Its value stays.
+        """Attach a key to a lease without changing its value, and return whether the key exists.
 
-        Takes a revision, unless the key has this lease already. Raises as :meth:`put`.
+        The lease replaces any lease the key had before. This creates a new revision, unless the key is already attached
+        to this lease. Raises the same errors as :meth:`put`.
         """
         payload = commands.encode_attach(self._key(key), lease_id(lease))
         return commands.decode_outcome_result(await self._run(payload)).done
 
     async def detach(self, key: str) -> bool:
-        """Detach a key from its lease, so that the key stays when that ends. Returns whether the key was there."""
+        """Detach a key from its lease so that the key outlives the lease, and return whether the key exists."""
         payload = commands.encode_attach(self._key(key), 0)
         return commands.decode_outcome_result(await self._run(payload)).done
 
     async def _lease(self, lease: HeldLease | int | None) -> int:
-        """As :func:`lease_id`, for commands that are older than leases.
+        """Return the result of :func:`lease_id`, with an extra check for command types that predate leases.
 
-        Before the first UPGRADE there are no leases, and such a command must not name one: members that do not know
-        leases would apply it, and the others would reject it.
+        Leases do not exist before the first UPGRADE entry, and such a command must not refer to one until then: members
+        without lease support would apply the command, while the others would reject it.
         """
         number = lease_id(lease)
         if number and not self._replicator.replica.cluster_settings.versions.commands:
-            await self._replicator.barrier()  # perhaps only this replica has not applied the UPGRADE
+            await self._replicator.barrier()  # this replica may just not have applied the UPGRADE yet
             if not self._replicator.replica.cluster_settings.versions.commands:
                 raise LeaseExpiredError(no_lease(number))
         return number
@@ -749,7 +811,7 @@ class Store(LocalReads):
             raise with_cli_message(ConfigurationError(f"ttl_s {rule}"), f"--ttl {rule}")
         return math.ceil(ttl_s * 1000)
 
-    # -- from a payload to its result ----------------------------------------------------------------------------------
+    # -- encoding and proposing commands -------------------------------------------------------------------------------
 
     def _key(self, key: str) -> bytes:
         if type(key) is not str:
@@ -763,11 +825,11 @@ class Store(LocalReads):
             raise type(exc)(f"a value for {key!r:.100} cannot be stored: {exc}") from exc
 
     def _operations_max(self) -> int:
-        """Changes in one command: the limit of the cluster, which may differ from the settings of this peer."""
+        """Return the cluster-wide limit on changes per command, which may differ from this peer's settings."""
         return self._replicator.replica.cluster_settings.limits.operations
 
     def _check_count(self, count: int) -> None:
-        """Raise ValueTooLargeError for an update of too many keys."""
+        """Raise ValueTooLargeError if an update has too many keys."""
         limit = self._operations_max()
         if count > limit:
             raise ValueTooLargeError(

@@ -1,4 +1,4 @@
-"""The map with values of one class: the same operations, with objects instead of plain data."""
+"""A typed view of the map, whose operations take and return instances of one class instead of plain data."""
 
 from __future__ import annotations
 
@@ -30,21 +30,22 @@ Stored = TypeVar("Stored")
 Typed = TypeVar("Typed")
 
 _MISSING: Final = object()
-"""The default for reads of the untyped map: stands for a missing key."""
+"""Sentinel default for untyped reads, used to detect a missing key."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class TypedEntry(Entry, Generic[T]):
-    """As :class:`Entry`, with a value of the class."""
+    """An :class:`Entry` whose value is an instance of the typed store's class."""
 
     value: T
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class TypedChange(Change, Generic[T]):
-    """As :class:`Change`, with values of the class.
+    """A :class:`Change` whose values are instances of the typed store's class.
 
-    ``previous`` is also None if the value before did not fit the class. The change that put it has raised the error.
+    ``previous`` is also None if the previous value did not match the schema. That error was already reported for the
+    change that wrote the value.
     """
 
     value: T | None
@@ -54,14 +55,14 @@ class TypedChange(Change, Generic[T]):
 
 
 class TypedStore(LocalReads, Generic[T]):
-    """The keys under a prefix, with values of one class: made by :meth:`Store.typed`.
+    """A view of the keys under a prefix whose values are instances of one class. Created by :meth:`Store.typed`.
 
-    Everything is as in :class:`Store`, with keys relative to the prefix. Each operation that takes or returns a value
-    raises SchemaError if the value does not fit the class. A put proposes nothing then. The error names the key, the
-    field, the expected type and the value. ``untyped`` gives access to the stored data, and can correct it.
+    It behaves like a :class:`Store` with keys relative to the prefix. Any operation that takes or returns a value
+    raises SchemaError if the value does not match the class's schema, in which case a write proposes nothing. The error
+    names the key, the field, the expected type and the value. Use :attr:`untyped` to inspect or repair the stored data.
 
-    ``items``, ``values``, ``entries``, ``watch`` and ``subscribe`` take a function ``on_error``. It is called with the
-    SchemaError of each value that does not fit. Such values are left out.
+    :meth:`items`, :meth:`values`, :meth:`entries`, :meth:`watch` and :meth:`subscribe` accept an ``on_error`` callback.
+    Each invalid value is then skipped, and its SchemaError is passed to the callback.
     """
 
     __slots__ = ("_schema", "_store")
@@ -76,21 +77,24 @@ class TypedStore(LocalReads, Generic[T]):
 
     @property
     def untyped(self) -> Store:
-        """The same keys with plain data, as they are stored."""
+        """A view of the same keys that returns the plain data as stored."""
         return self._store
 
     def scoped(self, prefix: str) -> TypedStore[T]:
-        """The same class under a longer prefix."""
+        """Return a typed view of the same class, restricted to the keys under an additional prefix."""
         return TypedStore(self._store.scoped(prefix), self._schema)
 
     # -- the local replica ---------------------------------------------------------------------------------------------
 
     def __getitem__(self, key: str) -> T:
-        """The value under a key, the caller's own copy. Raises KeyError, SchemaError."""
+        """Return a copy of a key's value from the local replica.
+
+        Raises KeyError if the key is missing, and SchemaError if its value does not match the schema.
+        """
         return self._schema.decode(key, self._store[key])
 
     def entry(self, key: str) -> TypedEntry[T]:
-        """The value with its revisions. Raises KeyError, SchemaError."""
+        """Return a key's value and revision metadata. Raise KeyError if it is missing, or SchemaError if invalid."""
         return self._typed_entry(self._store.entry(key))
 
     def items(
@@ -104,9 +108,10 @@ class TypedStore(LocalReads, Generic[T]):
         revision: int | None = None,
         on_error: Callable[[SchemaError], object] | None = None,
     ) -> Iterator[tuple[str, T]]:
-        """As :meth:`Store.items`. ``limit`` includes values that do not fit.
+        """Return an iterator over ``(key, value)`` pairs in key order. See :meth:`Store.keys` for the arguments.
 
-        Without ``on_error``, the iterator raises SchemaError at the first value that does not fit, and ends.
+        Values that do not match the schema are skipped and reported to ``on_error``, but still count towards ``limit``.
+        Without ``on_error``, the first such value raises SchemaError and ends the iteration.
         """
         _check_on_error(on_error)
         pairs = self._store.items(prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision)
@@ -126,7 +131,7 @@ class TypedStore(LocalReads, Generic[T]):
         revision: int | None = None,
         on_error: Callable[[SchemaError], object] | None = None,
     ) -> Iterator[T]:
-        """As :meth:`items`, the values only."""
+        """Return an iterator over the values in key order. Takes the same arguments as :meth:`items`."""
         pairs = self.items(
             prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision, on_error=on_error
         )
@@ -143,7 +148,7 @@ class TypedStore(LocalReads, Generic[T]):
         revision: int | None = None,
         on_error: Callable[[SchemaError], object] | None = None,
     ) -> Iterator[TypedEntry[T]]:
-        """As :meth:`items`, with the revisions."""
+        """Return an iterator over each key's :meth:`entry`, in key order. Takes the same arguments as :meth:`items`."""
         _check_on_error(on_error)
         entries = self._store.entries(prefix, start=start, stop=stop, reverse=reverse, limit=limit, revision=revision)
         return _decoded(entries, self._typed_entry, on_error)
@@ -153,20 +158,23 @@ class TypedStore(LocalReads, Generic[T]):
         fields["value"] = self._schema.decode(entry.key, entry.value)
         return TypedEntry(**fields)
 
-    # -- changes -------------------------------------------------------------------------------------------------------
+    # -- writes --------------------------------------------------------------------------------------------------------
 
     async def put(
         self, key: str, value: T, *, lease: HeldLease | int | Keep | None = None, ttl_s: float | None = None
     ) -> int:
-        """As :meth:`Store.put`."""
+        """Set a key to an instance of the class, and return the revision of the change. See :meth:`Store.put`."""
         return await self._store.put(key, self._schema.encode(key, value), lease=lease, ttl_s=ttl_s)
 
     async def delete(self, key: str) -> bool:
-        """As :meth:`Store.delete`. The stored value need not fit."""
+        """Delete a key, even if its value does not match the schema, and return whether it existed."""
         return await self._store.delete(key)
 
     async def delete_prefix(self, prefix: str) -> int:
-        """As :meth:`Store.delete_prefix`. The stored values need not fit."""
+        """Delete every key that starts with ``prefix``, and return the number of keys deleted.
+
+        The stored values do not need to match the schema. See :meth:`Store.delete_prefix`.
+        """
         return await self._store.delete_prefix(prefix)
 
     @overload
@@ -174,7 +182,10 @@ class TypedStore(LocalReads, Generic[T]):
     @overload
     async def pop(self, key: str, default: D) -> T | D: ...
     async def pop(self, key: str, default: Any = RAISE) -> Any:
-        """As :meth:`Store.pop`. A value that does not fit is deleted, too: ``SchemaError.value`` has it."""
+        """Delete a key and return its value. If the key is missing, return ``default`` if given, or raise KeyError.
+
+        A value that does not match the schema is still deleted, and is available as ``SchemaError.value``.
+        """
         plain = await self._store.pop(key, _MISSING)
         if plain is not _MISSING:
             return self._schema.decode(key, plain)
@@ -183,16 +194,17 @@ class TypedStore(LocalReads, Generic[T]):
         return default
 
     async def setdefault(self, key: str, value: T, *, lease: HeldLease | int | None = None) -> T:
-        """As :meth:`Store.setdefault`."""
+        """Set a key only if it does not exist, and return the key's resulting value. See :meth:`Store.setdefault`."""
         plain = self._schema.encode(key, value)
         return self._schema.decode(key, await self._store.setdefault(key, plain, lease=lease))
 
     async def compare_and_set(
         self, key: str, expected: T | Absent, value: T | Absent, *, lease: HeldLease | int | Keep | None = None
     ) -> bool:
-        """As :meth:`Store.compare_and_set`. Values are equal if their stored fields are.
+        """Set a key only if its current value equals ``expected``, and return whether it was set.
 
-        So a value that was read from this map equals the stored one, whatever version that is stored in.
+        Two values are equal if their stored fields are equal. A value read from this store therefore equals the stored
+        one, whichever schema version it was stored with. See :meth:`Store.compare_and_set`.
         """
         return await self._store.compare_and_set(
             key,
@@ -202,11 +214,17 @@ class TypedStore(LocalReads, Generic[T]):
         )
 
     async def replace(self, key: str, value: T, *, revision: int, lease: HeldLease | int | Keep | None = None) -> bool:
-        """As :meth:`Store.replace`."""
+        """Set a key only if its ``mod_revision`` still equals ``revision``, and return whether it was set.
+
+        See :meth:`Store.replace`.
+        """
         return await self._store.replace(key, self._schema.encode(key, value), revision=revision, lease=lease)
 
     async def update(self, mapping: Mapping[str, T], *, lease: HeldLease | int | Keep | None = None) -> int:
-        """As :meth:`Store.update`. If one value does not fit, none is put."""
+        """Set several keys atomically, and return the revision of the change.
+
+        If any value does not match the schema, nothing is written. See :meth:`Store.update`.
+        """
         if not isinstance(mapping, Mapping):
             raise EncodingError(f"update takes a mapping, not {type(mapping).__qualname__}: make it a dict")
         self._store._check_count(len(mapping))
@@ -214,32 +232,38 @@ class TypedStore(LocalReads, Generic[T]):
         return await self._store.update(plain, lease=lease)
 
     def _as_stored(self, key: str, value: T) -> dict[str, Any]:
-        """The stored data of the key if it is equal to this value; else the data that a put would store.
+        """Return the key's stored data if it decodes to ``value``, or else the encoded form of ``value``.
 
-        The two may differ: the stored data may be of an older version, lack a field with a default, or have a field
-        that is ignored.
+        The two can differ, because the stored data may use an older schema version, omit a field that has a default, or
+        contain an ignored field.
         """
         plain = self._schema.encode(key, value)
         try:
             stored: dict[str, Any] = self._store[key]
             again = self._schema.encode(key, self._schema.decode(key, stored))
             return stored if same_values(again, plain) else plain
-        except (KeyError, SchemaError):  # no stored value, or one that does not fit
+        except (KeyError, SchemaError):  # the key is missing, or its value does not match the schema
             return plain
 
-    # -- reads that wait -----------------------------------------------------------------------------------------------
+    # -- linearizable reads --------------------------------------------------------------------------------------------
 
     @overload
     async def get(self, key: str, default: None = None, *, revision: int | None = None) -> T | None: ...
     @overload
     async def get(self, key: str, default: D, *, revision: int | None = None) -> T | D: ...
     async def get(self, key: str, default: Any = None, *, revision: int | None = None) -> Any:
-        """As :meth:`Store.get`."""
+        """Return a key's value, or ``default`` if the key is missing. The read is linearizable; see :meth:`Store.get`.
+
+        A cancelled call has no side effects.
+        """
         plain = await self._store.get(key, _MISSING, revision=revision)
         return default if plain is _MISSING else self._schema.decode(key, plain)
 
     async def barrier(self) -> None:
-        """As :meth:`Store.barrier`."""
+        """Wait until this replica has applied everything that was committed before the call.
+
+        A cancelled call has no side effects. See :meth:`Store.barrier`.
+        """
         await self._store.barrier()
 
     # -- watches -------------------------------------------------------------------------------------------------------
@@ -260,10 +284,10 @@ class TypedStore(LocalReads, Generic[T]):
         buffer: int = 1024,
         on_error: Callable[[SchemaError], object] | None = None,
     ) -> AbstractAsyncContextManager[TypedWatch[T]]:
-        """As :meth:`Store.watch`.
+        """Watch the keys that start with ``prefix``, receiving typed changes. See :meth:`Store.watch` for the options.
 
-        Without ``on_error``, the iterator raises SchemaError for a change whose value does not fit. Its next step
-        continues with the next change.
+        Changes whose values do not match the schema are skipped and reported to ``on_error``. Without ``on_error``, the
+        iterator raises SchemaError for such a change, and you can keep iterating to get the next one.
         """
         _check_on_error(on_error)
         watching = self._store.watch(
@@ -305,9 +329,10 @@ class TypedStore(LocalReads, Generic[T]):
         buffer: int = 1024,
         on_error: Callable[[Exception], object] | None = None,
     ) -> Subscription:
-        """As :meth:`Store.subscribe`. ``on_error`` gets a SchemaError for each change whose value does not fit.
+        """Call ``callback(change)`` with a typed change for every change from now on. See :meth:`Store.subscribe`.
 
-        The error is logged, too, as all errors of a subscription.
+        If a change's value does not match the schema, ``on_error`` receives a SchemaError. Like every subscription
+        error, it is also logged.
         """
         if not callable(callback):
             raise ConfigurationError(f"callback must be callable, not {callback!r}")
@@ -351,7 +376,7 @@ class TypedStore(LocalReads, Generic[T]):
 
 
 class TypedWatch(Generic[T]):
-    """An async iterator of typed changes, made by ``async with users.watch(...) as changes``; see :class:`Watch`."""
+    """An async iterator of typed changes, as yielded by :meth:`TypedStore.watch`. See :class:`Watch`."""
 
     def __init__(
         self,
@@ -364,11 +389,11 @@ class TypedWatch(Generic[T]):
         self._on_error = on_error
 
     def request_progress(self) -> None:
-        """As :meth:`Watch.request_progress`."""
+        """Request a progress notification. See :meth:`Watch.request_progress`."""
         self._watch.request_progress()
 
     def take_nowait(self) -> TypedChange[T]:
-        """As :meth:`Watch.take_nowait`. Raises SchemaError for a change whose value does not fit."""
+        """Like :meth:`Watch.take_nowait`, but raise SchemaError if the change's value does not match the schema."""
         return self._narrow(self._watch.take_nowait())
 
     def __aiter__(self) -> TypedWatch[T]:
@@ -388,7 +413,7 @@ class TypedWatch(Generic[T]):
 def _decoded(
     stored: Iterator[Stored], decode: Callable[[Stored], Typed], on_error: Callable[[SchemaError], object] | None
 ) -> Iterator[Typed]:
-    """Decode each item. ``on_error`` is called for items that do not fit. Without it, the first of them is raised."""
+    """Decode each item. Pass each SchemaError to ``on_error``, or raise the first one if there is no callback."""
     for each in stored:
         try:
             typed = decode(each)
@@ -401,13 +426,13 @@ def _decoded(
 
 
 def _check_on_error(on_error: object) -> None:
-    """Raise ConfigurationError unless ``on_error`` is None or a plain function."""
+    """Raise ConfigurationError unless ``on_error`` is None or a synchronous function."""
     if on_error is not None and (not callable(on_error) or inspect.iscoroutinefunction(on_error)):
         raise ConfigurationError(f"on_error must be a plain function that takes a SchemaError, not {on_error!r:.100}")
 
 
 def _with_value(entry: Entry | None, value: T | None) -> TypedEntry[T] | None:
-    """The entry with a value of the class; None without one."""
+    """Return a typed copy of the entry with the given value, or None if either argument is None."""
     if entry is None or value is None:
         return None
     fields = _fields(entry)
@@ -416,5 +441,5 @@ def _with_value(entry: Entry | None, value: T | None) -> TypedEntry[T] | None:
 
 
 def _fields(record: Entry | Change) -> dict[str, Any]:
-    """The fields of a dataclass, not copied."""
+    """Return a dataclass's fields as a dict, without copying their values."""
     return {field.name: getattr(record, field.name) for field in dataclasses.fields(record)}
