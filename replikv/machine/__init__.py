@@ -1,4 +1,4 @@
-"""Replicated state, pure: bytes in, bytes out. No clock, no randomness, no settings, no I/O.
+"""The replicated state machine. It is pure (bytes in, bytes out), with no clock, randomness, local settings or I/O.
 
-Whatever ``apply`` depends on is replicated state, so that equal logs make equal replicas, byte for byte.
+Everything that ``apply`` depends on is replicated state, so identical logs produce byte-for-byte identical replicas.
 """

@@ -1,7 +1,7 @@
-"""Which keys are attached to which lease: an index over the records of the present.
+"""An index of the keys that are currently attached to each lease.
 
-Most leases have one or two keys, and some have very many. The keys of a lease are a set. A large set would take
-milliseconds to sort for every command that ends a part of the lease, so it becomes a sorted structure.
+Most leases have one or two keys, but some have a very large number. A lease's keys are normally kept in a set. A large
+set is converted to a sorted structure, because sorting it would add milliseconds to every partial revoke command.
 """
 
 from __future__ import annotations
@@ -16,17 +16,17 @@ from replikv.machine.sorted_keys import SortedKeys
 __all__ = ["Attachments"]
 
 SET_KEYS_MAX: Final = 1024
-"""Keys of a lease that are kept unsorted. Finding the first of so many takes a tenth of a millisecond."""
+"""The maximum number of keys per lease to keep unsorted. At this size, finding the smallest keys takes 0.1 ms."""
 
 
 class Attachments:
-    """Lease -> its keys. Holds only leases with keys, and never lease 0, which stands for none."""
+    """A mapping from leases to their keys. It omits leases without keys, and lease 0, which means "no lease"."""
 
     def __init__(self) -> None:
         self._keys: dict[int, set[str] | SortedKeys] = {}
 
     def move(self, key: str, old: int, new: int) -> None:
-        """Record that a key moves from one lease to another. 0 stands for none."""
+        """Record that a key moves from one lease to another. Lease 0 means "no lease"."""
         if old:
             keys = self._keys[old]
             keys.remove(key)
@@ -39,15 +39,15 @@ class Attachments:
             keys.add(key)
 
     def leases(self) -> KeysView[int]:
-        """The leases that have keys."""
+        """Return the leases that have keys attached."""
         return self._keys.keys()
 
     def count(self, lease: int) -> int:
-        """How many keys a lease has. O(1)."""
+        """Return the number of keys attached to a lease. O(1)."""
         return len(self._keys.get(lease, ()))
 
     def keys(self, lease: int, limit: int | None = None) -> list[str]:
-        """The keys of a lease, in order; the first ``limit`` of them. O(limit), for a large one."""
+        """Return a lease's keys in order, up to ``limit`` of them. O(limit) for a lease with many keys."""
         keys = self._keys.get(lease, set())
         if isinstance(keys, SortedKeys):
             return list(islice(keys, limit))

@@ -10,34 +10,34 @@ __all__ = ["StateMachine"]
 
 
 class StateMachine(abc.ABC):
-    """State that every peer computes alike from the same commands (thesis, section 2.1).
+    """State that every peer computes identically from the same sequence of commands (thesis, section 2.1).
 
-    The state is a function of the commands alone: it depends on no clock, randomness, settings or I/O. All methods are
-    called from one task, never concurrently, and must not block for more than a millisecond or so.
+    The state must be a function of the commands alone, with no dependence on clocks, randomness, settings or I/O. All
+    methods are called from a single task, never concurrently, and must not block for more than about a millisecond.
     """
 
     version: ClassVar[int] = 1
-    """The version of the commands that this code can apply. Raise it when you add commands: see :meth:`activate`."""
+    """The highest command version that this code can apply. Increment it when you add commands (:meth:`activate`)."""
 
-    def activate(self, version: int) -> None:  # noqa: B027  # most machines have one version
-        """From here on in the log, commands up to this version may be applied. Does nothing by default.
+    def activate(self, version: int) -> None:  # noqa: B027  # most state machines have only one version
+        """Enable commands up to ``version`` from this point in the log onwards. Does nothing by default.
 
-        Called between two commands, at the same position of the log on every replica, once every member of the cluster
-        runs a machine of at least this version. Also called before :meth:`restore`, with the version of the state that
-        is restored. That may be lower than the version before. If the restore fails, it is called again with the
-        version before.
+        This is called between two commands, at the same log position on every replica, once every cluster member runs a
+        state machine of at least this version. It is also called before :meth:`restore` with the version of the state
+        being restored, which may be lower than the current version. If the restore fails, it is called again with the
+        previous version.
 
-        Until the first call, version 1 is active. A machine that rejects commands above the active version never
-        applies a command that another replica does not know. ``cluster.machine_version`` is the active version.
+        Version 1 is active until the first call. A state machine that rejects commands above the active version never
+        applies a command that another replica does not support. ``cluster.machine_version`` reports the active version.
         """
 
     def digest(self) -> bytes:
-        """A few bytes that differ where the state differs; empty, the default, to take no part in comparing replicas.
+        """Return a short checksum of the state. The default, an empty one, opts out of comparisons between replicas.
 
-        Called every 64 positions of the log, between two commands, so it must take constant time: keep a checksum that
-        :meth:`apply` updates and :meth:`restore` restores. Replicas whose digests differ at the same position have
-        diverged, and the replica that differs from the majority stops. The computation of the digest belongs to the
-        version: a new one takes effect with :meth:`activate`, as a new command does.
+        This is called between two commands, every 64 log positions, so it must run in constant time: maintain a
+        checksum that :meth:`apply` updates and :meth:`restore` restores. Replicas whose digests differ at the same
+        position have diverged, and the replica that disagrees with the majority stops. The digest algorithm is part of
+        the version, so a new algorithm must take effect through :meth:`activate`, just like a new command.
         """
         return b""
 
@@ -45,27 +45,27 @@ class StateMachine(abc.ABC):
     def apply(self, position: int, command: bytes) -> bytes:
         """Apply one command and return its result.
 
-        ``position`` grows by one for each command of the log. The machine gets only its own commands, so there are
-        gaps, and a recovery of the cluster leaves numbers out. An exception is a result, too, and the same on every
-        peer: the caller gets an error, and the next command is applied. The machine must then be as it was before the
-        command.
+        ``position`` increases by one for each command in the log. There are gaps, because the state machine receives
+        only its own commands, and because a cluster recovery skips ahead. An exception also counts as a result, and is
+        the same on every peer: the caller receives an error, and the next command is applied as usual. A command that
+        raises must leave the state unchanged.
         """
 
     @abc.abstractmethod
     def snapshot(self) -> Iterator[bytes]:
-        """The state as of this call, in chunks.
+        """Return an iterator over the serialized state, in chunks.
 
-        The state is that of the call, not of the first chunk: commands that are applied before the chunks are read do
-        not change them. Equal states give equal bytes. Each chunk is small (64 KiB is a good size) and made in under a
-        millisecond. Their boundaries are not kept: see :meth:`restore`. The iterator may be dropped before its end, and
-        must free what it holds then.
+        The state is captured when this method is called, not when the first chunk is read, so commands applied in the
+        meantime must not affect the chunks. Equal states must produce identical bytes. Each chunk should be small
+        (64 KiB is a good size) and take under a millisecond to produce. Chunk boundaries are not preserved; see
+        :meth:`restore`. The iterator may be discarded before it is exhausted, and must then release its resources.
         """
 
     @abc.abstractmethod
     def restore(self, chunks: Iterable[bytes]) -> None:
-        """Replace the state by the one that :meth:`snapshot` returned.
+        """Replace the state with one that was produced by :meth:`snapshot`.
 
-        Build the new state beside the old one, and replace that at the end: when ``chunks`` raises, the machine must be
-        as it was before. The bytes are the same and in the same order, but cut into other chunks, of at most 64 KiB. So
-        the bytes themselves must show where the parts of the state end.
+        Build the new state separately and swap it in at the end, because the state must be left unchanged if ``chunks``
+        raises. The bytes arrive unmodified and in order, but split into different chunks of at most 64 KiB, so the
+        serialization format must be self-delimiting.
         """

@@ -1,6 +1,6 @@
-"""Items are packed into the chunks of a snapshot. Bytes and items of a chunk are limited.
+"""Packing of items into snapshot chunks, which are limited in both size and item count.
 
-The chunks depend on the items alone.
+The resulting chunks depend only on the items.
 """
 
 from __future__ import annotations
@@ -11,14 +11,14 @@ from typing import Final
 __all__ = ["CHUNK_BYTES", "CHUNK_ITEMS", "pack_chunks", "split_chunks"]
 
 CHUNK_BYTES: Final = 64 * 1024
-"""A chunk is closed once it is this large. Snapshots are written, sent and restored by chunks."""
+"""The size at which a chunk is closed. Snapshots are written, sent and restored one chunk at a time."""
 
 CHUNK_ITEMS: Final = 128
-"""... or has this many items: at 2 to 4 µs per item, making or reading a chunk takes well under a millisecond."""
+"""The maximum number of items per chunk. At 2 to 4 µs per item, a chunk takes well under 1 ms to build or read."""
 
 
 def pack_chunks(items: Iterable[bytes]) -> Iterator[bytes]:
-    """Join items to chunks. Equal items give equal chunks.
+    """Concatenate items into chunks. The same items always produce the same chunks.
 
     An empty item yields an empty chunk, so that a time-sliced caller regains control.
     """
@@ -39,7 +39,7 @@ def pack_chunks(items: Iterable[bytes]) -> Iterator[bytes]:
 
 
 def split_chunks(chunks: Iterable[bytes]) -> Iterator[bytes]:
-    """Cut each chunk into pieces of at most ``CHUNK_BYTES``, and drop empty ones. It cuts through items."""
+    """Split each chunk into pieces of at most ``CHUNK_BYTES``, ignoring item boundaries. Empty chunks are dropped."""
     for chunk in chunks:
         for start in range(0, len(chunk), CHUNK_BYTES):
             yield chunk[start : start + CHUNK_BYTES]

@@ -1,14 +1,14 @@
-"""The versions of the commands that take effect, and the limits of the state: the same for the whole cluster.
+"""Cluster-wide settings: the active command versions, and the limits on the state.
 
-Both are replicated state. The leader itself changes them, by commands of kind CLUSTER. These are harmless when
-repeated, so they belong to no session.
+Both are replicated state, which the leader changes with CLUSTER commands. These commands are idempotent, so they do not
+belong to a session.
 
-*Versions.* New commands of replikv get a new version. They take effect after an UPGRADE to that version, which the
-leader proposes once every member knows them. A replica that does not know them stops at the UPGRADE. So all replicas
-that apply a command apply it alike.
+*Versions.* Adding commands to replikv requires a new version. The new commands are enabled by an UPGRADE to that
+version, which the leader proposes once every member supports it. A replica that does not support the version stops at
+the UPGRADE, so all replicas that apply a command apply it identically.
 
-*Limits* are checked when a command is applied, so all replicas reject the same commands. A new leader proposes its own
-settings as limits, once, if they differ from the present ones (``peer/cluster_settings.py``).
+*Limits* are checked when a command is applied, so all replicas reject the same commands. If a new leader's settings
+differ from the current limits, it proposes them once as the new limits (``peer/cluster_settings.py``).
 """
 
 from __future__ import annotations
@@ -34,64 +34,66 @@ __all__ = [
 ]
 
 KNOWN_VERSION: Final = 3
-"""The newest version of commands that this replikv knows. 0: map operations up to COMPACT, records of any lease.
-1: leases, transactions, limits, and all that is checked on them. 2: leases with chosen ids, and a result of its own for
-ranges with too many keys. 3: chosen ids from 2**63 on, which are negative for etcd's clients."""
+"""The highest command version that this release supports.
+
+Version 0 has the map operations up to COMPACT, and lets records refer to any lease. Version 1 adds leases, transactions
+and limits, with their checks. Version 2 adds caller-chosen lease ids, and a separate result status for ranges with too
+many keys. Version 3 allows chosen ids of 2**63 and above, which etcd clients see as negative."""
 
 DEFAULT_VERSION: Final = 2
-"""The newest version that takes effect without a member asking for it. Few clusters need version 3, and peers that do
-not know it can still join all others."""
+"""The highest version that is enabled without a member requesting it. Few clusters need version 3, and leaving it off
+lets peers that do not support it join all other clusters."""
 
 
 class ClusterOperation(enum.IntEnum):
-    """The first byte of a payload of kind CLUSTER."""
+    """The operation code in the first byte of a CLUSTER payload."""
 
     UPGRADE = 1
     SET_LIMITS = 2
 
 
 UPGRADE: Final = struct.Struct(">BHI")
-"""operation, version of replikv's commands, version of the application's machine."""
+"""The UPGRADE layout: operation, replikv's command version, and the application state machine's version."""
 SET_LIMITS: Final = struct.Struct(">BQQQQQ")
-"""operation, then the limits in the order of their fields."""
+"""The SET_LIMITS layout: operation, followed by the limits in field order."""
 STATE: Final = struct.Struct(">BHIIQQQQQ")
-"""In a snapshot: format of this, both versions, the chain, the limits."""
+"""The snapshot layout: format number, both versions, the running checksum of results, and the limits."""
 _FORMAT: Final = 1
 
 
 class Versions(NamedTuple):
-    """Versions of commands."""
+    """The command versions of replikv and of the application's state machine."""
 
     commands: int
-    """Of replikv's own commands."""
+    """The version of replikv's built-in commands."""
     machine: int
-    """Of the application's StateMachine (``StateMachine.version``), 0 without one. So a replica without the
-    StateMachine stops at the UPGRADE after which the commands of the StateMachine take effect."""
+    """The application's ``StateMachine.version``, or 0 if it has no StateMachine. A replica without the StateMachine
+    therefore stops at the UPGRADE that enables its commands."""
 
     def capped(self, other: Versions) -> Versions:
-        """The lower version of each."""
+        """Return the element-wise minimum of these versions and ``other``."""
         return Versions(min(self.commands, other.commands), min(self.machine, other.machine))
 
     def raised(self, other: Versions) -> Versions:
-        """The versions after an UPGRADE to ``other``, which never lowers one."""
+        """Return the versions after an UPGRADE to ``other``. An UPGRADE never lowers a version."""
         return Versions(max(self.commands, other.commands), max(self.machine, other.machine))
 
     def covers(self, wanted: Versions) -> bool:
-        """Whether both versions are at least those of ``wanted``."""
+        """Return whether both versions are at least as high as those in ``wanted``."""
         return self.commands >= wanted.commands and self.machine >= wanted.machine
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Limits:
-    """The limits of the state. The defaults hold until the first leader proposes its settings."""
+    """The limits on the replicated state. The defaults apply until the first leader proposes its settings."""
 
     state_bytes: int = 1 << 62
-    """Of keys and values, with what they cost in memory. The history has limits of its own."""
+    """The maximum size of all keys and values, including memory overhead. The history has separate limits."""
     keys: int = 1 << 62
     leases: int = 1 << 62
     sessions: int = 1024
     operations: int = 1024
-    """Changes, comparisons and reads in one command."""
+    """The maximum number of changes, comparisons and reads in one command."""
 
     def __post_init__(self) -> None:
         if min(dataclasses.astuple(self)) < 1:
@@ -99,7 +101,7 @@ class Limits:
 
 
 class ReplicatedSettings:
-    """The versions and limits of one replica, and the checksum over its results."""
+    """A replica's versions and limits, together with the running checksum of its results."""
 
     def __init__(
         self,
@@ -110,15 +112,15 @@ class ReplicatedSettings:
         self.versions = versions
         self.limits = limits or Limits()
         self.checksum = checksum
-        """A checksum over the results of all commands behind the first UPGRADE: see digests.py."""
+        """The running checksum of all command results since the first UPGRADE. See digests.py."""
 
     def encode(self) -> bytes:
-        """For a snapshot."""
+        """Encode the settings for a snapshot."""
         return STATE.pack(_FORMAT, *self.versions, self.checksum, *dataclasses.astuple(self.limits))
 
     @classmethod
     def decode(cls, data: bytes) -> ReplicatedSettings:
-        """The reverse of :meth:`encode`. Raises InternalError for bytes that this version does not write."""
+        """Decode the output of :meth:`encode`. Raises InternalError if the format is not recognized."""
         if len(data) != STATE.size or data[0] != _FORMAT:
             raise InternalError("versions and limits of a format that this replikv does not read: upgrade it")
         _, commands, machine, checksum, *limits = STATE.unpack(data)
@@ -126,22 +128,22 @@ class ReplicatedSettings:
 
 
 def encode_upgrade(versions: Versions) -> bytes:
-    """UPGRADE: from here on, commands up to these versions take effect. Never lowers one."""
+    """Encode an UPGRADE, which enables commands up to these versions. It never lowers a version."""
     return UPGRADE.pack(ClusterOperation.UPGRADE, *versions)
 
 
 def decode_upgrade(data: bytes, offset: int) -> Versions:
-    """Raises struct.error when it is too short."""
+    """Decode an UPGRADE payload. Raises struct.error if it is too short."""
     _, commands, machine = UPGRADE.unpack_from(data, offset)
     return Versions(commands, machine)
 
 
 def encode_set_limits(limits: Limits) -> bytes:
-    """SET_LIMITS: these limits hold from here on. A state that already exceeds them stays as it is."""
+    """Encode a SET_LIMITS, which applies these limits to later commands. State that already exceeds them is kept."""
     return SET_LIMITS.pack(ClusterOperation.SET_LIMITS, *dataclasses.astuple(limits))
 
 
 def decode_set_limits(data: bytes, offset: int) -> Limits:
-    """Raises struct.error when it is too short, InternalError for limits that make no sense."""
+    """Decode a SET_LIMITS payload. Raises struct.error if it is too short, and InternalError for invalid limits."""
     _, *limits = SET_LIMITS.unpack_from(data, offset)
     return Limits(*limits)

@@ -1,10 +1,10 @@
-"""The payloads of map commands and of their results, in fixed binary layouts. Only the values in them are CBOR.
+"""Fixed binary layouts for map commands and their results. Only the values inside them are CBOR.
 
-All numbers are big-endian. A payload begins with its operation (one byte); ``docs/format.md`` describes the bytes.
-Values are encoded before (``values.encode_value``). A result follows the status byte. Results of commands that change
-the map begin with a revision: that of the command if it changed something, else the newest at that moment.
+All numbers are big-endian. A payload starts with a one-byte operation code; see ``docs/format.md`` for the details.
+Values must already be encoded (``values.encode_value``). A result follows the status byte. For commands that modify the
+map, the result starts with a revision: the command's own if it changed anything, and otherwise the current revision.
 
-These layouts are on disk and on the wire: add operations, and never change one.
+These layouts are used on disk and on the wire. New operations may be added, but existing ones must never change.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ __all__ = [
 
 
 class Operation(enum.IntEnum):
-    """The first byte of a payload."""
+    """The operation code in the first byte of a payload."""
 
     PUT = 1
     DELETE = 2
@@ -63,55 +63,56 @@ class Operation(enum.IntEnum):
     COMPARE_AND_SET = 8
     REPLACE = 9
     COMPACT = 10
-    # From version 1 of the commands on (machine/cluster_settings.py).
+    # These require command version 1 (machine/cluster_settings.py).
     GRANT = 11
     REVOKE = 12
     ATTACH = 13
     TRANSACT = 14  # its layout is in machine/txn.py
-    # From version 2 on.
+    # This requires command version 2.
     GRANT_CHOSEN = 15
 
 
 KEYED: Final = struct.Struct(">BIQ")
-"""operation, bytes of the key, a number (the lease of PUT and SETDEFAULT, the limit of DELETE_PREFIX); then the key. If
-the operation has a value, that follows, to the end."""
+"""The layout of single-key commands: operation, key length, and a number (the lease for PUT and SETDEFAULT, or the
+limit for DELETE_PREFIX). The key follows, and then the value, if any, which extends to the end of the payload."""
 COMPARE: Final = struct.Struct(">BIQIB")
-"""COMPARE_AND_SET: operation, bytes of the key, lease, bytes of the expected value, flags; key, expected, value."""
+"""The COMPARE_AND_SET layout: operation, key length, lease, expected length, flags. Key, expected and value follow."""
 EXPECTED_PRESENT: Final = 1
 VALUE_PRESENT: Final = 2
 REPLACE: Final = struct.Struct(">BIQQ")
-"""REPLACE: operation, bytes of the key, lease, mod_revision that it must have; key, value."""
+"""The REPLACE layout: operation, key length, lease and required mod_revision, followed by the key and value."""
 UPDATE: Final = struct.Struct(">BIQ")
-"""UPDATE: operation, number of items, lease; then the items."""
+"""The UPDATE layout: operation, item count and lease, followed by the items."""
 ITEM: Final = struct.Struct(">II")
-"""An item of UPDATE: bytes of the key, bytes of the value; key, value."""
+"""The layout of an UPDATE item: key length and value length, followed by the key and value."""
 COMPACT: Final = struct.Struct(">BQ")
-"""COMPACT: operation, floor."""
+"""The COMPACT layout: operation, and the oldest revision to retain."""
 GRANT: Final = struct.Struct(">BI")
-"""GRANT: operation, time to live in milliseconds."""
+"""The GRANT layout: operation, and TTL in milliseconds."""
 GRANT_CHOSEN: Final = struct.Struct(">BIQ")
-"""GRANT_CHOSEN: operation, time to live in milliseconds, lease."""
+"""The GRANT_CHOSEN layout: operation, TTL in milliseconds, and lease id."""
 REVOKE: Final = struct.Struct(">BQ")
-"""REVOKE: operation, lease or its number (machine/leases.py)."""
+"""The REVOKE layout: operation, and the lease's id or number (see machine/leases.py)."""
 
 NUMBER_RESULT: Final = struct.Struct(">Q")
-"""PUT, UPDATE: the revision. COMPACT: the floor. GRANT: the lease."""
+"""A single-number result: the revision for PUT and UPDATE, the history floor for COMPACT, or the lease id for GRANT."""
 OUTCOME_RESULT: Final = struct.Struct(">QB")
-"""DELETE, COMPARE_AND_SET, REPLACE, ATTACH: revision, 1 if done. POP, SETDEFAULT: revision, 1 if there was a value;
-that. GRANT_CHOSEN: lease, 1 if it was granted, 0 if there is one with this id."""
+"""A result with a number and a flag. DELETE, COMPARE_AND_SET, REPLACE and ATTACH return the revision, and 1 on success.
+POP and SETDEFAULT return the revision, and 1 if the key had a value, followed by that value. GRANT_CHOSEN returns the
+lease id, and 1 if it was granted or 0 if the id is already in use."""
 PREFIX_RESULT: Final = struct.Struct(">QIB")
-"""DELETE_PREFIX, REVOKE: revision, number of deleted keys, 1 if more are left."""
+"""The result layout for DELETE_PREFIX and REVOKE: revision, number of deleted keys, and 1 if more keys remain."""
 
 
 _pack_keyed: Final = KEYED.pack
-_PUT: Final = int(Operation.PUT)  # an IntEnum member costs an attribute look-up per command
+_PUT: Final = int(Operation.PUT)  # avoids an IntEnum attribute lookup for every command
 
 
 # -- commands ----------------------------------------------------------------------------------------------------------
 
 
 def encode_key(key: object, bytes_max: int) -> bytes:
-    """A key in UTF-8, as payloads have it. Raises EncodingError for what is no str, and ValueTooLargeError."""
+    """Encode a key as UTF-8. Raises EncodingError if it is not a valid str, and ValueTooLargeError if too long."""
     if not isinstance(key, str):
         raise EncodingError(f"keys are str, not {type(key).__qualname__}: {key!r}")
     if len(key) > bytes_max:
@@ -130,17 +131,17 @@ def _key_too_long(key: str, size: int, bytes_max: int) -> ValueTooLargeError:
 
 
 def encode_put(key: bytes, value: bytes, lease: int = 0) -> bytes:
-    """PUT: set a key. ``lease`` 0 detaches the key from its lease."""
+    """Encode a PUT, which sets a key. A ``lease`` of 0 detaches the key from its lease."""
     return _pack_keyed(_PUT, len(key), lease) + key + value
 
 
 def encode_delete(key: bytes) -> bytes:
-    """DELETE: remove a key."""
+    """Encode a DELETE, which removes a key."""
     return KEYED.pack(Operation.DELETE, len(key), 0) + key
 
 
 def encode_update(items: Mapping[bytes, bytes], lease: int = 0) -> bytes:
-    """UPDATE: set many keys at one revision, all or none."""
+    """Encode an UPDATE, which atomically sets several keys at one revision."""
     parts = [UPDATE.pack(Operation.UPDATE, len(items), lease)]
     for key, value in items.items():
         parts += (ITEM.pack(len(key), len(value)), key, value)
@@ -148,27 +149,27 @@ def encode_update(items: Mapping[bytes, bytes], lease: int = 0) -> bytes:
 
 
 def encode_delete_prefix(prefix: bytes, limit: int) -> bytes:
-    """DELETE_PREFIX: remove the first ``limit`` keys that begin with ``prefix``, at one revision."""
+    """Encode a DELETE_PREFIX, which removes the first ``limit`` keys that start with ``prefix``, at one revision."""
     return KEYED.pack(Operation.DELETE_PREFIX, len(prefix), limit) + prefix
 
 
 def encode_pop(key: bytes) -> bytes:
-    """POP: remove a key. The result is its value."""
+    """Encode a POP, which removes a key and returns its value."""
     return KEYED.pack(Operation.POP, len(key), 0) + key
 
 
 def encode_setdefault(key: bytes, value: bytes, lease: int = 0) -> bytes:
-    """SETDEFAULT: set a key unless it is there. The result is the former value."""
+    """Encode a SETDEFAULT, which sets a key unless it exists, and returns the existing value."""
     return KEYED.pack(Operation.SETDEFAULT, len(key), lease) + key + value
 
 
 def encode_increment(key: bytes, by: bytes) -> bytes:
-    """INCREMENT: add to an int, 0 if the key is not there. ``by`` is an encoded int. The key keeps its lease."""
+    """Encode an INCREMENT, which adds the encoded int ``by`` to a key's value (0 if missing). The lease is kept."""
     return KEYED.pack(Operation.INCREMENT, len(key), 0) + key + by
 
 
 def encode_compare_and_set(key: bytes, expected: bytes | None, value: bytes | None, lease: int = 0) -> bytes:
-    """COMPARE_AND_SET: set (or with None delete) a key if it has the expected value (None: if it is not there)."""
+    """Encode a COMPARE_AND_SET, which writes ``value`` if the key holds ``expected``. In both, None means absent."""
     flags = (EXPECTED_PRESENT if expected is not None else 0) | (VALUE_PRESENT if value is not None else 0)
     expected = expected or b""
     header = COMPARE.pack(Operation.COMPARE_AND_SET, len(key), lease, len(expected), flags)
@@ -176,32 +177,32 @@ def encode_compare_and_set(key: bytes, expected: bytes | None, value: bytes | No
 
 
 def encode_replace(key: bytes, value: bytes, revision: int, lease: int = 0) -> bytes:
-    """REPLACE: set a key if its mod_revision is ``revision``; 0: if it is not there."""
+    """Encode a REPLACE, which sets a key if its mod_revision equals ``revision``. Use 0 to require a missing key."""
     return REPLACE.pack(Operation.REPLACE, len(key), lease, revision) + key + value
 
 
 def encode_compact(floor: int) -> bytes:
-    """COMPACT: raise the floor of the history. Harmless when it is repeated."""
+    """Encode a COMPACT, which discards the history before revision ``floor``. The command is idempotent."""
     return COMPACT.pack(Operation.COMPACT, floor)
 
 
 def encode_grant(ttl_ms: int) -> bytes:
-    """GRANT: a new lease. If the result is lost, the lease expires by itself."""
+    """Encode a GRANT, which creates a lease. If the result is lost, the lease simply expires."""
     return GRANT.pack(Operation.GRANT, ttl_ms)
 
 
 def encode_grant_chosen(lease: int, ttl_ms: int) -> bytes:
-    """GRANT_CHOSEN: a new lease with this id, unless there is one."""
+    """Encode a GRANT_CHOSEN, which creates a lease with the given id unless that id is already in use."""
     return GRANT_CHOSEN.pack(Operation.GRANT_CHOSEN, ttl_ms, lease)
 
 
 def encode_revoke(lease: int) -> bytes:
-    """REVOKE: end a lease and delete its keys, at most as many as one command may. Repeat it while keys are left."""
+    """Encode a REVOKE, which revokes a lease and deletes its keys up to the per-command limit. Repeat if any remain."""
     return REVOKE.pack(Operation.REVOKE, lease)
 
 
 def encode_attach(key: bytes, lease: int) -> bytes:
-    """ATTACH: attach a key to this lease, or with 0 to none. The value stays."""
+    """Encode an ATTACH, which attaches a key to a lease (or detaches it, for lease 0) without changing its value."""
     return KEYED.pack(Operation.ATTACH, len(key), lease) + key
 
 
@@ -209,86 +210,86 @@ def encode_attach(key: bytes, lease: int) -> bytes:
 
 
 class OutcomeResult(NamedTuple):
-    """Of DELETE, COMPARE_AND_SET, REPLACE and ATTACH."""
+    """The result of a DELETE, COMPARE_AND_SET, REPLACE or ATTACH."""
 
     revision: int
     done: bool
 
 
 class OldValueResult(NamedTuple):
-    """Of POP and SETDEFAULT: the former value, None if there was none."""
+    """The result of a POP or SETDEFAULT. ``value`` is the previous value, or None if there was none."""
 
     revision: int
     value: bytes | None
 
 
 class DeletePrefixResult(NamedTuple):
-    """Of DELETE_PREFIX and REVOKE."""
+    """The result of a DELETE_PREFIX or REVOKE."""
 
     revision: int
     deleted: int
     more: bool
-    """Whether keys with the prefix, or attached to the lease, are left: the limit was reached."""
+    """Whether the limit was reached before all keys with the prefix, or attached to the lease, were deleted."""
 
 
 class IncrementResult(NamedTuple):
-    """Of INCREMENT."""
+    """The result of an INCREMENT."""
 
     revision: int
     value: bytes
-    """The new int, encoded."""
+    """The new value, as an encoded int."""
 
 
 def decode_put_result(data: bytes) -> int:
-    """The revision, of PUT and UPDATE."""
+    """Return the revision from a PUT or UPDATE result."""
     revision: int = NUMBER_RESULT.unpack(data)[0]
     return revision
 
 
 def decode_compact_result(data: bytes) -> int:
-    """The floor as it is now."""
+    """Return the oldest retained revision from a COMPACT result."""
     return decode_put_result(data)
 
 
 def decode_grant_result(data: bytes) -> int:
-    """The lease."""
+    """Return the lease id from a GRANT result."""
     return decode_put_result(data)
 
 
 def decode_grant_chosen_result(data: bytes) -> bool:
-    """Whether it was granted."""
+    """Return whether a GRANT_CHOSEN result says that the lease was granted."""
     return bool(OUTCOME_RESULT.unpack(data)[1])
 
 
 def decode_outcome_result(data: bytes) -> OutcomeResult:
-    """Of DELETE, COMPARE_AND_SET, REPLACE and ATTACH."""
+    """Decode the result of a DELETE, COMPARE_AND_SET, REPLACE or ATTACH."""
     revision, done = OUTCOME_RESULT.unpack(data)
     return OutcomeResult(revision, bool(done))
 
 
 def decode_old_value_result(data: bytes) -> OldValueResult:
-    """Of POP and SETDEFAULT."""
+    """Decode the result of a POP or SETDEFAULT."""
     revision, present = OUTCOME_RESULT.unpack_from(data)
     return OldValueResult(revision, data[OUTCOME_RESULT.size :] if present else None)
 
 
 def decode_delete_prefix_result(data: bytes) -> DeletePrefixResult:
-    """Of DELETE_PREFIX and REVOKE."""
+    """Decode the result of a DELETE_PREFIX or REVOKE."""
     revision, deleted, more = PREFIX_RESULT.unpack(data)
     return DeletePrefixResult(revision, deleted, bool(more))
 
 
 def decode_increment_result(data: bytes) -> IncrementResult:
-    """Of INCREMENT."""
+    """Decode the result of an INCREMENT."""
     return IncrementResult(decode_put_result(data[: NUMBER_RESULT.size]), data[NUMBER_RESULT.size :])
 
 
 class CommandRejectedError(Exception):
-    """The command cannot be applied; the state is as before.
+    """The command cannot be applied, and the state is unchanged.
 
-    The text is part of the result, so it must be the same on every replica, and in every version of replikv that
-    applies the command. It has no repr in it (what is printable depends on the version of Python), and no text of other
-    libraries.
+    The message is part of the command's result, so it must be identical on every replica and in every replikv release
+    that applies the command. It must not contain a repr (which characters are printable depends on the Python version)
+    or text from other libraries.
     """
 
     status: Final[ResultStatus]

@@ -1,14 +1,14 @@
-"""Digests of a replica's state at fixed positions of the log. They show whether running replicas are equal.
+"""Digests of a replica's state at fixed log positions, used to detect divergence between running replicas.
 
-A digest takes constant time. It is made of
+A digest is computed in constant time from:
 
-- the *chain*, a checksum over the results of all commands: replicas that differ give different results sooner or later;
-- counters, and a checksum that the map updates with each change;
-- the digest of the application's StateMachine, if that has one.
+- a running checksum of all command results, since replicas that have diverged eventually produce different results;
+- several counters, and a checksum that the map updates on every change;
+- the digest of the application's StateMachine, if it provides one.
 
-Each replica records a digest at every position that ``INTERVAL`` divides. So two replicas can be compared although they
-do not apply commands at the same time. Digests are sent with their ``FORMAT``. Digests of different formats are not
-compared.
+Each replica records a digest at every position that is a multiple of ``INTERVAL``, so two replicas can be compared even
+though they apply commands at different times. Digests are sent along with their ``FORMAT``, and digests in different
+formats are not compared.
 """
 
 from __future__ import annotations
@@ -18,17 +18,17 @@ from typing import Final, NamedTuple
 __all__ = ["DIGESTS_MAX", "DIGEST_BYTES", "FORMAT", "INTERVAL", "NO_DIGEST", "DigestHistory", "StateDigest"]
 
 FORMAT: Final = 1
-"""The version of the computation of digests."""
+"""The version of the digest algorithm."""
 
 INTERVAL: Final = 64
-"""Positions from one digest to the next. A digest takes 3 µs."""
+"""The number of positions between digests. Computing a digest takes 3 µs."""
 
 DIGESTS_MAX: Final = 1024
-"""Digests that are kept: 65,536 commands, a second of full load. They are sent to the other peers once per tick."""
+"""The number of digests to keep, covering 65,536 commands (a second at full load). Peers exchange them every tick."""
 
 DIGEST_BYTES: Final = 16
 NO_DIGEST: Final = bytes(DIGEST_BYTES)
-"""Of a StateMachine without a digest."""
+"""The placeholder for a StateMachine that does not provide a digest."""
 
 
 class StateDigest(NamedTuple):
@@ -36,10 +36,10 @@ class StateDigest(NamedTuple):
 
     state: bytes
     machine: bytes
-    """Of the application's StateMachine; ``NO_DIGEST`` if there is none, or it has no digest."""
+    """The digest of the application's StateMachine, or ``NO_DIGEST`` if there is none or it provides no digest."""
 
     def agrees(self, other: StateDigest) -> bool:
-        """Whether both may be of equal replicas. ``NO_DIGEST`` agrees with any digest."""
+        """Return whether the two digests could come from identical replicas. ``NO_DIGEST`` matches any digest."""
         return self.state == other.state and (
             self.machine == other.machine or NO_DIGEST in (self.machine, other.machine)
         )
@@ -49,18 +49,18 @@ class StateDigest(NamedTuple):
 
 
 class DigestHistory:
-    """The last ``DIGESTS_MAX`` digests of one replica, by position. Not replicated, and in no snapshot."""
+    """A replica's last ``DIGESTS_MAX`` digests, keyed by position. They are neither replicated nor snapshotted."""
 
     def __init__(self) -> None:
         self._digests: dict[int, StateDigest] = {}
         self.newest = 0
-        """The highest position with a digest, 0 if there is none."""
+        """The highest position that has a digest, or 0 if there is none."""
 
     def __len__(self) -> int:
         return len(self._digests)
 
     def add(self, position: int, digest: StateDigest) -> None:
-        """Record the digest at a position, which is higher than all before."""
+        """Record the digest for a position, which must be higher than all previous positions."""
         digests = self._digests
         digests[position] = digest
         self.newest = position
@@ -68,10 +68,10 @@ class DigestHistory:
             del digests[next(iter(digests))]
 
     def get(self, position: int) -> StateDigest | None:
-        """The digest at a position; None if this replica has not reached it, or no longer has the digest."""
+        """Return the digest for a position, or None if the replica has not reached it or has discarded the digest."""
         return self._digests.get(position)
 
     def clear(self) -> None:
-        """Forget all digests: the state was replaced."""
+        """Discard all digests. Call this when the state is replaced."""
         self._digests.clear()
         self.newest = 0

@@ -1,7 +1,7 @@
-"""The envelope of every command, a fixed binary header and an opaque payload; and the commands of a log entry.
+"""The command envelope (a fixed binary header and an opaque payload), and the packing of commands into log entries.
 
-Raft reads only the header, and decodes no CBOR. These layouts are on disk and on the wire (``docs/format.md``): new
-kinds may be added, and none may change.
+Raft reads only the header, and never decodes CBOR. These layouts are used on disk and on the wire (``docs/format.md``),
+so new command kinds may be added, but existing ones must never change.
 """
 
 from __future__ import annotations
@@ -26,64 +26,64 @@ __all__ = [
 ]
 
 HEADER: Final = struct.Struct(">BBHQQQ")
-"""Version, kind, flags (0), session, sequence, acknowledged below."""
+"""The header layout: version, kind, flags (always 0), session, sequence and acknowledged_below."""
 HEADER_BYTES: Final = HEADER.size
 _ITEM: Final = struct.Struct(">BI")
 _ITEM_AND_HEADER: Final = struct.Struct(_ITEM.format + HEADER.format.removeprefix(">"))
 _pack_item_and_header: Final = _ITEM_AND_HEADER.pack
-_BYTE_STRING_32: Final = 0x5A  # CBOR major type 2 with a length of four bytes (RFC 8949, section 3)
+_BYTE_STRING_32: Final = 0x5A  # CBOR major type 2 with a four-byte length (RFC 8949, section 3)
 VERSION: Final = 1
 
 
 class CommandKind(enum.IntEnum):
-    """The kind of a command says how its payload is read."""
+    """The kind of a command, which determines how its payload is interpreted."""
 
     REGISTER = 0
     """Opens a session. The payload is the node id. ``sequence`` is a random nonce that identifies the result."""
     MAP = 1
-    """An operation of the map (machine/commands.py)."""
+    """A map operation (see machine/commands.py)."""
     CUSTOM = 2
-    """A command of the application's own StateMachine."""
+    """A command for the application's own StateMachine."""
     SEAL = 3
-    """Settles the outcome of another command of the session: the result is returned, or the command is never
-    applied."""
+    """Resolves the outcome of another command in the session. If that command was applied, its result is returned.
+    Otherwise it is prevented from ever being applied."""
     CLUSTER = 4
-    """Changes the versions and limits of the whole cluster (``cluster_settings.py``)."""
+    """Changes the cluster-wide versions and limits (see ``cluster_settings.py``)."""
 
 
 class ResultStatus(enum.IntEnum):
-    """The first byte of every result."""
+    """The status code in the first byte of every result."""
 
     OK = 0
-    """Applied. The result of the StateMachine follows."""
+    """The command was applied. The StateMachine's result follows."""
     FAILED = 1
-    """The StateMachine rejected the command or raised. The reason follows, in UTF-8. The state is as before."""
+    """The StateMachine rejected the command or raised, leaving the state unchanged. The reason follows in UTF-8."""
     UNKNOWN_SESSION = 2
-    """Never applied by this attempt: the session is not in the table (never registered, or evicted)."""
+    """This attempt was not applied, because the session was never registered or has been evicted."""
     STALE = 3
-    """Never applied by this attempt: the client has acknowledged this sequence before."""
+    """This attempt was not applied, because the client has already acknowledged this sequence number."""
     BEYOND_WINDOW = 4
-    """Never applied by this attempt: too far ahead of what the client has acknowledged."""
+    """This attempt was not applied, because it is too far ahead of the client's last acknowledgement."""
     SEALED = 5
-    """Never applied, now or later: its outcome was settled so."""
+    """The command was not applied and never will be, because it was sealed."""
     UNKNOWN_COMMAND = 6
-    """Never applied: this cluster has no StateMachine for commands of this kind."""
+    """The command was not applied, because the cluster has no StateMachine for this kind of command."""
     NO_LEASE = 7
-    """Applied, changing nothing: the lease was never granted, was revoked, or has expired. A text that names it
-    follows, in UTF-8."""
+    """The command had no effect, because the lease was never granted, was revoked or has expired. A UTF-8 message that
+    names the lease follows."""
     OVER_LIMIT = 8
-    """Applied, changing nothing: the state would exceed a limit of the cluster. A text that names it follows, in
-    UTF-8."""
+    """The command had no effect, because the state would exceed a cluster limit. A UTF-8 message that names the limit
+    follows."""
     RANGE_TOO_LARGE = 9
-    """Applied, changing nothing: the ranges of a transaction have more keys than one command may have operations. A
-    text follows, in UTF-8. Before version 2 of the commands, the status is OVER_LIMIT."""
+    """The command had no effect, because the transaction's ranges contain more keys than the per-command operation
+    limit. A UTF-8 message follows. Before command version 2, this is reported as OVER_LIMIT."""
 
 
 class Envelope(NamedTuple):
-    """One command.
+    """A command, together with its session header.
 
-    ``session`` 0 is for commands that the leader itself proposes, and that are harmless when repeated.
-    ``acknowledged_below``: the client has the results of all sequences below this one (thesis, section 6.3).
+    ``session`` is 0 for idempotent commands that the leader itself proposes. ``acknowledged_below`` means that the
+    client has received the results for all lower sequence numbers (thesis, section 6.3).
     """
 
     kind: int
@@ -93,12 +93,12 @@ class Envelope(NamedTuple):
     payload: bytes
 
     def encode(self) -> bytes:
-        """Header and payload."""
+        """Encode the header, followed by the payload."""
         return HEADER.pack(VERSION, self.kind, 0, self.session, self.sequence, self.acknowledged_below) + self.payload
 
     @classmethod
     def decode(cls, data: bytes) -> Envelope:
-        """The reverse of :meth:`encode`. Raises InternalError for bytes that no version of replikv writes."""
+        """Decode the output of :meth:`encode`. Raises InternalError if it is truncated or has an unknown version."""
         if len(data) < HEADER_BYTES:
             raise InternalError(f"a command of {len(data)} bytes is shorter than its header ({HEADER_BYTES})")
         version, kind, _flags, session, sequence, below = HEADER.unpack_from(data)
@@ -108,14 +108,14 @@ class Envelope(NamedTuple):
 
 
 def pack_header(payload_bytes: int, kind: int, session: int, sequence: int, acknowledged_below: int) -> bytes:
-    """The bytes before the payload of a command in an entry: the head of the item, and the header of the envelope."""
+    """Return the bytes that precede a command's payload in an entry: the CBOR item header and the envelope header."""
     return _pack_item_and_header(
         _BYTE_STRING_32, HEADER_BYTES + payload_bytes, VERSION, kind, 0, session, sequence, acknowledged_below
     )
 
 
 def pack_commands(commands: Iterable[bytes]) -> bytes:
-    """The data of an entry: a CBOR sequence (RFC 8742) of byte strings, each with its length in four bytes."""
+    """Pack commands into entry data, as a CBOR sequence (RFC 8742) of byte strings with four-byte lengths."""
     parts: list[bytes] = []
     for command in commands:
         parts += (_ITEM.pack(_BYTE_STRING_32, len(command)), command)
@@ -123,7 +123,7 @@ def pack_commands(commands: Iterable[bytes]) -> bytes:
 
 
 def unpack_commands(data: bytes) -> list[bytes]:
-    """The commands of an entry. Raises InternalError for data that :func:`pack_commands` did not make."""
+    """Return the commands in an entry. Raises InternalError if the data was not produced by :func:`pack_commands`."""
     commands: list[bytes] = []
     unpack, item_bytes = _ITEM.unpack_from, _ITEM.size
     position, end = 0, len(data)

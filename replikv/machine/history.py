@@ -1,9 +1,9 @@
-"""The keyspace in a snapshot: the map as it was at the logical floor, then every change since.
+"""The snapshot format of the keyspace: the map at the logical floor, followed by every change since then.
 
-So a snapshot has the present and the retained history, and each record once. A restore loads the first part, and makes
-the changes of the second part again. Watches and reads of the past work after a snapshot was installed.
+A snapshot therefore contains both the current state and the retained history, with each record stored once. Restoring
+loads the first part and replays the second, so watches and historical reads still work after a snapshot is installed.
 
-The bytes depend on the logical state alone, and not on pins or on what is not trimmed yet.
+The bytes depend only on the logical state, not on pins or on history that has yet to be trimmed.
 """
 
 from __future__ import annotations
@@ -20,19 +20,19 @@ from replikv.machine.record import pack_record, unpack_record
 __all__ = ["KeyspaceRestorer", "keyspace_chunks"]
 
 _HEADER: Final = struct.Struct(">BQQ")
-"""Version, revision, floor: the first chunk."""
+"""The layout of the first chunk: format version, revision and floor."""
 _VERSION: Final = 1
 _RECORD: Final = struct.Struct(">BIIQQQQ")
-"""An item: flags, bytes of the key, bytes of the value, create_revision, mod_revision, version, lease; key, value."""
+"""A record's layout: flags, key length, value length, create_revision, mod_revision, version, lease, key and value."""
 _TOMBSTONE: Final = 1
 _LAST: Final = 2
-"""The last change of its revision. Records at the floor have this flag, too."""
+"""The flag that marks the last change in a revision. It is also set on records at the floor."""
 
 
 def keyspace_chunks(keyspace: Keyspace) -> Iterator[bytes]:
-    """The chunks of the keyspace as of this call, and empty chunks between them (see ``pack_chunks``).
+    """Serialize the keyspace as of this call into chunks, interspersed with empty chunks (see ``pack_chunks``).
 
-    Holds a firm pin until the iterator ends or is dropped.
+    The iterator holds a firm pin until it is exhausted or discarded.
     """
     floor, revision = keyspace.floor, keyspace.revision
     return _chunks(keyspace, keyspace.pin(floor), revision)
@@ -59,25 +59,25 @@ def _items(keyspace: Keyspace, pin: Pin, revision: int) -> Iterator[bytes]:
         for index, (key, record, _) in enumerate(changes):
             value, create, mod, version, lease = unpack_record(record)
             flags = (_LAST if index == last else 0) | (_TOMBSTONE if value is None else 0)
-            value = value or b""  # a tombstone's
+            value = value or b""  # tombstones have no value
             name = key.encode()
             yield pack(flags, len(name), len(value), create, mod, version, lease) + name + value
 
 
 class KeyspaceRestorer:
-    """Builds a keyspace from the chunks of :func:`keyspace_chunks`, one at a time, each in under a millisecond."""
+    """A builder that restores a keyspace from :func:`keyspace_chunks` output, taking under a millisecond per chunk."""
 
     def __init__(self, *, pinned_bytes_max: int) -> None:
         self._pinned_bytes_max = pinned_bytes_max
         self._keyspace: Keyspace | None = None
-        """None before the first chunk."""
+        """The keyspace being built, or None before the first chunk."""
         self._revision = 0
-        """What the keyspace will be at."""
+        """The revision that the finished keyspace will have."""
         self._writes: list[KeyWrite] = []
-        """The changes of a revision that was not read whole yet."""
+        """The changes in a revision that has only been partially read."""
 
     def feed(self, chunk: bytes) -> None:
-        """Read one chunk. Raises InternalError for bytes that this version does not write."""
+        """Read one chunk. Raises InternalError if it is malformed or in an unsupported format."""
         try:
             if self._keyspace is None:
                 version, self._revision, floor = _HEADER.unpack(chunk)
@@ -90,14 +90,14 @@ class KeyspaceRestorer:
             raise InternalError(f"a chunk of the map that no version of replikv writes: {exc}") from exc
 
     def finish(self) -> Keyspace:
-        """The complete keyspace. Raises InternalError when chunks are missing."""
+        """Return the finished keyspace. Raises InternalError if chunks are missing."""
         if self._keyspace is None or self._keyspace.revision != self._revision or self._writes:
             raise InternalError(f"the map in the snapshot ends before revision {self._revision}")
         keyspace, self._keyspace = self._keyspace, None
         return keyspace
 
     def abandon(self) -> Keyspace | None:
-        """The incomplete keyspace, for a caller that frees it step by step. None after :meth:`finish`."""
+        """Return the partial keyspace so that the caller can free it incrementally, or None after :meth:`finish`."""
         keyspace, self._keyspace = self._keyspace, None
         return keyspace
 

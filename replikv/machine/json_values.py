@@ -1,18 +1,18 @@
-"""Values of the map as JSON.
+"""Lossless conversion of map values to and from JSON.
 
-JSON's own types stand for themselves. All other values are objects with one name that begins with a dollar sign. So are
-dicts that would look like such an object. Nothing is lost:
+Native JSON types are written as they are. Every other value is written as an object with a single key that starts with
+a dollar sign, and so is any dict that could be mistaken for such an object:
 
 ==================================================  ====================================================================
 ``{"$bytes": "AAE="}``                              bytes, in base64
-``{"$datetime": "2024-02-29T12:00:00+01:00"}``      ISO 8601; without an offset for a naive one
+``{"$datetime": "2024-02-29T12:00:00+01:00"}``      ISO 8601, without an offset if the datetime is naive
 ``{"$date": "2024-02-29"}``                         ISO 8601
-``{"$decimal": "1.10"}``, ``{"$uuid": "…"}``        as Python writes them
+``{"$decimal": "1.10"}``, ``{"$uuid": "…"}``        as formatted by ``str()``
 ``{"$set": [1, 2]}``                                in any order
-``{"$tuple": [1, 2]}``                              a key of a dict, or in a set: elsewhere tuples are stored as lists
-``{"$dict": [[1, "one"]]}``                         with keys that are no str, or one key that begins with a dollar sign
-``{"$float": "nan"}``, ``"inf"``, ``"-inf"``        JSON has no such numbers
-``{"$int": "0x1ffffffffffffffff"}``                 of more than 64 bits; without ``0x`` it is read as decimal
+``{"$tuple": [1, 2]}``                              a dict key or set element; other tuples are stored as lists
+``{"$dict": [[1, "one"]]}``                         a dict with non-str keys, or whose only key starts with ``$``
+``{"$float": "nan"}``, ``"inf"``, ``"-inf"``        floats that JSON cannot represent
+``{"$int": "0x1ffffffffffffffff"}``                 an int wider than 64 bits; parsed as decimal without ``0x``
 ==================================================  ====================================================================
 """
 
@@ -32,15 +32,16 @@ from replikv.errors import EncodingError
 __all__ = ["from_json", "to_json"]
 
 _PLAIN_INT_BITS: Final = 64
-"""Many other programs read no larger numbers, and Python itself reads only some thousand digits."""
+"""The widest int that is written as a JSON number. Many programs cannot parse larger numbers, and even Python parses
+only a few thousand digits."""
 
 _DECIMAL_DIGITS_MAX: Final = 4000
-"""Of an int that is written in decimal. Less than Python's own limit, 4,300 by default, whose message gives no
-advice."""
+"""The maximum number of digits in a decimal int. It is below Python's own limit (4,300 by default), whose error message
+would not help the user."""
 
 
 def to_json(value: Any) -> Any:
-    """Convert plain data, as readers of the map get it, to data for ``json.dumps``."""
+    """Convert plain data, as read from the map, into a form that ``json.dumps`` accepts."""
     kind = type(value)
     if kind is str or kind is bool or value is None:
         return value
@@ -59,9 +60,9 @@ def to_json(value: Any) -> Any:
 
 
 def from_json(data: Any, *, hashed: bool = False) -> Any:
-    """The reverse of :func:`to_json`; ``hashed`` for a key of a dict or an element of a set.
+    """Reverse :func:`to_json`. Set ``hashed`` if the value is a dict key or a set element.
 
-    Raises EncodingError for an unknown tag, or one with a wrong content.
+    Raises EncodingError if a tag is unknown or its content is invalid.
     """
     if type(data) is list:
         return [from_json(item) for item in data]
@@ -152,7 +153,7 @@ _EXAMPLES: Final = {
     "$float": '"nan"',
     "$int": '"10" or "0x1f"',
 }
-"""Tag -> an example of its content, for messages."""
+"""Maps each tag to an example of its content, for use in error messages."""
 
 
 def _read_int(text: str) -> int:

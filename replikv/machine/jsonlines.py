@@ -1,6 +1,6 @@
-"""Export and import of the map as lines of JSON.
+"""Export and import of the map in JSON Lines format.
 
-The first line is a header; each other line is one key, with its value as in ``json_values.py``.
+The first line is a header. Each subsequent line holds one key, with its value encoded as in ``json_values.py``.
 """
 
 from __future__ import annotations
@@ -26,17 +26,17 @@ VERSION: Final = 1
 
 
 def count_leased(keyspace: Keyspace) -> int:
-    """How many keys are attached to a lease. :func:`export_lines` leaves these out."""
+    """Return the number of keys that are attached to a lease. :func:`export_lines` omits these keys."""
     attachments = keyspace.attachments
     return sum(map(attachments.count, attachments.leases()))
 
 
 def export_lines(keyspace: Keyspace, about: dict[str, str]) -> Iterator[str]:
-    """The header and a line for each key without a lease, in order, each ended by a line feed.
+    """Yield the header, and then one line for each key without a lease, in key order. Each line ends with a newline.
 
-    A key with a lease shows that a process is alive. In another cluster it would never be deleted.
+    Leased keys are omitted because they signal that a process is alive. In another cluster they would never be deleted.
 
-    ``about`` is added to the header. The revisions and the version of a key are for information only.
+    ``about`` is merged into the header. Each key's revisions and version are informational only.
     """
     leased = count_leased(keyspace)
     header = {"format": FORMAT, "format-version": VERSION, "revision": keyspace.revision}
@@ -50,9 +50,9 @@ def export_lines(keyspace: Keyspace, about: dict[str, str]) -> Iterator[str]:
 
 
 class ExportReader:
-    """Reads lines in the format of :func:`export_lines`. Errors name the line.
+    """A parser for the output of :func:`export_lines`. Error messages include the line number.
 
-    The constructor raises EncodingError if the first line is no header.
+    The constructor raises EncodingError if the first line is not a header.
     """
 
     def __init__(self, lines: Iterable[bytes], *, key_bytes_max: int, value_bytes_max: int) -> None:
@@ -61,7 +61,7 @@ class ExportReader:
         self._value_bytes_max = value_bytes_max
         self._line_number = 0
         self.leased = 0
-        """Keys with a lease, which :meth:`items` leaves out. Earlier versions of replikv have exported them."""
+        """The number of leased keys that :meth:`items` skipped. Exports from earlier releases include such keys."""
         header = self._next()
         if header is None or header.get("format") != FORMAT:
             minimal_header = json.dumps({"format": FORMAT, "format-version": VERSION})
@@ -71,11 +71,11 @@ class ExportReader:
             advice = ": upgrade it" if type(found) is int and found > VERSION else ', as in "format-version": 1'
             raise self._error(f"format version {found!r}; this replikv reads {VERSION}{advice}")
         self.revision = self._count(header, "revision") or 0
-        """The revision of the exported map; 0 if the header has none."""
+        """The revision of the exported map, or 0 if the header does not specify one."""
         self._keys = self._count(header, "keys")
 
     def items(self) -> Iterator[tuple[str, bytes]]:
-        """The keys without a lease, and their encoded values."""
+        """Yield each key that has no lease, with its encoded value."""
         seen: set[str] = set()
         while (line := self._next()) is not None:
             if "key" not in line or "value" not in line:
@@ -102,7 +102,7 @@ class ExportReader:
             )
 
     def _next(self) -> dict[str, Any] | None:
-        """The next line that is not empty; None at the end."""
+        """Parse and return the next non-blank line, or None at the end of the input."""
         for line in self._lines:
             self._line_number += 1
             if line.strip():
@@ -110,7 +110,7 @@ class ExportReader:
         return None
 
     def _decoded(self, lines: Iterator[bytes]) -> Iterator[str]:
-        """The lines as text: of UTF-8, or of the encoding that a byte-order mark or zero bytes show."""
+        """Decode the lines as UTF-8, unless a byte-order mark or null bytes indicate a different encoding."""
         first = next(lines, b"")
         if first.startswith(b"replikv"):
             raise EncodingError("line 1: this is a backup, no export: 'replikv restore' makes a cluster of it")
@@ -122,7 +122,7 @@ class ExportReader:
                     yield line.decode()
                 return
             text = ""
-            for part in codecs.iterdecode(lines, encoding):  # the reader splits within the bytes of a line feed
+            for part in codecs.iterdecode(lines, encoding):  # the input was split in the middle of multibyte newlines
                 *whole, text = (text + part).split("\n")
                 yield from whole
             yield text

@@ -1,16 +1,16 @@
-"""The map with multi-version concurrency control (MVCC): the value of every key at every retained revision.
+"""The map with multi-version concurrency control (MVCC), holding the value of every key at every retained revision.
 
-Revisions are consecutive above the floor; the empty map is at revision 0.
+Revisions above the floor (the oldest retained revision) are consecutive. The empty map is at revision 0.
 
-*Memory.* No object per key is tracked by Python's garbage collector: the dicts that grow with the map hold only str,
-bytes and int, so the collector skips them. (A million tuples cost 200 ms a collection.) No single object grows with the
-map: a dict of a million entries takes 100 ms to grow, and as long to free. So keys are spread over *shards* by their
-hash.
+*Memory.* Python's garbage collector tracks no per-key objects. The dicts that grow with the map contain only str, bytes
+and int, so the collector skips them (a million tuples would add 200 ms to each collection). No single object grows with
+the whole map either, because a dict with a million entries takes 100 ms to resize and just as long to free. Keys are
+therefore distributed over *shards* by hash.
 
-*Floors.* A command raises the *logical* floor, so all replicas reject the same reads. Memory is freed up to the
-*physical* floor, later and in steps, and never past a pin. No result of a command depends on the physical floor.
+*Floors.* The *logical* floor is raised by a command, so all replicas reject the same reads. Memory is freed later and
+incrementally, up to the *physical* floor, which never passes a pin. Command results never depend on the physical floor.
 
-*Pins* keep a revision of the map in memory while it is read.
+*Pins* keep a revision of the map in memory while it is being read.
 """
 
 from __future__ import annotations
@@ -45,40 +45,39 @@ from replikv.machine.value_cache import Cell
 __all__ = ["SCAN_KEYS_MAX", "SCAN_KEYS_MIN", "Change", "Changes", "KeyWrite", "Keyspace", "Pin"]
 
 Change: TypeAlias = tuple[str, Record, Record | None]
-"""(key, record, the live record that it replaced)"""
+"""A change to one key, as (key, new record, replaced live record)."""
 Changes: TypeAlias = tuple[Change, ...]
-"""All changes of one revision, in the order in which the command made them; never two of one key."""
+"""All changes in one revision, in the order the command made them. Each key appears at most once."""
 KeyWrite: TypeAlias = tuple[str, bytes | None, int]
-"""(key, value or None to delete, lease)"""
+"""A write to one key, as (key, value, lease). A value of None deletes the key."""
 _Pins: TypeAlias = dict[int, tuple[int, object]]
-"""The number of a pin -> (the revision that it keeps, the weak reference that removes this entry)"""
+"""Maps each pin number to (the pinned revision, the weak reference whose callback removes this entry)."""
 
 CHANGE_BYTES: Final = 350
-"""Bytes that a retained change takes beside its key and the value that it replaced: the head of a record, a tuple, a
-bytearray, slots of two dicts, integers. tracemalloc on CPython 3.11 measures 325; the rest is lost by the allocator."""
+"""The memory overhead of a retained change, excluding its key and the replaced value: a record header, a tuple, a
+bytearray, two dict slots and some integers. tracemalloc measures 325 on CPython 3.11; the rest is allocator waste."""
 
 KEY_BYTES: Final = 200
-"""Bytes that a key takes beside the characters of the key and its value: the heads of a str, of a bytes and of a
-record, slots of a dict and of a block. tracemalloc on CPython 3.11 measures 146; a process with a million keys takes
-189 each. Results of commands depend on this number, so it must never change."""
+"""The memory overhead of a key, excluding its characters and its value: the str, bytes and record headers, a dict slot
+and a block slot. tracemalloc measures 146 on CPython 3.11, and a process with a million keys uses 189 per key. Command
+results depend on this number, so it must never change."""
 
 _TRIM_CHANGES: Final = 4
-"""A command trims twice as many changes as it makes, and so many more. So the physical floor always catches up."""
+"""A command trims twice as many changes as it makes, plus this number, so that the physical floor always catches up."""
 
 _TRIM_REVISIONS: Final = 32
-"""A put of one key trims nothing until there are so many revisions to trim, and then twice as many. That takes 20 µs,
-and half the time of trimming a little with every put."""
+"""A single-key put trims nothing until this many revisions are waiting, and then trims up to twice as many. A batch
+takes 20 µs, which is half the cost of trimming a little on every put."""
 
 _SHARDS: Final = 256
-"""Dicts that records are spread over. With a million keys each has 4,000 entries."""
+"""The number of dicts that records are distributed over. With a million keys, each has 4,000 entries."""
 _SHARD_SHIFT: Final = sys.hash_info.width - 8
-"""``hash(key) >> _SHARD_SHIFT`` is the index of the shard, which may be negative. It takes the upper bits of the
-hash: dicts use the lower bits, and keys with equal lower bits would collide. No result depends on the shard of a
-key."""
+"""``hash(key) >> _SHARD_SHIFT`` is the shard index, which may be negative. The upper bits of the hash are used because
+dicts use the lower bits, so keys with equal lower bits would collide. Results never depend on a key's shard."""
 
 SCAN_KEYS_MIN: Final = 16
 SCAN_KEYS_MAX: Final = 256
-"""Keys that a scan looks up at a time. It starts with few, since most readers need few."""
+"""The bounds on the number of keys that a scan fetches per batch. Batches start small, since most readers need few."""
 
 _DIGEST_MASK: Final = (1 << 64) - 1
 _crc32: Final = zlib.crc32
@@ -87,7 +86,7 @@ _unpack_header: Final = RECORD_HEADER.unpack_from
 _HEADER_BYTES: Final = RECORD_HEADER.size
 
 _SKIP_MASK: Final = 15
-"""A put is marked if these bits of its checksum are 0: one put in 16. Deletes are always marked."""
+"""A put enters the skip index if these bits of its checksum are 0, which is one put in 16. Deletes always do."""
 _pack_skip: Final = struct.Struct("=Q").pack
 _unpack_skip: Final = struct.Struct("=Q").unpack_from
 _SKIP_BYTES: Final = 8
@@ -97,81 +96,81 @@ _pin_numbers: Final = itertools.count()
 
 
 def _skip_at(skips: bytearray, number: int) -> int:
-    """Reads a copy: a bytearray cannot be resized while a function reads from it."""
+    """Return one revision from a skip index. Reads a copy, since a bytearray cannot be resized while it is exported."""
     revision: int = _unpack_skip(skips[number * _SKIP_BYTES : (number + 1) * _SKIP_BYTES])[0]
     return revision
 
 
 def _pinned(pins: _Pins) -> list[tuple[int, int]]:
-    """The numbers and revisions of pins, which any thread may add and remove meanwhile."""
+    """Return the number and revision of each pin. Other threads may add or remove pins concurrently."""
     return [(number, entry[0]) for number in list(pins) if (entry := pins.get(number)) is not None]
 
 
 def _live(record: Record | None) -> Record | None:
-    """The record, or None if it is a tombstone."""
+    """Return the record, or None if it is a tombstone."""
     return record if record is not None and record[LIVE] else None
 
 
 class Keyspace:
-    """The map, its history from ``floor`` on, and the log of its changes. Never blocks.
+    """The map, its history since ``floor``, and its change log. No method blocks.
 
-    One thread changes it. Other threads may read and pin meanwhile if they compare ``sequence`` before and after:
-    what they read is of one state if ``sequence`` was even and is unchanged. Otherwise the read may have returned or
-    raised anything, and must be repeated. Readers change only the pins, one entry of a dict each. This depends on the
-    interpreter's lock, under which a change of a dict or a list is atomic.
+    There is a single writer thread. Other threads may read and pin concurrently, using ``sequence`` as a seqlock: a
+    read is consistent if ``sequence`` was even beforehand and is unchanged afterwards. Otherwise the read may have
+    returned or raised anything, and must be retried. Readers modify only the pins, one dict entry at a time. This
+    relies on the GIL, which makes a single dict or list update atomic.
 
-    Few other steps are. Python 3.11 may collect garbage whenever it makes a tuple, list or dict, also inside a function
-    in C. Finalizers run then, and so do other threads. So ``list(a_dict)`` is one step, but ``list(a_dict.items())``,
-    ``a_dict.copy()``, a slice of a list and ``struct.unpack`` are not.
+    Few other operations are atomic. Python 3.11 may run the garbage collector whenever it allocates a tuple, list or
+    dict, even inside a C function. That runs finalizers, and lets other threads run. For example, ``list(a_dict)`` is
+    atomic, but ``list(a_dict.items())``, ``a_dict.copy()``, list slicing and ``struct.unpack`` are not.
 
-    A signal handler or finalizer that interrupts a change cannot wait for its end. :meth:`version_at`, :meth:`search`
-    and :meth:`pin` are right at every step of a change: it logs a record before it replaces it, and raises ``revision``
-    last.
+    A signal handler or finalizer that interrupts a change cannot wait for it to finish. :meth:`version_at`,
+    :meth:`search` and :meth:`pin` are therefore correct at every point during a change, because the writer logs each
+    record before replacing it, and increments ``revision`` last.
 
-    ``pinned_bytes_max`` limits the memory that breakable pins keep below the logical floor. It is a local setting: it
-    affects readers of this process, and never the result of a command.
+    ``pinned_bytes_max`` limits the memory that breakable pins may retain below the logical floor. It is a local setting
+    that affects only readers in this process, never the result of a command.
     """
 
     def __init__(self, *, revision: int = 0, pinned_bytes_max: int = 64 * 1024 * 1024) -> None:
         self.sequence = 0
-        """Grows at the beginning and at the end of every change: it is odd during one."""
+        """The seqlock counter. It is incremented before and after every change, so it is odd during a change."""
         self.revision = revision
-        """The newest revision."""
+        """The current revision."""
         self.floor = revision
-        """The oldest revision that can be read, and the smallest to see changes since. Replicated state."""
+        """The oldest revision that can be read or watched from. This is replicated state."""
         self.physical_floor = revision
-        """Changes above it are in memory. At most ``floor``, and at most the oldest pin."""
+        """The revision above which changes are still in memory. It never exceeds ``floor`` or the oldest pin."""
         self.pinned_bytes_max = pinned_bytes_max
         self._records: list[dict[str, Record]] = [{} for _ in range(_SHARDS)]
-        """The newest record of each key. Tombstones are kept while their revision is above the physical floor."""
+        """The latest record for each key. Tombstones are kept while their revision is above the physical floor."""
         self.value_cache: dict[str, Cell] = {}
-        """Decoded values for readers: see ``value_cache.py``. Every change of a key removes its cell. The keyspace that
-        replaces this one has the same dict."""
+        """Decoded values for readers (see ``value_cache.py``). Changing a key removes its cell. When the keyspace is
+        replaced, the new one takes over this dict."""
         self._skip_index: dict[str, bytearray] = {}
-        """The revisions of a key's marked changes above the physical floor, ascending, eight bytes each. The past of a
-        key is a chain: each change has the record that it replaced. A read of the far past begins at a mark, so that it
-        passes about 16 changes of the key, not thousands. To mark every change would cost a tenth of each put. A
-        bytearray is not tracked by the garbage collector, and drops its first bytes in O(1)."""
+        """For each key, a sample of the revisions above the physical floor at which it changed, ascending, eight bytes
+        each. A key's history is a linked list, in which each change refers to the record it replaced. Reading an old
+        revision starts from a sampled revision, so it walks about 16 changes instead of thousands. Indexing every
+        change would slow puts by 10%. A bytearray is not tracked by the GC, and drops leading bytes in O(1)."""
         self.key_count = 0
-        """``len(self)``. Every put reads it, and an attribute costs half as much as a call."""
+        """The same as ``len(self)``. Every put reads it, and an attribute access costs half as much as a call."""
         self._live = SortedKeys()
-        """The keys of ``_records`` whose record is live."""
+        """The keys in ``_records`` whose record is live."""
         self._dead = SortedKeys()
-        """The keys of ``_records`` whose record is a tombstone, for scans of the past."""
+        """The keys in ``_records`` whose record is a tombstone. Scans of earlier revisions need them."""
         self.state_bytes = 0
-        """The approximate memory of all keys: keys, values, and ``KEY_BYTES`` for each."""
+        """The approximate memory used by all keys and values, including ``KEY_BYTES`` of overhead per key."""
         self._digest = 0
         """The sum of :func:`digest_of` over all keys."""
         self.attachments = Attachments()
-        """Which keys are attached to which lease, as their newest records say."""
+        """The keys attached to each lease, according to their latest records."""
         self._log: dict[int, tuple[Any, ...] | list[Any]] = {}
-        """revision -> (bytes of all changes up to it, then key, record and replaced record of each of its changes), for
-        each revision in (physical_floor, revision]. The replaced record may be a tombstone; it is None if there was no
-        record. The tuples are flat, since the garbage collector would traverse nested ones. While :meth:`commit` runs,
-        its revision has a list of the changes so far."""
+        """Maps each revision in (physical_floor, revision] to a tuple: the cumulative size of all changes up to that
+        revision, followed by the key, record and replaced record of each change. The replaced record may be a
+        tombstone, or None if there was no record. The tuples are flat because the garbage collector would traverse
+        nested ones. While :meth:`commit` is running, its revision maps to a list of the changes made so far."""
         self.changed_bytes = 0
-        """The approximate memory of all changes that were ever made. It only grows. The difference of two values is the
-        memory of the changes between them."""
+        """The approximate cumulative size of all changes ever made. It never decreases, so the difference between two
+        readings is the memory used by the changes in between."""
         self._floor_bytes = 0
         """``changed_bytes`` as of the logical floor."""
         self._trimmed_bytes = 0
@@ -179,27 +178,27 @@ class Keyspace:
         self._firm_pins: _Pins = {}
         self._breakable_pins: _Pins = {}
         self._shards_freed = 0
-        """How many shards :meth:`free` has freed."""
+        """The number of shards that :meth:`free` has released."""
         self._trim_target = revision
-        """The physical floor rises up to this: min(floor, the oldest pin), as of the last :meth:`_update_target`."""
+        """The target for the physical floor: min(floor, oldest pin), as of the last :meth:`_update_target` call."""
 
-    # -- the present ---------------------------------------------------------------------------------------------------
+    # -- current state -------------------------------------------------------------------------------------------------
 
     def __len__(self) -> int:
-        """How many keys there are. O(1)."""
+        """Return the number of keys. O(1)."""
         return self.key_count
 
     def __contains__(self, key: object) -> bool:
-        record = self._records[hash(key) >> _SHARD_SHIFT].get(key)  # type: ignore[call-overload]  # no str is no key
+        record = self._records[hash(key) >> _SHARD_SHIFT].get(key)  # type: ignore[call-overload]  # a non-str misses
         return record is not None and record[LIVE] == 1
 
     def get(self, key: str) -> Record | None:
-        """The record of a key, None if there is none. O(1)."""
+        """Return a key's record, or None if the key does not exist. O(1)."""
         record = self._records[hash(key) >> _SHARD_SHIFT].get(key)
         return None if record is None or not record[LIVE] else record
 
     def get_value(self, key: str) -> bytes | None:
-        """The encoded value of a key, None if there is none. O(1)."""
+        """Return a key's encoded value, or None if the key does not exist. O(1)."""
         record = self._records[hash(key) >> _SHARD_SHIFT].get(key)
         return record[_HEADER_BYTES:] if record is not None and record[LIVE] else None
 
@@ -207,28 +206,28 @@ class Keyspace:
     def digest_sum(self) -> int:
         """A checksum over all keys and their records, mod 2**64. O(1).
 
-        Equal states have equal checksums. Different states have different ones, but for one in 2**32.
+        Equal states have equal checksums. Different states collide with a probability of 1 in 2**32.
         """
         return self._digest & _DIGEST_MASK
 
     def count(self, keys: KeyRange) -> int:
-        """How many keys of the range there are. O(log n)."""
+        """Return the number of keys in the range. O(log n)."""
         return keys.count(self._live)
 
     def count_retained(self, keys: KeyRange) -> int:
-        """How many keys of the range any retained revision has. O(log n)."""
+        """Return the number of keys in the range that exist in any retained revision. O(log n)."""
         return keys.count(self._live) + keys.count(self._dead)
 
     def first_keys(self, keys: KeyRange, limit: int) -> list[str]:
-        """Up to ``limit`` keys of the range, in order, as of now. O(log n + limit)."""
+        """Return the first ``limit`` keys that are currently in the range, in order. O(log n + limit)."""
         return keys.select(self._live, limit)
 
     def iterate_keys(self, keys: KeyRange) -> Iterator[str]:
-        """The keys of the range, in order, while nothing is changed. O(log n) to begin, O(1) per key."""
+        """Iterate over the range in order. The map must not change while iterating. O(log n), then O(1) per key."""
         return keys.iterate(self._live)
 
     def growth(self, writes: Iterable[KeyWrite]) -> tuple[int, int]:
-        """The changes of the number of keys, and of ``state_bytes``, that these writes would make. O(writes)."""
+        """Return how much these writes would change the key count and ``state_bytes``. O(writes)."""
         keys = size = 0
         for key, value, _ in writes:
             previous = self.get(key)
@@ -240,20 +239,20 @@ class Keyspace:
                 size += KEY_BYTES + len(key) + len(value)
         return keys, size
 
-    # -- the past ------------------------------------------------------------------------------------------------------
+    # -- history -------------------------------------------------------------------------------------------------------
 
     def get_at(self, key: str, revision: int) -> Record | None:
-        """The record of a key as it was at a revision. O(log of the key's versions).
+        """Return a key's record as of the given revision. Logarithmic in the number of versions of the key.
 
         Raises:
-            CompactedError: below the logical floor.
-            FutureRevisionError: above ``revision``: this replica has not reached it.
+            CompactedError: the revision is below the logical floor.
+            FutureRevisionError: this replica has not reached the revision yet.
         """
         self._require(revision)
         return self.version_at(key, revision)
 
     def version_at(self, key: str, revision: int) -> Record | None:
-        """As :meth:`get_at`, for a caller that has a pin: down to the physical floor, without a check."""
+        """Like :meth:`get_at`, but unchecked and valid down to the physical floor. The caller must hold a pin."""
         record = self._records[hash(key) >> _SHARD_SHIFT].get(key)
         if record is None:
             return None
@@ -271,21 +270,21 @@ class Keyspace:
         return record if record[LIVE] else None
 
     def _replaced_by(self, revision: int, key: str) -> Record | None:
-        """The record, perhaps a tombstone, that the change of a key at this revision replaced."""
+        """Return the record, possibly a tombstone, that was replaced when the key changed at this revision."""
         entry = self._log[revision]
         offset = 1 if len(entry) == 4 else 1 + 3 * entry[1::3].index(key)
         return cast("Record | None", entry[offset + 2])
 
     def search(self, keys: KeyRange, revision: int) -> list[tuple[str, Record]]:
-        """The keys of the range with their records, in order, as :meth:`version_at` finds them. O(n).
+        """Return the keys in the range, in order, with their records from :meth:`version_at`. O(n).
 
-        For a reader that interrupts a change, in which the sorted keys cannot be used.
+        This is for a reader that has interrupted a change, and therefore cannot use the sorted key index.
         """
         names = sorted(key for shard in self._records for key in list(shard) if key in keys)
         return [(name, record) for name in names if (record := self.version_at(name, revision)) is not None]
 
     def versions(self, key: str, limit: int) -> list[Record]:
-        """The newest records of a key that are in memory, tombstones included, the newest first. O(limit)."""
+        """Return up to ``limit`` of a key's in-memory records, newest first, including tombstones. O(limit)."""
         found: list[Record] = []
         record = self._records[hash(key) >> _SHARD_SHIFT].get(key)
         while record is not None and len(found) < limit:
@@ -302,18 +301,18 @@ class Keyspace:
         reverse: bool = False,
         limit: int | None = None,
     ) -> Iterator[tuple[str, Record]]:
-        """An iterator over (key, record) in key order, as of one revision: by default, that of this call.
+        """Iterate over (key, record) pairs in key order at one revision, which defaults to the current revision.
 
-        It has a breakable pin, until it ends or is dropped. The call raises as :meth:`get_at` does. The iterator raises
-        CompactedError once its pin is broken.
+        The iterator holds a breakable pin until it is exhausted or discarded, and raises CompactedError if the pin is
+        broken. The call itself raises the same exceptions as :meth:`get_at`.
         """
         pin = self.pin(revision, breakable=True)
         return self._scan(pin, keys or KeyRange(), reverse, sys.maxsize if limit is None else limit)
 
     def scan_pinned(self, pin: Pin) -> Iterator[list[tuple[str, Record]]]:
-        """As :meth:`scan`, over all keys, under an existing pin. Yields lists, each in well under a millisecond.
+        """Scan all keys under an existing pin, yielding batches that each take well under a millisecond.
 
-        A list may be empty, where all keys are newer than the pinned revision: a time-sliced caller regains control.
+        A batch is empty if all of its keys are newer than the pinned revision, so a time-sliced caller regains control.
         """
         return self._runs(pin, KeyRange(), False, SCAN_KEYS_MAX)
 
@@ -341,15 +340,16 @@ class Keyspace:
     def run(
         self, pin: Pin, keys: KeyRange, after: str | None, reverse: bool, block: int
     ) -> tuple[list[tuple[str, Record]], str | None]:
-        """One step of a scan under a pin: the next records after the key ``after``, and the ``after`` of the next step.
+        """Run one step of a pinned scan. Return the records that follow the key ``after``, and the next ``after``.
 
-        That is None at the end. A step looks at about ``block`` keys. Raises CompactedError when the pin is broken.
+        The returned ``after`` is None once the scan is complete. Each step examines about ``block`` keys. Raises
+        CompactedError if the pin is broken.
         """
         revision = pin.revision
         if self.physical_floor > revision:
             raise self.compacted(revision)
         names, more = self._select(keys, revision, after, reverse, block)
-        if revision == self.revision:  # all of them are live, and their newest records count
+        if revision == self.revision:  # all of these keys are live, so their latest records apply
             shards = self._records
             found = [(name, shards[hash(name) >> _SHARD_SHIFT][name]) for name in names]
         else:
@@ -359,12 +359,12 @@ class Keyspace:
     def _select(
         self, keys: KeyRange, revision: int, after: str | None, reverse: bool, block: int
     ) -> tuple[list[str], bool]:
-        """The next keys that may have been live at a revision, and whether there may be more."""
+        """Return the next keys that may have been live at the revision, and whether more may follow."""
         live = keys.select(self._live, block, after=after, reverse=reverse)
         more = len(live) == block
         if revision == self.revision or not self._dead:
             return live, more
-        # Some keys that were live are deleted by now. Both sequences are merged up to where both are known.
+        # Some keys that were live then have since been deleted. Merge the two sequences as far as both were fetched.
         dead = keys.select(self._dead, block, after=after, reverse=reverse)
         names = sorted(live + dead, reverse=reverse)
         ends = [run[-1] for run in (live, dead) if len(run) == block]
@@ -373,16 +373,16 @@ class Keyspace:
         return names[: names.index(max(ends) if reverse else min(ends)) + 1], True
 
     def changes_since(self, revision: int) -> Iterator[tuple[int, Changes]]:
-        """(revision, changes) for each revision above the given one. O(1) to begin and per revision.
+        """Iterate over (revision, changes) for each revision after the given one. O(1) to start and per revision.
 
-        The call raises as :meth:`get_at` does. The iterator raises CompactedError when the next revision was trimmed
-        meanwhile.
+        The call raises the same exceptions as :meth:`get_at`. The iterator raises CompactedError if the next revision
+        is trimmed during iteration.
         """
         self._require(revision)
         return self._changes(revision, sys.maxsize)
 
     def changes_pinned(self, pin: Pin, revision: int) -> Iterator[tuple[int, Changes]]:
-        """As :meth:`changes_since` the pinned revision, up to ``revision``."""
+        """Like :meth:`changes_since`, starting at the pinned revision and stopping at ``revision``."""
         return self._changes(pin.revision, revision)
 
     def _changes(self, revision: int, last: int) -> Iterator[tuple[int, Changes]]:
@@ -392,16 +392,16 @@ class Keyspace:
             entry = log.get(revision)
             if entry is None:
                 raise self.compacted(revision - 1)
-            if len(entry) == 4:  # one change, as most revisions have
+            if len(entry) == 4:  # a single change, which is the common case
                 yield revision, ((entry[1], entry[2], _live(entry[3])),)
             else:
                 yield revision, tuple(zip(entry[1::3], entry[2::3], map(_live, entry[3::3]), strict=True))
 
     def unchanged_since(self, keys: KeyRange, revision: int) -> bool:
-        """Whether no key of the range was put or deleted after a revision. False for a revision below the floor.
+        """Return whether no key in the range was put or deleted after the revision. False if it is below the floor.
 
-        O(log n), and O(the changes since) or O(the keys of the range), whichever are fewer. The result depends on the
-        logical state alone, so commands may depend on it.
+        The cost is O(log n), plus the number of later changes or of keys in the range, whichever is smaller. The result
+        depends only on the logical state, so commands may rely on it.
         """
         if revision < self.floor:
             return False
@@ -418,8 +418,8 @@ class Keyspace:
                     return False
         else:
             return True
-        # The log is longer than the range. Tombstones are kept above the physical floor, so they include every key that
-        # was deleted since the revision.
+        # There are more changes than keys in the range, so check the keys instead. Tombstones above the physical floor
+        # are retained, so every key that was deleted since the revision has one.
         records = self._records
         return not any(
             mod_revision_of(records[hash(key) >> _SHARD_SHIFT][key]) > revision
@@ -430,9 +430,9 @@ class Keyspace:
     # -- changes -------------------------------------------------------------------------------------------------------
 
     def put(self, key: str, value: bytes, lease: int = 0, name: bytes = b"") -> int:
-        """Set one key at the next revision, and return that. O(1); O(log n) for a new key.
+        """Set one key at the next revision, and return that revision. O(1), or O(log n) for a new key.
 
-        ``name`` is the key in UTF-8, if the caller has it.
+        ``name`` is the UTF-8 encoding of the key, if the caller already has it.
         """
         records = self._records[hash(key) >> _SHARD_SHIFT]
         previous = records.get(key)
@@ -441,7 +441,7 @@ class Keyspace:
         self.sequence += 1
         revision = self.revision + 1
         created, _, version, attached, _ = _unpack_header(previous)
-        record: Record = _pack_header(created, revision, version + 1, lease, 1) + value  # type: ignore[assignment]  # a call
+        record: Record = _pack_header(created, revision, version + 1, lease, 1) + value  # type: ignore[assignment]  # inlined
         before = len(previous)
         self.changed_bytes = changed = self.changed_bytes + _CHANGE_BYTES + len(key) + before
         self._log[revision] = (changed, key, record, previous)
@@ -451,7 +451,7 @@ class Keyspace:
         self.state_bytes += len(record) - before
         seed = _crc32(name or key.encode())
         new, old = _crc32(record, seed), _crc32(previous, seed)
-        self._digest += (new + old) * (new - old)  # the difference of their digest_of
+        self._digest += (new + old) * (new - old)  # digest_of the new record minus digest_of the old one
         if attached != lease:
             self.attachments.move(key, attached, lease)
         if not new & _SKIP_MASK:
@@ -463,9 +463,9 @@ class Keyspace:
         return revision
 
     def commit(self, writes: Iterable[KeyWrite]) -> int:
-        """Make all writes at the next revision, and return it. Keys must be distinct.
+        """Apply all writes at the next revision, and return that revision. Keys must be distinct.
 
-        Deletes of what is not there are left out; when nothing is left, no revision is taken.
+        Deletes of missing keys are skipped. If no writes remain, the revision does not advance.
         """
         self.sequence += 1
         revision = self.revision + 1
@@ -533,7 +533,7 @@ class Keyspace:
             skips += _pack_skip(revision)
 
     def load(self, key: str, record: Record) -> None:
-        """Add a record as of ``revision`` while a keyspace is built from a snapshot: no change, no history."""
+        """Add a record as of ``revision`` while restoring from a snapshot, without logging it as a change."""
         records = self._records[hash(key) >> _SHARD_SHIFT]
         if key in records or not is_live(record) or mod_revision_of(record) > self.revision or self._log:
             raise InternalError(f"the snapshot has a record of {key!r} that cannot stand at revision {self.revision}")
@@ -549,18 +549,18 @@ class Keyspace:
 
     @property
     def history_bytes(self) -> int:
-        """The approximate memory of the history above the logical floor. O(1)."""
+        """The approximate memory used by the history above the logical floor. O(1)."""
         return self.changed_bytes - self._floor_bytes
 
     @property
     def pinned_bytes(self) -> int:
-        """The approximate memory of the history below the logical floor: pinned, or not trimmed yet. O(1)."""
+        """The approximate memory used by history below the logical floor that is pinned or not yet trimmed. O(1)."""
         return self._floor_bytes - self._trimmed_bytes
 
     def floor_for(self, *, revisions_max: int, bytes_max: int) -> int:
-        """The smallest logical floor with which the history is within both limits.
+        """Return the lowest logical floor that keeps the history within both limits.
 
-        The leader calls it in every turn. O(1), or O(log of the history) if the history has too many bytes.
+        The leader calls this on every driver iteration. O(1), or logarithmic if the history exceeds ``bytes_max``.
         """
         low = max(self.floor, self.revision - revisions_max)
         excess = self.changed_bytes - bytes_max
@@ -570,7 +570,7 @@ class Keyspace:
         return low + bisect.bisect_left(revisions, excess, hi=len(revisions) - 1, key=self._bytes_at)
 
     def compact(self, revision: int) -> int:
-        """Raise the logical floor to a revision (at most the newest), and return the floor. Never lowers it."""
+        """Raise the logical floor to ``revision``, capped at the current revision, and return it. Never lowers it."""
         revision = min(revision, self.revision)
         if revision > self.floor:
             self.sequence += 1
@@ -583,11 +583,11 @@ class Keyspace:
         return self.floor
 
     def advance(self, revisions: int) -> int:
-        """Skip so many revisions, and return the newest one. The skipped revisions are compacted.
+        """Skip ahead by this many revisions, which count as compacted, and return the new current revision.
 
-        For a map whose newest revisions are lost: new changes must not get their numbers. Records keep their revisions.
-        The history is dropped, so a watch from an older revision gets CompactedError. This is no command, and nothing
-        may be pinned. O(history).
+        Use this when the map's latest revisions have been lost, so that new changes do not reuse their numbers. Records
+        keep their revisions. The history is dropped, so a watch from an older revision fails with CompactedError. This
+        is not a replicated command, and no pins may be held. O(history).
         """
         if self._firm_pins or self._breakable_pins:
             raise InternalError("revisions cannot be skipped while a part of the map is pinned")
@@ -600,9 +600,10 @@ class Keyspace:
         return self.revision
 
     def pin(self, revision: int | None = None, *, breakable: bool = False) -> Pin:
-        """Keep a revision (the newest by default) readable until the pin is released. Raises as :meth:`get_at` does.
+        """Keep a revision (by default the current one) readable until the pin is released.
 
-        In another thread, the pin is valid only if ``sequence`` is even, and the same afterwards.
+        Raises the same exceptions as :meth:`get_at`. A pin taken in another thread is valid only if ``sequence`` was
+        even before the call and is unchanged after it.
         """
         if revision is None:
             revision = self.revision
@@ -611,13 +612,13 @@ class Keyspace:
         return Pin(self, revision, self._breakable_pins if breakable else self._firm_pins)
 
     def trim(self, changes_max: int) -> bool:
-        """Free about so many changes that can no longer be read. Returns whether there are more of them.
+        """Free about ``changes_max`` changes that can no longer be read. Return whether more remain.
 
-        Every command frees some. Call it when the peer is idle, too.
+        Every command frees some changes, but this should also be called when the peer is idle.
         """
         log, skips, revision = self._log, self._skip_index, self.physical_floor
         if self._trim_target < self.floor and self._trim_target <= revision + changes_max:
-            self._update_target()  # the pin that would stop this call may be released by now
+            self._update_target()  # the pin that limits this call may have been released by now
         if revision >= self._trim_target:
             return False
         self.sequence += 1
@@ -644,10 +645,10 @@ class Keyspace:
         return revision < self._trim_target
 
     def free(self, changes_max: int) -> bool:
-        """Free a part of a replaced keyspace. Takes about a millisecond. Returns whether there is more to free.
+        """Free part of a replaced keyspace, which takes about a millisecond. Return whether there is more to free.
 
-        Freeing everything at once would take a tenth of a second per million keys. While something is pinned, nothing
-        is freed: call it again. The keyspace cannot be used afterwards.
+        Freeing everything in one go would take 100 ms per million keys. Nothing is freed while pins are held, so call
+        this again later. The keyspace must not be used afterwards.
         """
         if self._firm_pins or self._breakable_pins:
             return True
@@ -673,7 +674,7 @@ class Keyspace:
         self._trim_target = min([self.floor] + [revision for _, revision in pins])
 
     def _break_pins(self) -> None:
-        """Break the pins that keep more than ``pinned_bytes_max`` below the logical floor."""
+        """Break the pins that retain more than ``pinned_bytes_max`` below the logical floor."""
         for number, revision in _pinned(self._breakable_pins):
             if self._floor_bytes - self._bytes_at(revision) > self.pinned_bytes_max:
                 self._breakable_pins.pop(number, None)
@@ -688,7 +689,7 @@ class Keyspace:
             )
 
     def compacted(self, revision: int) -> CompactedError:
-        """The error for a revision below the floor."""
+        """Return the error to raise for a revision below the floor."""
         return CompactedError(
             f"revision {revision} is no longer held: the history begins at {self.floor}; read the present instead",
             self.floor,
@@ -702,12 +703,12 @@ class _PinOwner(Protocol):
 
 
 class Pin:
-    """Keeps a revision readable, though the logical floor may rise above it. Dropping the pin releases it, too.
+    """A handle that keeps a revision readable even if the logical floor passes it. Discarding the pin releases it.
 
-    A breakable pin (of an iterator) is broken when it keeps too many bytes. A firm pin (of a snapshot) never is.
+    A breakable pin, used by iterators, is broken if it retains too much memory. A firm pin, used by snapshots, is not.
 
-    There is no ``__del__``: a signal handler may run in any Python code, and in a finalizer its exception is lost. So a
-    program that scans the map would sometimes ignore Ctrl-C.
+    There is deliberately no ``__del__``. A signal handler can run during any Python code, and an exception raised in a
+    finalizer is swallowed, so a program that scans the map would sometimes ignore Ctrl-C.
     """
 
     __slots__ = ("_keyspace", "_number", "_pins", "_sentinel", "revision")
@@ -717,7 +718,7 @@ class Pin:
         self._pins = pins
         self._number = number = next(_pin_numbers)
         self.revision = revision
-        # Lives as long as this object, to which there can be no weak reference if it is compiled.
+        # A weakref target with the same lifetime as this object, which does not support weak references when compiled.
         self._sentinel: set[None] = set()
         pins[number] = (revision, weakref.ref(self._sentinel, partial(pins.pop, number)))
 
@@ -728,9 +729,9 @@ class Pin:
 
     @property
     def held(self) -> bool:
-        """Whether the pin keeps its revision. If not, that may be freed at any time."""
+        """Whether the pin still protects its revision. If not, the revision may be freed at any time."""
         return self._number in self._pins
 
     def release(self) -> None:
-        """Release the revision, in any thread. Idempotent."""
+        """Release the pin. This is idempotent, and safe to call from any thread."""
         self._pins.pop(self._number, None)

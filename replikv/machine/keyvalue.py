@@ -1,16 +1,15 @@
-"""The map as a state machine: applies map commands to the keyspace.
+"""The map's state machine, which applies map commands to the keyspace.
 
-Rules, the same on every replica:
+Every replica follows the same rules:
 
-1. A command is read whole before anything is changed: it is applied wholly or not at all.
-2. All its changes share one revision. One that changes nothing takes none.
-3. Its result depends on the command, the keyspace at and above the logical floor, the table of leases, and the limits
-   and versions that all replicas share. It depends on nothing else.
-4. Every sequence of bytes has a result. It is FAILED if the command cannot be read, or does not fit what is stored;
-   NO_LEASE if the command names a lease that is not there; OVER_LIMIT if the state would grow too large.
-5. The table has the lease of every record. A lease leaves the table together with the last of its keys.
-6. Operations that came with a later version of the commands do nothing before an UPGRADE to it: see
-   cluster_settings.py.
+1. A command is parsed completely before anything is changed, so it is applied either in full or not at all.
+2. All changes made by a command share one revision. A command that changes nothing does not advance the revision.
+3. The result depends only on the command, the keyspace at and above the logical floor, the lease table, and the
+   cluster-wide limits and versions.
+4. Every byte string produces a result. The status is FAILED if the command is malformed or incompatible with the stored
+   value, NO_LEASE if it refers to a lease that does not exist, and OVER_LIMIT if the state would grow too large.
+5. Every lease that a record refers to is in the lease table. A revoked lease is removed together with its last key.
+6. Operations from a later command version have no effect until an UPGRADE to that version (see cluster_settings.py).
 """
 
 from __future__ import annotations
@@ -49,23 +48,23 @@ __all__ = ["KeyValueMachine"]
 
 _OK: Final = bytes([ResultStatus.OK])
 _FAILED: Final = bytes([ResultStatus.FAILED])
-_PUT: Final = int(Operation.PUT)  # an IntEnum member costs an attribute look-up per command
+_PUT: Final = int(Operation.PUT)  # avoids an IntEnum attribute lookup for every command
 _KEYED_BYTES: Final = KEYED.size
 _unpack_keyed: Final = KEYED.unpack_from
 _pack_number: Final = struct.Struct(">BQ").pack
 _pack_outcome: Final = struct.Struct(">BQB").pack
 _pack_prefix: Final = struct.Struct(">BQIB").pack
-_INTEGER_BYTES_MAX: Final = 1 << 30  # INCREMENT: what was proposed and what was stored were both bounded before
+_INTEGER_BYTES_MAX: Final = 1 << 30  # for INCREMENT, whose two operands have already passed size checks
 
 
 class KeyValueMachine(StateMachine):
-    """The replicated map. Any task may read ``keyspace``. Only commands change it, and a restore replaces it."""
+    """The replicated map. Any task may read ``keyspace``, but only commands modify it. A restore replaces it."""
 
     def __init__(self, cluster_settings: ReplicatedSettings | None = None) -> None:
         self.keyspace = Keyspace()
         self.leases = Leases()
         self.cluster_settings = cluster_settings or ReplicatedSettings()
-        """Shared with the replica, which changes it."""
+        """The cluster-wide versions and limits. This object is shared with the replica, which updates it."""
         self._operations: Final[dict[int, Callable[[bytes, int], bytes]]] = {
             Operation.DELETE: self._delete,
             Operation.UPDATE: self._update,
@@ -84,17 +83,17 @@ class KeyValueMachine(StateMachine):
             Operation.TRANSACT: (1, self._transact),
             Operation.GRANT_CHOSEN: (2, self._grant_chosen),
         }
-        """Each with the version of the commands that it came with."""
+        """The operations added after version 0, each with the command version that introduced it."""
 
-    def apply(self, position: int, command: bytes) -> bytes:  # noqa: ARG002  # the map has no use for positions
-        """Apply one payload; the result without its status. Raises EncodingError for what is FAILED."""
+    def apply(self, position: int, command: bytes) -> bytes:  # noqa: ARG002  # the map does not use positions
+        """Apply one payload and return the result without its status byte. Raises EncodingError if it fails."""
         result = self.execute(command, 0)
-        if result[0] != ResultStatus.OK:  # also NO_LEASE and OVER_LIMIT: a StateMachine has no other statuses
+        if result[0] != ResultStatus.OK:  # includes NO_LEASE and OVER_LIMIT, which a StateMachine cannot report
             raise EncodingError(result[1:].decode())
         return result[1:]
 
     def execute(self, data: bytes, offset: int) -> bytes:
-        """Apply the payload that begins at ``offset``; the result with its status. Never raises."""
+        """Apply the payload that starts at ``offset`` and return the result with its status byte. Never raises."""
         try:
             operation = data[offset]
             if operation == _PUT:
@@ -116,7 +115,7 @@ class KeyValueMachine(StateMachine):
             return self._find(operation)(data, offset)
         except CommandRejectedError as exc:
             return bytes([exc.status]) + str(exc).encode()
-        except EncodingError:  # its text may quote cbor2, whose messages differ from version to version
+        except EncodingError:  # the message may quote cbor2, whose wording varies between versions
             return _FAILED + b"a value is not one that replikv has encoded"
         except (struct.error, IndexError):
             return _FAILED + b"the command is shorter than its fields say"
@@ -133,9 +132,9 @@ class KeyValueMachine(StateMachine):
         return apply
 
     def _commit(self, writes: Collection[KeyWrite]) -> int:
-        """Make all writes at the next revision, or none of them, and return the newest revision. Keys must be distinct.
+        """Atomically apply the writes at the next revision, and return the current revision. Keys must be distinct.
 
-        Raises RefusedError: NO_LEASE, OVER_LIMIT.
+        Raises CommandRejectedError with status NO_LEASE or OVER_LIMIT.
         """
         for _, value, lease in writes:
             if lease and value is not None and not self.leases.alive(lease):
@@ -144,7 +143,7 @@ class KeyValueMachine(StateMachine):
         return self.keyspace.commit(writes)
 
     def _check_limits(self, writes: Collection[KeyWrite]) -> None:
-        """Raise RefusedError for writes that make the state grow over a limit. Writes that shrink it always pass."""
+        """Raise CommandRejectedError if the writes would grow the state past a limit. Shrinking it is always fine."""
         keyspace, limits = self.keyspace, self.cluster_settings.limits
         growth_max = sum(KEY_BYTES + len(key) + len(value) for key, value, _ in writes if value is not None)
         if keyspace.state_bytes + growth_max <= limits.state_bytes and len(keyspace) + len(writes) <= limits.keys:
@@ -163,7 +162,7 @@ class KeyValueMachine(StateMachine):
                 ResultStatus.OVER_LIMIT,
             )
 
-    # -- operations: each reads all of its payload first ---------------------------------------------------------------
+    # -- operations, each of which parses its whole payload first ------------------------------------------------------
 
     def _delete(self, data: bytes, offset: int) -> bytes:
         key, _, _ = _read_keyed(data, offset)
@@ -220,10 +219,10 @@ class KeyValueMachine(StateMachine):
         record = self.keyspace.get(key)
         old, lease = (0, 0) if record is None else (decode_value(value_of(record)), lease_of(record))
         for number, name in ((by, "the increment"), (old, f"the value of '{key[:100]}'")):
-            if type(number) is not int:  # a bool is no number here
+            if type(number) is not int:  # bools are rejected too
                 raise CommandRejectedError(f"{name} is a {type(number).__name__}, not an int: nothing was added")
         value = encode_value(old + by, _INTEGER_BYTES_MAX)
-        self._check_limits(((key, value, lease),))  # the lease may be ending: then the key is deleted with it
+        self._check_limits(((key, value, lease),))  # if the lease is being revoked, the key is deleted along with it
         return _pack_number(0, self.keyspace.put(key, value, lease)) + value
 
     def _compare_and_set(self, data: bytes, offset: int) -> bytes:
@@ -317,22 +316,22 @@ class KeyValueMachine(StateMachine):
     # -- snapshots -----------------------------------------------------------------------------------------------------
 
     def snapshot(self) -> Iterator[bytes]:
-        """The keyspace as of this call, with its history from the logical floor on."""
+        """Serialize the keyspace as of this call, including its history since the logical floor."""
         return keyspace_chunks(self.keyspace)
 
     def restorer(self) -> KeyspaceRestorer:
-        """Builds another keyspace, chunk by chunk. Give the result of ``finish`` to :meth:`replace_keyspace`."""
+        """Return a chunk-by-chunk keyspace builder. Pass the result of its ``finish`` to :meth:`replace_keyspace`."""
         return KeyspaceRestorer(pinned_bytes_max=self.keyspace.pinned_bytes_max)
 
     def restore(self, chunks: Iterable[bytes]) -> None:
-        """Replace the keyspace by the one that :meth:`snapshot` returned."""
+        """Replace the keyspace with one that was produced by :meth:`snapshot`."""
         restorer = self.restorer()
         for chunk in chunks:
             restorer.feed(chunk)
         self.replace_keyspace(restorer.finish())
 
     def replace_keyspace(self, keyspace: Keyspace) -> None:
-        """Continue with another keyspace. For readers in other threads this is a change of all keys."""
+        """Switch to a different keyspace. Readers in other threads see this as a change to every key."""
         previous = self.keyspace
         previous.sequence += 1
         previous.value_cache.clear()
@@ -342,7 +341,7 @@ class KeyValueMachine(StateMachine):
 
 
 def no_lease(lease: int) -> str:
-    """The reason that follows NO_LEASE in a result."""
+    """Return the message that follows the NO_LEASE status in a result."""
     return f"there is no lease {lease}: it has expired, was revoked, or was never granted"
 
 

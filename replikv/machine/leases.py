@@ -1,18 +1,18 @@
-"""The leases that keys can be attached to: which there are, and for how long each is granted.
+"""The table of leases that keys can be attached to, with their TTLs.
 
 Rules:
 
-1. A lease ends only by the command REVOKE; this module has no clock. The holder proposes it at the end of its work.
-   The leader proposes it when the lease was not kept alive in time (``peer/leases/server.py``).
-2. REVOKE deletes the keys that are attached to the lease, at one revision. If they are too many for one command, it
-   takes several. The first of them makes the lease *ending*: no key can be attached to it any more.
-3. A key is attached to one lease at most. Its record names that lease, and the keyspace has an index of the keys of
-   each lease. Every lease that a record names is in this table.
-4. Every lease has a *number*, which is never granted twice. It is the id of the lease, unless the caller has chosen
-   another id. A chosen id may be chosen again when its lease has ended. The leader counts the time of a number and ends
-   a number: so what it does about a lease never concerns a later one with the same id.
-5. From the first chosen id on, numbers come from ``NUMBERS``, where no id can be chosen. So an id that the cluster
-   grants was never a chosen one.
+1. This module has no clock, so a lease is only ever removed by a REVOKE command. The holder proposes it when it has
+   finished its work, and the leader proposes it if the lease was not kept alive in time (``peer/leases/server.py``).
+2. REVOKE deletes the lease's keys at one revision. If there are too many keys for one command, several REVOKEs are
+   needed. The first one marks the lease as *ending*, after which no more keys can be attached to it.
+3. A key is attached to at most one lease. The key's record refers to that lease, and the keyspace indexes keys by
+   lease. Every lease that a record refers to is in this table.
+4. Every lease has a *number*, which is never reused. The number is also the lease's id, unless the caller chose a
+   different id. A chosen id can be reused once its lease is gone. The leader tracks expiry and revokes leases by
+   number, so its actions can never affect a later lease with the same id.
+5. Once any id has been chosen, numbers are allocated from ``NUMBERS``, a range that callers cannot choose from. An id
+   assigned by the cluster therefore never collides with a chosen one.
 
 The tables are dicts of integers, which Python's garbage collector does not traverse.
 """
@@ -29,65 +29,65 @@ from replikv.machine.chunks import pack_chunks
 __all__ = ["ID_MAX", "NUMBERS", "TTL_MS_MAX", "Leases", "LeasesRestorer"]
 
 TTL_MS_MAX: Final = 2**32 - 1
-"""49 days: what four bytes hold."""
+"""The longest TTL that fits in four bytes, which is about 49 days."""
 
 ID_MAX: Final = 2**63 - 1
-"""The largest id that applications choose. etcd's ids are signed: the larger ones stand for its negative ids."""
+"""The largest id that applications can choose. etcd's ids are signed, and larger values represent its negative ids."""
 
 NUMBERS: Final = range(1 << 48, (1 << 48) + (1 << 40))
-"""A thousand leases a second take 35 years of them, and an id that is drawn at random is one of them once in 2**23
-times."""
+"""The range reserved for lease numbers. It lasts 35 years at a thousand leases per second, and a randomly chosen id has
+a 1 in 2**23 chance of falling within it."""
 
 _HEADER: Final = struct.Struct(">BQ")
-"""Format, the id that is granted next: the first chunk."""
+"""The layout of the first chunk: format number, and the next id to grant."""
 _FORMAT: Final = 1
 _ITEM: Final = struct.Struct(">QI")
-"""Lease, time to live in milliseconds, 0 if it is ending."""
+"""The layout of a lease: its id, and its TTL in milliseconds (0 while it is being revoked)."""
 _NUMBERED_FORMAT: Final = 2
-"""Written while there is a lease with a chosen id."""
+"""The snapshot format that is used while any lease has a caller-chosen id."""
 _NUMBERED_ITEM: Final = struct.Struct(">QIQ")
-"""As an item of the first format, then the number."""
+"""The same layout as ``_ITEM``, followed by the lease's number."""
 
 
 class Leases:
-    """The table of leases."""
+    """The lease table."""
 
     def __init__(self) -> None:
         self.next_id = 1
         self.table: dict[int, int] = {}
-        """lease -> time to live in milliseconds; 0 if it is ending. By ascending number."""
+        """Maps each lease id to its TTL in milliseconds, or to 0 while it is being revoked. Ordered by lease number."""
         self.ending: set[int] = set()
-        """Those in the table that are ending."""
+        """The leases that are partway through being revoked."""
         self.numbers: dict[int, int] = {}
-        """lease -> its number, for the leases with a chosen id."""
+        """Maps each caller-chosen lease id to the lease's number."""
         self._chosen: dict[int, int] = {}
-        """The reverse."""
+        """The inverse of ``numbers``."""
 
     def __len__(self) -> int:
         return len(self.table)
 
     def alive(self, lease: int) -> bool:
-        """Whether keys can be attached to it: granted, and not ending."""
+        """Return whether keys can be attached to the lease, meaning that it exists and is not being revoked."""
         return self.table.get(lease, 0) > 0
 
     def number_of(self, lease: int) -> int:
-        """The number of a lease that is there; of another one, its id."""
+        """Return the lease's number, or the id itself if there is no such lease."""
         return self.numbers.get(lease, lease)
 
     def with_number(self, number: int) -> int:
-        """The id of the lease that has this number, 0 if there is none."""
+        """Return the id of the lease with this number, or 0 if there is none."""
         lease = self._chosen.get(number, number)
         return lease if lease in self.table and self.number_of(lease) == number else 0
 
     def grant(self, ttl_ms: int) -> int:
-        """A new lease; its id."""
+        """Create a lease and return its id."""
         lease = self.next_id
         self.next_id += 1
         self.table[lease] = ttl_ms
         return lease
 
     def grant_chosen(self, lease: int, ttl_ms: int) -> None:
-        """A new lease with an id that is free, and not one of ``NUMBERS``."""
+        """Create a lease with the given id, which must be unused and outside ``NUMBERS``."""
         number = max(self.next_id, NUMBERS.start)
         self.next_id = number + 1
         self.table[lease] = ttl_ms
@@ -95,12 +95,12 @@ class Leases:
         self._chosen[number] = lease
 
     def begin_revoke(self, lease: int) -> None:
-        """Some of its keys are deleted, and the others will be. No key can be attached to it any more."""
+        """Mark a lease as being revoked while some of its keys remain. No more keys can be attached to it."""
         self.table[lease] = 0
         self.ending.add(lease)
 
     def end(self, lease: int) -> None:
-        """All of its keys are deleted."""
+        """Remove a lease whose keys have all been deleted."""
         del self.table[lease]
         self.ending.discard(lease)
         number = self.numbers.pop(lease, None)
@@ -108,7 +108,7 @@ class Leases:
             del self._chosen[number]
 
     def snapshot(self) -> Iterator[bytes]:
-        """The table as of this call, in chunks."""
+        """Serialize the table as of this call into chunks."""
         kind = _NUMBERED_FORMAT if self.numbers else _FORMAT
         return _chunks(_HEADER.pack(kind, self.next_id), dict(self.table), dict(self.numbers))
 
@@ -124,15 +124,15 @@ def _chunks(header: bytes, table: dict[int, int], numbers: dict[int, int]) -> It
 
 
 class LeasesRestorer:
-    """Builds a table from the chunks of :meth:`Leases.snapshot`, one at a time."""
+    """A builder that restores a lease table from :meth:`Leases.snapshot` output, one chunk at a time."""
 
     def __init__(self) -> None:
         self._leases = Leases()
         self._format = 0
-        """0 before the first chunk."""
+        """The format number from the header, or 0 before the first chunk."""
 
     def feed(self, chunk: bytes) -> None:
-        """Read one chunk. Raises InternalError for bytes that this version does not write."""
+        """Read one chunk. Raises InternalError if it is malformed or in an unsupported format."""
         try:
             leases = self._leases
             if not self._format:
@@ -153,7 +153,7 @@ class LeasesRestorer:
             raise InternalError(f"a chunk of leases that no version of replikv writes: {exc}") from exc
 
     def finish(self) -> Leases:
-        """The table. It is empty if there was no chunk: snapshots of the first format have no leases."""
+        """Return the table. It is empty if there were no chunks, since format 1 snapshots do not contain leases."""
         if max(map(self._leases.number_of, self._leases.table), default=0) >= self._leases.next_id:
             raise InternalError("the snapshot has a lease that was not granted yet")
         self._leases.ending = {lease for lease, ttl_ms in self._leases.table.items() if not ttl_ms}

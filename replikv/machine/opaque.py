@@ -11,22 +11,22 @@ __all__ = ["OpaqueMachine"]
 
 
 class OpaqueMachine(StateMachine):
-    """Replaces the application's machine where its code is not available: it keeps the state as unread bytes."""
+    """A stand-in for the application's state machine if its code is unavailable. It keeps the state as opaque bytes."""
 
     version: ClassVar[int] = 2**32 - 1
-    """Above all versions: state of every version is accepted."""
+    """The highest possible version, so that state from any version is accepted."""
 
     def __init__(self) -> None:
         self._chunks: list[bytes] = []
 
-    def apply(self, position: int, command: bytes) -> bytes:  # noqa: ARG002  # as every machine
-        """Does nothing. Do not use this machine where the state after the command matters."""
+    def apply(self, position: int, command: bytes) -> bytes:  # noqa: ARG002  # required by the interface
+        """Ignore the command. Do not use this class if the state after the command matters."""
         return b""
 
     def snapshot(self) -> Iterator[bytes]:
-        """The restored chunks."""
+        """Return the chunks that were passed to :meth:`restore`."""
         return iter(self._chunks)
 
     def restore(self, chunks: Iterable[bytes]) -> None:
-        """Keep the chunks."""
+        """Store the chunks without interpreting them."""
         self._chunks = list(chunks)

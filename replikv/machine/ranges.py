@@ -1,4 +1,4 @@
-"""Ranges of keys, in the order of code points: the order of UTF-8 bytes, and of Python's str."""
+"""Key ranges. Keys are ordered by code point, which matches both UTF-8 byte order and Python's str ordering."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ _LAST_CODE_POINT = 0x10FFFF
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class KeyRange:
-    """The keys from ``start`` on and below ``stop`` that begin with ``prefix``; all keys by default."""
+    """The keys in [``start``, ``stop``) that start with ``prefix``. The default range contains all keys."""
 
     start: str = ""
     stop: str | None = None
-    """None: no upper end."""
+    """The exclusive upper bound, or None if there is none."""
     prefix: str = ""
 
     def __post_init__(self) -> None:
@@ -34,7 +34,7 @@ class KeyRange:
         return self.start <= key and (self.stop is None or key < self.stop)
 
     def select(self, keys: SortedKeys, limit: int, *, after: str | None = None, reverse: bool = False) -> list[str]:
-        """The first ``limit`` keys of the range after the key ``after``; from its end if ``reverse``. O(log n)."""
+        """Return up to ``limit`` keys in the range that follow ``after``, going backwards if ``reverse``. O(log n)."""
         found: Iterator[str]
         if after is None:
             found = keys.irange(self.start, self.stop, (True, False), reverse=reverse)
@@ -45,19 +45,19 @@ class KeyRange:
         return list(itertools.islice(found, limit))
 
     def iterate(self, keys: SortedKeys | SortedList[str]) -> Iterator[str]:
-        """The keys of the range in order, while nothing is changed. O(log n) to begin, O(1) per key."""
+        """Iterate over the range in order. ``keys`` must not change while iterating. O(log n), then O(1) per key."""
         return keys.irange(self.start, self.stop, (True, False))
 
     def count(self, keys: SortedKeys) -> int:
-        """How many keys are in the range. O(log n), nearly: see :meth:`SortedKeys.bisect_left`."""
+        """Return the number of keys in the range. Roughly O(log n); see :meth:`SortedKeys.bisect_left`."""
         end = len(keys) if self.stop is None else keys.bisect_left(self.stop)
         return max(0, end - keys.bisect_left(self.start))
 
 
 def _after_prefix(prefix: str) -> str | None:
-    """The smallest str above all that begin with ``prefix``, None if there is none."""
+    """Return the smallest str that sorts after every str starting with ``prefix``, or None if there is none."""
     for index in reversed(range(len(prefix))):
         code = ord(prefix[index])
         if code < _LAST_CODE_POINT:
-            return prefix[:index] + chr(code + 1)  # may be a lone surrogate: as a bound it compares as it should
+            return prefix[:index] + chr(code + 1)  # may be a lone surrogate, which still works as a bound
     return None

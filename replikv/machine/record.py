@@ -1,11 +1,11 @@
-"""A record: the value of a key at one revision, behind a fixed head, packed into one ``bytes``.
+"""Records. A record is a key's value at one revision, packed into a single ``bytes`` object after a fixed header.
 
-Python's garbage collector does not track ``bytes``, nor a dict of them, however large it is. Records are in memory
-only; snapshots have another format. But the digest of the state is computed from these bytes, so they are the same on
-every machine.
+Python's garbage collector does not track ``bytes``, or a dict of them, however large. Records exist only in memory, and
+snapshots use a different format. However, the state digest is computed from these bytes, so they must be identical on
+every host.
 
-A *tombstone* says that the key was deleted at its ``mod_revision``; its ``lease`` names the lease that expired, 0 if a
-command deleted it. It has no value, and its ``create_revision`` and ``version`` are 0.
+A *tombstone* records that the key was deleted at its ``mod_revision``. Its ``lease`` is the lease that expired, or 0 if
+the key was deleted explicitly. It has no value, and its ``create_revision`` and ``version`` are 0.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ __all__ = [
 Record = NewType("Record", bytes)
 
 RECORD_HEADER: Final = struct.Struct("<QQQQB")
-"""create_revision, mod_revision, version, lease, whether there is a value."""
+"""The header layout: create_revision, mod_revision, version, lease, and a flag that is set if there is a value."""
 LIVE: Final = RECORD_HEADER.size - 1
-"""The index of the flag: ``record[LIVE]`` is 0 in a tombstone."""
+"""The offset of the has-value flag. ``record[LIVE]`` is 0 in a tombstone."""
 
 _HEADER_BYTES: Final = RECORD_HEADER.size
 _pack_header: Final = RECORD_HEADER.pack
@@ -42,50 +42,50 @@ _LEASE: Final = 24
 
 
 def pack_record(value: bytes | None, create_revision: int, mod_revision: int, version: int, lease: int) -> Record:
-    """A record; a tombstone if the value is None."""
+    """Build a record, or a tombstone if the value is None."""
     if value is None:
         return Record(_pack_header(create_revision, mod_revision, version, lease, 0))
     return Record(_pack_header(create_revision, mod_revision, version, lease, 1) + value)
 
 
 def unpack_record(record: Record) -> tuple[bytes | None, int, int, int, int]:
-    """The arguments of :func:`pack_record`."""
+    """Return a record's fields, in the order that :func:`pack_record` takes them."""
     create_revision, mod_revision, version, lease, live = _unpack_header(record)
     return record[_HEADER_BYTES:] if live else None, create_revision, mod_revision, version, lease
 
 
 def is_live(record: Record) -> bool:
-    """Whether the record has a value, and is no tombstone."""
+    """Return whether the record has a value, as opposed to being a tombstone."""
     return record[LIVE] == 1
 
 
 def value_of(record: Record) -> bytes:
-    """The encoded value; ``b""`` for a tombstone."""
+    """Return the encoded value, or ``b""`` for a tombstone."""
     return record[_HEADER_BYTES:]
 
 
 def mod_revision_of(record: Record) -> int:
-    """The revision that the record was made at."""
+    """Return the revision at which the record was written."""
     revision: int = _unpack_number(record, _MOD_REVISION)[0]
     return revision
 
 
 def lease_of(record: Record) -> int:
-    """The lease the key is attached to, 0 for none."""
+    """Return the lease that the key is attached to, or 0 if there is none."""
     lease: int = _unpack_number(record, _LEASE)[0]
     return lease
 
 
 def checksum_of(key: str, record: Record) -> int:
-    """The CRC-32 of a key and its record. It takes less than half a microsecond for a small value."""
+    """Return the CRC-32 of a key and its record. This takes less than half a microsecond for a small value."""
     return zlib.crc32(record, zlib.crc32(key.encode()))
 
 
 def digest_of(key: str, record: Record) -> int:
-    """The share of a key in ``digest_sum``. It does not protect against an adversary.
+    """Return a key's contribution to ``digest_sum``. This is not cryptographically secure.
 
-    CRC-32 is linear, so without the square, two keys that have exchanged their values would have the same sum once in
-    2**16 times.
+    The checksum is squared because CRC-32 is linear. Otherwise, swapping the values of two keys would leave the sum
+    unchanged once in 2**16 times.
     """
     checksum = checksum_of(key, record)
     return checksum * checksum

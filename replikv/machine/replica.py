@@ -1,6 +1,6 @@
-"""The replicated state of a peer: sessions, the map, the application's StateMachine, and the position.
+"""A peer's replicated state: the sessions, the map, the application's StateMachine, and the position.
 
-Equal logs make equal replicas, byte for byte. Local events (snapshots, pins, trimming) make no difference.
+Identical logs produce byte-for-byte identical replicas, regardless of local events like snapshots, pins and trimming.
 """
 
 from __future__ import annotations
@@ -36,9 +36,9 @@ from replikv.machine.value_cache import clear_if_full
 __all__ = ["NUMBERS_LEFT_OUT", "Replica", "Restorer"]
 
 NUMBERS_LEFT_OUT: Final = 1_000_000_000
-"""By how much revisions and positions jump ahead. This must be more than the lost majority may have used after the
-survivor's last entry: it is enough for a week at 1,600 a second, or 14 hours at 20,000. etcd advises the same number
-for ``etcdutl snapshot restore --bump-revision``. It costs nothing: 2**64 has room for 18 billion recoveries."""
+"""How far revisions and positions jump ahead in a recovery or restore. This must exceed what the lost majority could
+have used after the survivor's last entry, and covers a week at 1,600 per second or 14 hours at 20,000. etcd recommends
+the same value for ``etcdutl snapshot restore --bump-revision``. 64 bits leave room for 18 billion such jumps."""
 
 _OK: Final = bytes([ResultStatus.OK])
 _FAILED: Final = bytes([ResultStatus.FAILED])
@@ -46,20 +46,20 @@ _UNKNOWN_COMMAND: Final = bytes([ResultStatus.UNKNOWN_COMMAND])
 _NUMBER: Final = struct.Struct(">Q")
 _REGISTERED: Final = struct.Struct(">BQ")
 _unpack_header: Final = HEADER.unpack_from
-_MAP: Final = int(CommandKind.MAP)  # an IntEnum member costs an attribute look-up per command
+_MAP: Final = int(CommandKind.MAP)  # avoids an IntEnum attribute lookup for every command
 _CUSTOM: Final = int(CommandKind.CUSTOM)
 _REGISTER: Final = int(CommandKind.REGISTER)
 _SEAL: Final = int(CommandKind.SEAL)
 _CLUSTER: Final = int(CommandKind.CLUSTER)
 _NODE_ID_BYTES_MAX: Final = 1024
 _APPLIED_BYTES: Final = 64 * 1024
-"""Bytes of commands and of their changes that are applied in one step: 100 of the smallest, in about a millisecond."""
+"""The byte budget for the commands applied in one step and their changes: 100 minimal commands, or about 1 ms."""
 _TRIMS_PER_CACHE_CHECK: Final = 256
-"""Calls of :meth:`Replica.trim`, which come with each tick, between two renewals of the kept values."""
+"""The number of :meth:`Replica.trim` calls (one per tick) between checks for a full value cache."""
 _FREE_STEPS: Final = 4
-"""Parts of a replaced keyspace that are freed at a time. With a million keys that takes about 2 ms."""
+"""The number of ``Keyspace.free`` steps to run at a time on a replaced keyspace: about 2 ms with a million keys."""
 
-# The first byte of a chunk is its section.
+# The first byte of a chunk identifies its section.
 _HEADER_SECTION: Final = 1
 _SESSIONS_SECTION: Final = 2
 _MAP_SECTION: Final = 3
@@ -81,63 +81,63 @@ _ORDER: Final = {
         )
     )
 }
-"""Section -> its place in the order of a snapshot."""
+"""Maps each section to its rank in the snapshot's section order."""
 _SNAPSHOT_HEADER: Final = struct.Struct(">BBQB")
-"""Section, version, position, 1 if there is a custom machine."""
+"""The header layout: section, format version, position, and 1 if there is an application state machine."""
 _DIGEST_INPUT: Final = struct.Struct(">QIQQQQIQ")
-"""The input of a digest: position, chain, revision, floor, bytes of the state, next number of a lease, numbers of
-leases and of sessions; then the sum over the records, in decimal."""
+"""The layout of a digest's input: position, result checksum, revision, floor, state size, next lease number, lease
+count and session count. The sum of the record digests follows in decimal."""
 _END: Final = struct.Struct(">BQ")
-"""Section, number of chunks before this one."""
+"""The layout of the final chunk: section, and the number of preceding chunks."""
 _FIRST_FORMAT: Final = 1
-"""Without governance and leases. Written until the first UPGRADE is applied, so that every member can read it."""
+"""The format without cluster settings and leases. It is used until the first UPGRADE, so every member can read it."""
 _FORMAT: Final = 2
 
 
 class Replica:
-    """The replicated state of one peer. All methods are called from one task. Other tasks read ``keyspace``."""
+    """A peer's replicated state. All methods are called from a single task, but other tasks may read ``keyspace``."""
 
     def __init__(self, custom: StateMachine | None = None) -> None:
         self.position = 0
-        """How many commands of the log were applied, plus the numbers that :meth:`advance` has skipped. Every snapshot
-        has the position of its state."""
+        """The number of commands applied so far, plus any positions skipped by :meth:`advance`. Every snapshot records
+        the position at which it was taken."""
         self.sessions = Sessions()
         self.cluster_settings = ReplicatedSettings()
         self.map = KeyValueMachine(self.cluster_settings)
         self.custom = custom
         self.has_custom_state = False
-        """Whether the state of the application's StateMachine is part of the replicated state. It is when the commands
-        of the StateMachine take effect. Before that, a replica with the StateMachine equals one without it, also in its
-        snapshots."""
+        """Whether the replicated state includes the application's StateMachine, which it does once that StateMachine's
+        commands are enabled. Until then, a replica with the StateMachine is identical to one without it, and so are
+        their snapshots."""
         self._replaced: list[Keyspace] = []
-        """Keyspaces for :meth:`trim` to free: replaced ones, and incomplete ones of failed restores."""
+        """Keyspaces for :meth:`trim` to free, which were either replaced or left incomplete by a failed restore."""
         self.supported_versions = Versions(KNOWN_VERSION, custom.version if custom is not None else 0)
-        """The versions that this program can apply."""
+        """The highest versions that this process can apply."""
         self.digests: Final = DigestHistory()
-        """Digests of this replica, which are compared with those of other replicas."""
+        """This replica's recent digests, for comparison with other replicas."""
         self._execute_map = self.map.execute
         self._trims = 0
 
     @property
     def keyspace(self) -> Keyspace:
-        """The data of the map. A restore replaces this object: do not keep it across an ``await``."""
+        """The map's data. A restore replaces this object, so do not hold on to it across an ``await``."""
         return self.map.keyspace
 
     # -- commands ------------------------------------------------------------------------------------------------------
 
     def apply(self, command: bytes) -> bytes:
-        """Apply one command, as :meth:`apply_many`."""
+        """Apply a single command. See :meth:`apply_many`."""
         return self.apply_many((command,))[0]
 
     def apply_many(self, commands: Sequence[bytes]) -> list[bytes]:
-        """Apply encoded envelopes in order and return their results, whose first byte is a Status.
+        """Apply encoded envelopes in order and return their results, each of which starts with a ResultStatus byte.
 
-        Every command has a result, also one that cannot be read, or on which the StateMachine raises. MemoryError
-        passes, since other replicas would not get it.
+        Every command produces a result, even if it is malformed or the StateMachine raises an exception. Only
+        MemoryError propagates, because other replicas would not encounter it.
 
         Raises:
-            UpgradeRequiredError: the next command is of a later version than this replica knows. It was not applied,
-                and nothing may be applied after it.
+            UpgradeRequiredError: the next command requires a later version than this replica supports. It was not
+                applied, and no later command may be applied.
         """
         results: list[bytes] = []
         while (start := len(results)) < len(commands):
@@ -145,9 +145,9 @@ class Replica:
         return results
 
     def apply_some(self, commands: Sequence[bytes]) -> list[bytes]:
-        """Apply the first commands, at least one, for about a millisecond. Returns the results of those.
+        """Apply commands for about a millisecond (but always at least one), and return their results.
 
-        A command may change a thousand keys, and 64 such commands take half a second.
+        The limit matters because a single command can change a thousand keys, and 64 such commands take half a second.
         """
         if not commands:
             return []
@@ -162,8 +162,8 @@ class Replica:
         results: list[bytes] = []
         enough = False
         while not enough and (start := len(results)) < len(commands):
-            # The checksum of joined results is that of the single ones, so the chain is updated for many results at
-            # once. It begins after the first UPGRADE.
+            # A CRC over concatenated results equals a running CRC over the individual results, so the checksum can be
+            # updated in batches. Checksumming starts after the first UPGRADE.
             upgraded = self.cluster_settings.versions.commands > 0
             room = INTERVAL - self.position % INTERVAL if upgraded else 1
             for command in commands[start : start + room]:
@@ -223,21 +223,21 @@ class Replica:
     def _custom_digest(self) -> bytes:
         if self.custom is None or not self.has_custom_state:
             return b""
-        custom: Any = self.custom  # may return anything, which is the same on every replica
+        custom: Any = self.custom  # may return any type, but does so identically on every replica
         try:
             digest = custom.digest()
         except MemoryError:
             raise
-        except Exception as exc:  # it raises the same on every replica
+        except Exception as exc:  # every replica raises the same exception
             return f"raised {type(exc).__qualname__}".encode()
         return digest if type(digest) is bytes else f"returned {type(digest).__qualname__}".encode()
 
     def advance(self, numbers: int) -> None:
-        """Skip so many positions, revisions and ids of leases. Not a command: for a replica that begins a new log.
+        """Skip this many positions, revisions and lease ids when starting a new log. This is not a replicated command.
 
-        The end of the former log may be lost. Positions are ids of sessions, watches resume from revisions, and both
-        may be fencing tokens. So a number that the former log has given out must not be given out again. The same holds
-        for leases, whose holders may still run.
+        The tail of the old log may have been lost. Positions serve as session ids, watches resume from revisions, and
+        both may be used as fencing tokens, so numbers issued by the old log must never be reused. The same applies to
+        lease ids, whose holders may still be running.
         """
         self.position += numbers
         self.map.leases.next_id += numbers
@@ -268,12 +268,12 @@ class Replica:
             self.has_custom_state = True
 
     def _stop_at(self, wanted: Versions) -> UpgradeRequiredError:
-        """The error for a command that this replica must not apply."""
+        """Rewind the position and return the error for a command that this replica must not apply."""
         self.position -= 1  # the command counts as not applied
         return self.upgrade_required("the cluster uses", wanted)
 
     def upgrade_required(self, subject: str, wanted: Versions) -> UpgradeRequiredError:
-        """The error where these versions are needed, and this replica does not know all of them."""
+        """Return the error for required versions that this replica does not support."""
         supported = self.supported_versions
         undamaged = "its data on disk is undamaged"
         if wanted.commands > supported.commands:
@@ -292,15 +292,15 @@ class Replica:
         )
 
     def _execute_custom(self, command: bytes, offset: int) -> bytes:
-        custom: Any = self.custom  # may return anything, which is the same on every replica
-        # Released peers may propose such a command before every member has the StateMachine. Then the state of the
-        # StateMachine is part of the replicated state from the first such command on.
+        custom: Any = self.custom  # may return any type, but does so identically on every replica
+        # Peers running an earlier release may propose a custom command before every member has the StateMachine. In
+        # that case, the StateMachine becomes part of the replicated state with the first such command.
         self.has_custom_state = True
         try:
             result = custom.apply(self.position, command[offset:])
         except MemoryError:
             raise
-        except Exception as exc:  # it raises the same on every replica
+        except Exception as exc:  # every replica raises the same exception
             return _FAILED + f"the state machine raised {type(exc).__qualname__}".encode()
         if type(result) is not bytes:
             return _FAILED + f"the state machine returned {type(result).__qualname__}, not bytes".encode()
@@ -319,11 +319,11 @@ class Replica:
     # -- snapshots -----------------------------------------------------------------------------------------------------
 
     def snapshot(self, *, empty_chunks: bool = False) -> Iterator[bytes]:
-        """Position and all state as of this call, in chunks. Each takes a millisecond at most.
+        """Serialize the position and all state as of this call into chunks, each taking at most a millisecond.
 
-        Commands that are applied meanwhile do not change the chunks. Their boundaries are part of the snapshot. The
-        iterator may be dropped before its end. With ``empty_chunks`` it yields an empty chunk where it found nothing
-        for a millisecond, so that a time-sliced caller regains control. These are no part of the snapshot.
+        Commands that are applied during iteration do not affect the chunks. Chunk boundaries are part of the snapshot.
+        The iterator may be discarded before it is exhausted. With ``empty_chunks``, it yields an empty chunk after a
+        millisecond without output, so that a time-sliced caller regains control. These are not part of the snapshot.
         """
         upgraded = self.cluster_settings.versions != Versions(0, 0)
         header = _SNAPSHOT_HEADER.pack(
@@ -339,24 +339,24 @@ class Replica:
         return chunks if empty_chunks else filter(None, chunks)
 
     def restorer(self) -> Restorer:
-        """Reads a snapshot chunk by chunk. ``finish`` replaces the state of this replica."""
+        """Return an object that reads a snapshot chunk by chunk, and replaces this replica's state on ``finish``."""
         return Restorer(self)
 
     def restore(self, chunks: Iterable[bytes]) -> None:
-        """Replace all state by that of a :meth:`snapshot`. When this raises, the replica is as it was."""
+        """Replace all state with the contents of a :meth:`snapshot`. If this raises, the replica is left unchanged."""
         restorer = self.restorer()
         for chunk in chunks:
             restorer.feed(chunk)
         restorer.finish()
 
     def discard(self, keyspace: Keyspace) -> None:
-        """Have :meth:`trim` free a keyspace in steps: freeing a million keys at once would pause the event loop."""
+        """Queue a keyspace for :meth:`trim` to free gradually. Freeing it in one go could stall the event loop."""
         self._replaced.append(keyspace)
 
     def trim(self, changes_max: int) -> bool:
-        """Free memory that is no longer used: about so many changes, or some thousand keys.
+        """Free some unused memory: about ``changes_max`` changes, or a few thousand keys.
 
-        Call it regularly. It does not change the state. Returns whether there is more to free.
+        Call this regularly. It does not affect the replicated state. Returns whether there is more to free.
         """
         more = self.keyspace.trim(changes_max)
         self._trims += 1
@@ -370,7 +370,7 @@ class Replica:
         return more or bool(self._replaced)
 
     def digest(self) -> bytes:
-        """SHA-256 of the snapshot: equal on any two replicas at the same position. Takes as long as a snapshot."""
+        """Return the SHA-256 of a snapshot, which is equal on all replicas at a position. As slow as a snapshot."""
         digest = hashlib.sha256()
         for chunk in self.snapshot():
             digest.update(_NUMBER.pack(len(chunk)))
@@ -397,16 +397,16 @@ def _chunks(header: bytes, sections: list[tuple[int, Iterator[bytes]]]) -> Itera
 
 
 class Restorer:
-    """Builds the state of a snapshot beside that of the replica, one chunk at a time, each in under a millisecond.
+    """A builder that restores a snapshot alongside the replica's current state, taking under a millisecond per chunk.
 
-    ``finish`` replaces the state of the replica. Nothing has changed before. ``abandon`` frees the incomplete state in
-    steps. The chunks of the StateMachine are kept until ``finish``, which calls ``StateMachine.restore``.
+    The replica is unchanged until ``finish`` swaps in the new state. ``abandon`` frees the partial state incrementally.
+    The StateMachine's chunks are buffered until ``finish``, which passes them to ``StateMachine.restore``.
     """
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._section = 0
-        """The section of the last chunk, 0 before the first."""
+        """The section of the previous chunk, or 0 before the first chunk."""
         self._chunks = 0
         self._position = 0
         self._has_custom = False
@@ -420,9 +420,9 @@ class Restorer:
         """Read one chunk.
 
         Raises:
-            UpgradeRequiredError: the snapshot has state of commands that this replica does not know, or of a
-                StateMachine that it does not have.
-            InternalError: this is no chunk of a snapshot of this version, or not the next one.
+            UpgradeRequiredError: the snapshot requires a command version or a StateMachine that this replica does not
+                support.
+            InternalError: the chunk is malformed, in an unsupported format, or out of order.
         """
         section = chunk[0] if chunk else 0
         rank = _ORDER.get(section, -1)
@@ -452,7 +452,7 @@ class Restorer:
         return self._section == _END_SECTION
 
     def finish(self) -> None:
-        """Replace the state of the replica. When this raises, as ``StateMachine.restore`` may, nothing has changed."""
+        """Replace the replica's state. If this raises, for example in ``StateMachine.restore``, nothing is changed."""
         if not self.complete:
             raise InternalError(f"the snapshot ends after {self._chunks} chunks, in section {self._section}")
         replica = self._replica
@@ -472,7 +472,7 @@ class Restorer:
         replica.cluster_settings = replica.map.cluster_settings = self._cluster_settings
 
     def abandon(self) -> None:
-        """Have the replica free the incomplete state. Does nothing after ``finish``."""
+        """Pass the partial state to the replica to be freed. Does nothing after ``finish``."""
         keyspace = self._map.abandon()
         if keyspace is not None:
             self._replica.discard(keyspace)

@@ -1,22 +1,22 @@
-"""Exactly-once semantics: the sessions of clients, and the results of their commands (thesis, section 6.3).
+"""Client sessions and their cached command results, which provide exactly-once semantics (thesis, section 6.3).
 
-Rules, for a command of session s with sequence q that carries the mark b ("acknowledged below"):
+The rules for a command with session s, sequence number q and low watermark b ("acknowledged below") are:
 
-1. s is not in the table: UNKNOWN_SESSION, never executed. It may have been executed before s was evicted.
-2. The mark of s rises to b, never falls; results below it are forgotten.
-3. If q is below the mark, the result is STALE. If q has a kept result, that is returned, and nothing is executed. If q
-   is a window or more above the mark, the result is BEYOND_WINDOW; also if q is above the mark, and the kept results of
-   s are too large. The client then has to acknowledge some results first. The command at the mark is always executed:
-   the client cannot raise the mark without its result.
-4. In all other cases the command is executed, and its result is kept. Commands may come in any order.
+1. If s is not in the table, the result is UNKNOWN_SESSION and the command is not executed. An earlier attempt may have
+   been executed before s was evicted.
+2. The session's low watermark advances to b, and never moves back. Results below the watermark are discarded.
+3. If q is below the watermark, the result is STALE. If q has a cached result, that result is returned and nothing is
+   executed. The result is BEYOND_WINDOW if q is a full window or more above the watermark, or if q is above the
+   watermark and the session's cached results are too large. The client must then acknowledge some results first. The
+   command at the watermark is always executed, because the client cannot advance the watermark without its result.
+4. Otherwise the command is executed and its result is cached. Commands may arrive in any order.
 
-The id of a session is *the position of the command that registered it*. Clients do not choose ids. So a late duplicate
-of a registration opens another session, which is never used. It does not restore a session that was evicted, whose
-forgotten commands could then be executed a second time.
+A session's id is *the position of the command that registered it*, rather than a value chosen by the client. A delayed
+duplicate of a registration therefore opens a new session, which is never used. It cannot revive an evicted session,
+which would allow that session's forgotten commands to be executed twice.
 
-The size of the table is limited: a registration beyond ``sessions_max`` evicts the session whose last command has the
-lowest position, and so does a lower ``sessions_max``. Positions are those of the log, so all replicas evict the same
-sessions.
+The table is bounded. Registering more than ``sessions_max`` sessions, or lowering ``sessions_max``, evicts the sessions
+whose last command has the lowest position. Positions come from the log, so all replicas evict the same sessions.
 """
 
 from __future__ import annotations
@@ -32,22 +32,22 @@ from replikv.machine.envelope import ResultStatus
 __all__ = ["RESULT_BYTES_MAX", "SESSIONS_MAX", "WINDOW", "Session", "Sessions", "SessionsRestorer"]
 
 SESSIONS_MAX: Final = 1024
-"""Sessions in the table. Each start of a peer takes one: 50 peers may restart twenty times each."""
+"""The maximum number of sessions. A peer opens one each time it starts, so 50 peers can each restart 20 times."""
 
 WINDOW: Final = 4096
-"""Sequences above the mark that may be executed; ``settings.proposals_max`` defaults to as many in flight."""
+"""How many sequence numbers from the low watermark up may be executed. ``settings.proposals_max`` defaults to this."""
 
 RESULT_BYTES_MAX: Final = 8 * 1024 * 1024
-"""Bytes of results that are kept for a session. Above that, the client must acknowledge some first. Results may have
-values, as those of ``pop``."""
+"""The maximum size of a session's cached results. Beyond this, the client must acknowledge some results first. Results
+can be large, because some of them (from ``pop``, for example) contain values."""
 
 _HEADER: Final = struct.Struct(">BIIQ")
-"""Version, sessions_max, window, result_bytes_max: the first chunk."""
+"""The layout of the first chunk: format version, sessions_max, window and result_bytes_max."""
 _VERSION: Final = 1
 _SESSION: Final = struct.Struct(">BQQQQI")
-"""An item: 0, session, mark, position of its last command, nonce, bytes of the node id; node id."""
+"""A session's layout: tag 0, session id, low watermark, last-used position, nonce, node id length and node id."""
 _RESULT: Final = struct.Struct(">BQI")
-"""An item: 1, sequence, bytes of the result; result. Of the session before it."""
+"""A result's layout: tag 1, sequence number, result length and result. It belongs to the preceding session."""
 _SESSION_ITEM: Final = 0
 _RESULT_ITEM: Final = 1
 
@@ -65,18 +65,18 @@ class Session:
     def __init__(self, nonce: int, node_id: bytes, last_used: int) -> None:
         self.nonce = nonce
         self.node_id = node_id
-        """The node that registered the session, and the number by which that node finds it."""
+        """The node that registered the session. That node uses ``nonce`` to look the session up."""
         self.last_used = last_used
-        """The position of its last command: grows, and differs from that of every other session."""
+        """The position of the session's last command. It only increases, and is unique across sessions."""
         self.low_watermark = 0
-        """The client has the results of all sequences below."""
+        """The sequence number below which the client has received all results."""
         self.results: dict[int, bytes] = {}
-        """sequence -> result, for sequences in [mark, mark + window)."""
+        """Maps each sequence number in [low_watermark, low_watermark + window) to its cached result, if any."""
         self.result_bytes = 0
-        """sum(map(len, results.values()))"""
+        """The total size of the cached results."""
 
     def acknowledge(self, below: int) -> None:
-        """Raise the mark. O(1) per sequence, amortised."""
+        """Advance the low watermark, discarding the results below it. Amortized O(1) per sequence number."""
         results = self.results
         if below - self.low_watermark <= len(results):
             freed_bytes = 0
@@ -89,12 +89,12 @@ class Session:
         self.low_watermark = below
 
     def keep(self, sequence: int, result: bytes) -> None:
-        """Remember a result."""
+        """Cache a result."""
         self.results[sequence] = result
         self.result_bytes += len(result)
 
     def copy(self) -> Session:
-        """An independent copy: a few microseconds, for a snapshot."""
+        """Return an independent copy for use in a snapshot. This takes a few microseconds."""
         other = Session(self.nonce, self.node_id, self.last_used)
         other.low_watermark, other.result_bytes, other.results = (
             self.low_watermark,
@@ -105,7 +105,7 @@ class Session:
 
 
 class Sessions:
-    """The table of sessions. Its limits are replicated state: the snapshot has them."""
+    """The session table. Its limits are replicated state, and are included in snapshots."""
 
     def __init__(
         self,
@@ -118,7 +118,7 @@ class Sessions:
         self.window = window
         self.result_bytes_max = result_bytes_max
         self.table: dict[int, Session] = {}
-        """session id -> session, by ascending id."""
+        """Maps each session id to its session, in ascending id order."""
 
     def register(self, position: int, nonce: int, node_id: bytes) -> int:
         """Open the session whose id is ``position``, and evict the least recently used one if the table is full."""
@@ -127,10 +127,10 @@ class Sessions:
         return position
 
     def limit(self, sessions_max: int) -> None:
-        """Set another ``sessions_max``. Evicts the least recently used sessions, if there are too many.
+        """Change ``sessions_max``, evicting the least recently used sessions if there are too many.
 
-        A client whose session was evicted opens another one with its next command. The rejected command was not
-        executed.
+        If a client's session is evicted, its next command is rejected without being executed, and the client then opens
+        a new session.
         """
         self.sessions_max = sessions_max
         self._evict(sessions_max)
@@ -153,9 +153,9 @@ class Sessions:
         command: bytes,
         offset: int,
     ) -> bytes:
-        """The result of a command: the kept one, or that of ``execute(command, offset)``, which is called once.
+        """Return the command's cached result, or call ``execute(command, offset)`` once and cache what it returns.
 
-        ``execute`` never raises.
+        ``execute`` must not raise.
         """
         session = self.table.get(session_id)
         if session is None:
@@ -170,7 +170,7 @@ class Sessions:
             return _STALE
         if sequence >= session.low_watermark + self.window:
             return _BEYOND_WINDOW
-        # Not for the command at the mark: without its result the client could not raise the mark and make room.
+        # The command at the low watermark is exempt, because the client needs its result to advance and free up space.
         if session.result_bytes > self.result_bytes_max and sequence > session.low_watermark:
             return _BEYOND_WINDOW
         result = execute(command, offset)
@@ -179,10 +179,10 @@ class Sessions:
         return result
 
     def seal(self, position: int, session_id: int, target: int, acknowledged_below: int) -> bytes:
-        """Settle the outcome of ``target``: its kept result, or SEALED, which is kept so that it is never executed.
+        """Return the cached result for ``target``. If there is none, cache and return SEALED so it is never executed.
 
-        A seal is harmless when repeated, so it takes no sequence of its own. Any peer that has the token may propose
-        it.
+        A seal is idempotent, so it does not consume a sequence number. Any peer that has the command's token may
+        propose it.
         """
         session = self.table.get(session_id)
         if session is None:
@@ -201,17 +201,17 @@ class Sessions:
         return result
 
     def result(self, session_id: int, sequence: int) -> bytes | None:
-        """The kept result of a command, None if there is none (never executed, acknowledged, or evicted)."""
+        """Return a command's cached result, or None if it was never executed, or was acknowledged or evicted."""
         session = self.table.get(session_id)
         return None if session is None else session.results.get(sequence)
 
     def find(self, nonce: int, node_id: str) -> int | None:
-        """The newest session that was registered with this nonce by this node, None if there is none. O(sessions)."""
+        """Return the id of the latest session that this node registered with this nonce, or None. O(sessions)."""
         wanted = (nonce, node_id.encode())
         return next((id_ for id_, one in reversed(self.table.items()) if (one.nonce, one.node_id) == wanted), None)
 
     def snapshot(self) -> Iterator[bytes]:
-        """The table as of this call, in chunks. The call copies at most ``sessions_max`` windows of references."""
+        """Serialize the table as of this call into chunks. Copies at most ``sessions_max * window`` references."""
         copies = [(session_id, session.copy()) for session_id, session in self.table.items()]
         header = _HEADER.pack(_VERSION, self.sessions_max, self.window, self.result_bytes_max)
         return _chunks(header, copies)
@@ -226,21 +226,21 @@ def _items(sessions: Iterable[tuple[int, Session]]) -> Iterator[bytes]:
     for session_id, one in sessions:
         header = _SESSION.pack(_SESSION_ITEM, session_id, one.low_watermark, one.last_used, one.nonce, len(one.node_id))
         yield header + one.node_id
-        for sequence in sorted(one.results):  # the order of execution would differ after a restore
+        for sequence in sorted(one.results):  # insertion order would differ after a restore
             result = one.results[sequence]
             yield _RESULT.pack(_RESULT_ITEM, sequence, len(result)) + result
 
 
 class SessionsRestorer:
-    """Builds a table from the chunks of :meth:`Sessions.snapshot`, one at a time."""
+    """A builder that restores a session table from :meth:`Sessions.snapshot` output, one chunk at a time."""
 
     def __init__(self) -> None:
         self._sessions: Sessions | None = None
-        """None before the first chunk."""
+        """The table being built, or None before the first chunk."""
         self._last: Session | None = None
 
     def feed(self, chunk: bytes) -> None:
-        """Read one chunk. Raises InternalError for bytes that this version does not write."""
+        """Read one chunk. Raises InternalError if it is malformed or in an unsupported format."""
         try:
             if self._sessions is None:
                 version, sessions_max, window, result_bytes_max = _HEADER.unpack(chunk)
@@ -253,7 +253,7 @@ class SessionsRestorer:
             raise InternalError(f"a chunk of sessions that no version of replikv writes: {exc}") from exc
 
     def finish(self) -> Sessions:
-        """The table. Raises InternalError when there was no chunk."""
+        """Return the finished table. Raises InternalError if there were no chunks."""
         if self._sessions is None:
             raise InternalError("the snapshot has no session table")
         return self._sessions

@@ -1,18 +1,18 @@
-"""A sorted set of str that Python's garbage collector does not traverse.
+"""A sorted set of strings that Python's garbage collector does not traverse.
 
-A list of a million keys costs 45 ms per full collection, since lists are tracked. Tuples of str are untracked by their
-first collection. So keys are in *blocks*: tuples of at most ``BLOCK_KEYS`` keys, which are replaced and never changed.
-Blocks are on *shelves* of at most ``PAGE_BLOCKS`` blocks.
+Lists are tracked by the collector, so a list of a million keys adds 45 ms to every full collection. Tuples of str, by
+contrast, become untracked after their first collection. Keys are therefore stored in *blocks*, which are immutable
+tuples of at most ``BLOCK_KEYS`` keys. Blocks are grouped into *pages* of at most ``PAGE_BLOCKS`` blocks.
 
-Reads change nothing, so another thread may read. There is no index that is built by the first read. A read
-takes no slice of a list: Python 3.11 reads past the end of a list that another thread shortens meanwhile.
+Reads never modify the structure (there is no lazily built index), so other threads may read it. Reads also never slice
+a list, because Python 3.11 reads past the end of a list if another thread shortens it during the slice.
 
 Invariants:
 
-1. Every shelf and every block has a *fence*, a lower bound: its keys are at or above its fence, and below the next one.
-   A fence need not be a key of the set. The first block has the fence of its shelf. The first shelf has the fence
-   ``""``, so every key has a place.
-2. Only an empty set has an empty block. A small block or shelf is joined with its neighbour if that has room.
+1. Every page and block has a lower bound called its *fence*. Its keys are at or above its own fence, and below the next
+   fence. A fence need not be a key in the set. A page's first block has the same fence as the page. The first page's
+   fence is ``""``, so every key belongs to some page.
+2. A block is empty only if the whole set is. A small block or page is merged with its neighbour if there is room.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ from typing import Final
 __all__ = ["SortedKeys"]
 
 BLOCK_KEYS: Final = 64
-"""A new key copies its block, and the reference counts of all its keys change. With 64 keys that takes about 1 µs more
-than an insertion into a SortedList, with 512 keys 6 µs."""
+"""The maximum number of keys per block. Inserting a key copies its block, touching the reference count of every key in
+it. This is about 1 µs slower than a SortedList insertion with 64 keys, and 6 µs slower with 512."""
 
 PAGE_BLOCKS: Final = 256
-"""A million keys take some 20,000 blocks and 100 shelves. The garbage collector traverses these, and ``bisect_left``
-adds up their lengths."""
+"""The maximum number of blocks per page. A million keys need about 20,000 blocks and 100 pages. The garbage collector
+traverses these, and ``bisect_left`` sums their lengths."""
 
 
 class _Page:
@@ -44,14 +44,14 @@ class _Page:
 
 
 class SortedKeys:
-    """Distinct str in the order of code points. An iterator is valid until the next change."""
+    """A set of strings in code point order. Modifying the set invalidates its iterators."""
 
     __slots__ = ("_count", "_fences", "_pages")
 
     def __init__(self) -> None:
         self._count = 0
         self._fences = [""]
-        """Of the shelves, in the same places."""
+        """The fence of each page, parallel to ``_pages``."""
         self._pages = [_Page([""], [()])]
 
     def __len__(self) -> int:
@@ -67,7 +67,7 @@ class SortedKeys:
         return at < len(block) and block[at] == key
 
     def add(self, key: str) -> None:
-        """Add a key that is not in the set. O(log n), and a copy of a block."""
+        """Add a key, which must not already be in the set. O(log n), plus copying one block."""
         page_index = bisect_right(self._fences, key)
         page = self._pages[page_index - 1]
         number = bisect_right(page.fences, key) - 1
@@ -78,7 +78,7 @@ class SortedKeys:
         if len(block) < BLOCK_KEYS:
             page.blocks[number] = (*block[:at], key, *block[at:])
             return
-        # Keys that are added in order make full blocks.
+        # Split so that keys added in ascending order produce full blocks.
         middle = BLOCK_KEYS if at == BLOCK_KEYS else BLOCK_KEYS // 2
         block = (*block[:at], key, *block[at:])
         page.blocks[number : number + 1] = [block[:middle], block[middle:]]
@@ -92,7 +92,7 @@ class SortedKeys:
             self._pages.insert(page_index, new)
 
     def remove(self, key: str) -> None:
-        """Remove a key. O(log n), and a copy of a block. Raises KeyError if it is not there."""
+        """Remove a key, or raise KeyError if it is missing. O(log n), plus copying one block."""
         page_index = bisect_right(self._fences, key) - 1
         page = self._pages[page_index]
         fences, blocks = page.fences, page.blocks
@@ -116,7 +116,7 @@ class SortedKeys:
             self._join(page_index)
 
     def _join(self, page_index: int) -> None:
-        """Join a shelf with few blocks with its neighbour, if that has room; an empty shelf in any case."""
+        """Merge a small page with its neighbour if there is room. An empty page is always merged."""
         left = min(page_index, len(self._pages) - 2)
         page, right = self._pages[left : left + 2]
         if len(page.blocks) + len(right.blocks) > PAGE_BLOCKS * 3 // 4 and page.count and right.count:
@@ -125,7 +125,7 @@ class SortedKeys:
         page.fences += right.fences
         page.blocks += right.blocks
         page.count += right.count
-        # A shelf without keys has one empty block: drop it, and give its place to the neighbour.
+        # An empty page contains one empty block. Drop that block, and let its neighbour cover its key range.
         if len(page.blocks) > 1 and () in page.blocks:
             empty = page.blocks.index(())
             del page.blocks[empty], page.fences[empty or 1]
@@ -137,7 +137,7 @@ class SortedKeys:
         inclusive: tuple[bool, bool] = (True, True),
         reverse: bool = False,
     ) -> Iterator[str]:
-        """The keys between two bounds (None: no bound), each of which may be included. As ``SortedList.irange``."""
+        """Iterate over the keys between two optional bounds, like ``SortedList.irange``."""
         pages = self._pages
         low = (0, 0, 0) if minimum is None else self._locate(minimum, after=not inclusive[0])
         if maximum is not None:
@@ -156,13 +156,13 @@ class SortedKeys:
                 yield from reversed(block) if reverse else block
 
     def bisect_left(self, key: str) -> int:
-        """How many keys come before one. O(log n + shelves + blocks of a shelf): microseconds for a million keys."""
+        """Return the number of keys below ``key``. O(log n + pages + blocks per page): microseconds for 1M keys."""
         number, block, at = self._locate(key, after=False)
         before = sum(page.count for page in islice(self._pages, number))
         return before + sum(map(len, islice(self._pages[number].blocks, block))) + at
 
     def _locate(self, key: str, *, after: bool) -> tuple[int, int, int]:
-        """The place of a key, whether it is there or not: indexes of the shelf, of the block, and in the block."""
+        """Return a key's insertion point as (page index, block index, offset within the block)."""
         number = bisect_right(self._fences, key) - 1
         page = self._pages[number]
         block = bisect_right(page.fences, key) - 1
@@ -170,9 +170,9 @@ class SortedKeys:
         return number, block, bisect(page.blocks[block], key)
 
     def free(self) -> bool:
-        """Free one shelf of a set that is no longer used. Takes about a millisecond. Returns whether there are more.
+        """Free one page of a set that is no longer in use, and return whether any keys remain. Takes about 1 ms.
 
-        Freeing a million str at once would pause the event loop.
+        Freeing a million strings in one go would stall the event loop.
         """
         self._count -= self._pages.pop().count
         self._fences.pop()

@@ -1,19 +1,20 @@
-"""Transactions: steps to take if all comparisons hold, and steps to take otherwise, at one revision.
+"""Transactions, which run one list of steps if all comparisons hold and another list otherwise, at a single revision.
 
-The rules are those of etcd (server/etcdserver/txn), and the same on every replica:
+The rules follow etcd (server/etcdserver/txn), and are the same on every replica:
 
-1. All comparisons, those of nested transactions included, are of the state before the transaction. So the branches are
-   chosen before the first step.
-2. Steps are taken in order. A read sees the earlier writes of the same transaction.
-3. A key is put at most once, and not deleted as well, whichever branches are taken. This is checked without the state.
-4. A missing key has version, revisions and lease 0, and no value. "No value" differs from every value, and is neither
-   less nor greater than one. A comparison of a range holds if it holds for each key of the range. For a range without
-   keys, it holds if it holds for a missing key.
-5. Comparisons, steps and the keys of ranges count as operations of the command, whose number is limited. The bytes of
-   the values that are read, and the depth of nesting, are limited, too.
+1. All comparisons, including those in nested transactions, are evaluated against the state before the transaction. All
+   branches are therefore chosen before the first step runs.
+2. Steps run in order. A read sees earlier writes from the same transaction.
+3. Whichever branches are taken, a key may be put at most once, and may not be both put and deleted. This is checked
+   statically.
+4. A missing key has no value, and its version, revisions and lease are 0. "No value" is unequal to every value, and is
+   neither less nor greater than any value. A comparison on a range holds if it holds for every key in the range. An
+   empty range is compared as if it were a missing key.
+5. Comparisons, steps and keys within ranges all count towards the per-command operation limit. The total size of the
+   values read and the nesting depth are also limited.
 
-The first half of this module has the parts of a transaction and their bytes: a fixed big-endian layout
-(``docs/format.md``), in which values stay as they were encoded. The second half applies them to the keyspace.
+The first half of this module defines the parts of a transaction and their encoding, a fixed big-endian layout
+(``docs/format.md``) that embeds already encoded values as they are. The second half applies them to the keyspace.
 """
 
 from __future__ import annotations
@@ -58,29 +59,30 @@ __all__ = [
 ]
 
 DEPTH_MAX: Final = 16
-"""The depth of nested transactions, the outermost one included."""
+"""The maximum nesting depth of transactions, including the outermost one."""
 
 UNLIMITED: Final = 0xFFFFFFFF
-"""As the limit of a GET."""
+"""The ``limit`` of a GET that returns all matching keys."""
 
 _HEADER: Final = struct.Struct(">III")
-"""A choice: numbers of comparisons, of steps to take if they hold, and of steps to take if not; then all of them."""
+"""A transaction's layout: the number of comparisons, success steps and failure steps, followed by those items."""
 _COMPARISON: Final = struct.Struct(">BB")
-"""Target, relation; then the keys; then the operand."""
+"""A comparison's layout: target and relation, followed by the keys and the operand."""
 _NUMBER: Final = struct.Struct(">Q")
-"""The operand of all targets but VALUE."""
+"""The operand layout for every target except VALUE."""
 _SIZE: Final = struct.Struct(">I")
-"""The operand of VALUE: bytes of the value, 0 for none; value."""
+"""The operand layout for VALUE: the value's length (0 for no value), followed by the value."""
 _KEYS: Final = struct.Struct(">BII")
-"""One key or a range: form, bytes of the key or of the start, bytes of the stop; these."""
+"""The layout of a key or range: form, key or start length, and stop length, followed by those strings."""
 _ONE_KEY, _CLOSED_RANGE, _OPEN_RANGE = 0, 1, 2
 _PUT: Final = struct.Struct(">QII")
-"""Behind its kind: lease, bytes of the key, bytes of the value; key, value."""
+"""A PUT step's layout after its kind byte: lease, key length and value length, followed by the key and value."""
 _TXN_RESULT: Final = struct.Struct(">BI")
-"""Of a choice: 1 if the comparisons held, number of steps taken; then the result of each, which begins with its kind:
-PUT nothing, DELETE and GET a number and then so many records, CHOICE the result of a choice."""
+"""A transaction result's layout: 1 if the comparisons held, and the number of steps run, followed by each step's
+result. A step's result starts with its kind. PUT adds nothing, DELETE adds a count, GET adds a count and that many
+records, and TXN adds a nested transaction result."""
 _KEY_VALUE: Final = struct.Struct(">IIQQQQ")
-"""Bytes of the key, bytes of the value, create_revision, mod_revision, version, lease; key, value."""
+"""A record's layout: key length, value length, create_revision, mod_revision, version, lease, key and value."""
 
 
 class Target(enum.IntEnum):
@@ -92,11 +94,11 @@ class Target(enum.IntEnum):
     MOD_REVISION = 4
     LEASE = 5
     UNCHANGED = 6
-    """No key of the range was put or deleted after the revision that is the operand. The relation is EQUAL."""
+    """Holds if no key in the range was put or deleted after the operand revision. The relation must be EQUAL."""
 
 
 class Relation(enum.IntEnum):
-    """The property of the key is on the left, the operand on the right."""
+    """A comparison operator, with the key's property on the left and the operand on the right."""
 
     EQUAL = 1
     NOT_EQUAL = 2
@@ -104,12 +106,12 @@ class Relation(enum.IntEnum):
     GREATER = 4
 
 
-_TARGETS: Final = {int(target): target for target in Target}  # a look-up, where Target() is a call
+_TARGETS: Final = {int(target): target for target in Target}  # a dict lookup is faster than calling Target()
 _RELATIONS: Final = {int(relation): relation for relation in Relation}
 
 
 class StepKind(enum.IntEnum):
-    """The first byte of a step, and of its result."""
+    """The type code in the first byte of a step, and of the step's result."""
 
     PUT = 1
     DELETE = 2
@@ -118,17 +120,17 @@ class StepKind(enum.IntEnum):
 
 
 class Comparison(NamedTuple):
-    """Compares a property of one key, or of each key of a range, with the operand."""
+    """A comparison between an operand and a property of one key, or of every key in a range."""
 
     target: Target
     keys: str | KeyRange
     relation: Relation
     operand: bytes | int | None
-    """An encoded value or None for the absence of one if the target is VALUE, else a number."""
+    """For the VALUE target, an encoded value or None for a missing key. For all other targets, a number."""
 
 
 class Put(NamedTuple):
-    """Set a key."""
+    """A step that sets a key."""
 
     key: str
     value: bytes
@@ -136,20 +138,20 @@ class Put(NamedTuple):
 
 
 class Delete(NamedTuple):
-    """Remove a key, or all keys of a range."""
+    """A step that removes a key, or all keys in a range."""
 
     keys: str | KeyRange
 
 
 class Get(NamedTuple):
-    """Read a key, or the first ``limit`` keys of a range."""
+    """A step that reads a key, or the first ``limit`` keys in a range."""
 
     keys: str | KeyRange
     limit: int = UNLIMITED
 
 
 class RawTxn(NamedTuple):
-    """Takes the steps of ``then`` if all comparisons hold, else those of ``otherwise``. It can be a step itself."""
+    """A transaction that runs ``then`` if all comparisons hold, and ``otherwise`` if not. It can be used as a step."""
 
     compares: Sequence[Comparison]
     then: Sequence[Step]
@@ -160,7 +162,7 @@ Step: TypeAlias = Put | Delete | Get | RawTxn
 
 
 class RawKeyValue(NamedTuple):
-    """A record that a GET answers with."""
+    """A record returned by a GET."""
 
     key: str
     value: bytes
@@ -171,9 +173,10 @@ class RawKeyValue(NamedTuple):
 
 
 class TransactResult(NamedTuple):
-    """Of a choice: whether its comparisons held, and the result of each step that was taken.
+    """The result of a transaction: whether its comparisons held, and the result of each step that ran.
 
-    Put: None. Delete: the number of keys that were there. Get: a list of RawKeyValue. RawTxn: its TransactResult.
+    A Put produces None, a Delete the number of keys deleted, a Get a list of RawKeyValue, and a nested RawTxn its own
+    TransactResult.
     """
 
     succeeded: bool
@@ -184,7 +187,7 @@ class TransactResult(NamedTuple):
 
 
 def encode_transact(txn: RawTxn) -> bytes:
-    """TRANSACT: the payload. The caller checks ``DEPTH_MAX``."""
+    """Encode a TRANSACT payload. The caller is responsible for checking ``DEPTH_MAX``."""
     parts = [bytes([Operation.TRANSACT])]
     _encode_txn(txn, parts)
     return b"".join(parts)
@@ -222,7 +225,7 @@ def _encode_keys(keys: str | KeyRange, parts: list[bytes]) -> None:
         key = keys.encode()
         parts += (_KEYS.pack(_ONE_KEY, len(key), 0), key)
         return
-    # The end of a prefix may be a lone surrogate: no character, but a place in the order.
+    # A prefix's upper bound may contain a lone surrogate, which is not a valid character but still sorts correctly.
     start = keys.start.encode(errors="surrogatepass")
     stop = b"" if keys.stop is None else keys.stop.encode(errors="surrogatepass")
     form = _OPEN_RANGE if keys.stop is None else _CLOSED_RANGE
@@ -233,10 +236,10 @@ def _encode_keys(keys: str | KeyRange, parts: list[bytes]) -> None:
 
 
 def decode_transact(data: bytes, offset: int, operations_max: int) -> tuple[RawTxn, int]:
-    """The transaction in the payload at ``offset``, to its end, and how many operations it has.
+    """Decode the transaction that extends from ``offset`` to the end, and return it with its operation count.
 
-    Raises RefusedError, struct.error, IndexError and UnicodeDecodeError for bytes that :func:`encode_transact` does not
-    write, and for a transaction that breaks rule 3 or 5.
+    Raises CommandRejectedError, struct.error, IndexError or UnicodeDecodeError if the bytes are not valid
+    :func:`encode_transact` output, or if the transaction breaks rule 3 or 5 in the module docstring.
     """
     reader = _Reader(data, offset + 1, operations_max)
     txn = reader.txn(1)
@@ -248,7 +251,7 @@ def decode_transact(data: bytes, offset: int, operations_max: int) -> tuple[RawT
 
 
 class _Reader:
-    """Reads a payload from a position on."""
+    """A cursor for parsing a transaction payload."""
 
     def __init__(self, data: bytes, position: int, operations_max: int) -> None:
         self.data = data
@@ -322,7 +325,7 @@ class _Reader:
 
 
 def written_twice(txn: RawTxn) -> str | None:
-    """A key that the transaction may put twice, or put and delete (rule 3); None if there is none."""
+    """Return a key that the transaction may put twice, or both put and delete (rule 3), or None if there is none."""
     for steps in (txn.then, txn.otherwise):
         found = _WriteSet().add_all(steps)
         if found is not None:
@@ -339,7 +342,7 @@ class _WriteSet:
         self.ranges: list[KeyRange] = []
 
     def add_all(self, steps: Sequence[Step]) -> str | None:
-        """Add steps. Returns a key that two of them write, if there is one. O(n log n), except for nested choices."""
+        """Add the steps, and return a key with conflicting writes, if any. O(n log n), excluding nested steps."""
         own_puts: list[str] = []
         own_ranges: list[KeyRange] = []
         for step in steps:
@@ -363,7 +366,7 @@ class _WriteSet:
         return found if found is not None else _key_in_ranges(own_ranges, self.puts)
 
     def _add_txn(self, txn: RawTxn) -> str | None:
-        both = _WriteSet()  # of both branches: only one of them is taken, together with the steps around the choice
+        both = _WriteSet()  # only one branch runs, so the branches can conflict only with the surrounding steps
         for branch in (txn.then, txn.otherwise):
             one = _WriteSet()
             if (found := one.add_all(branch)) is not None:
@@ -383,7 +386,7 @@ class _WriteSet:
 
 
 def _key_in_ranges(ranges: Sequence[KeyRange], puts: Collection[str]) -> str | None:
-    """A key that is in one of the ranges."""
+    """Return a key from ``puts`` that lies in one of the ranges, or None."""
     if ranges and puts:
         ordered = sorted(puts)
         for keys in ranges:
@@ -394,7 +397,7 @@ def _key_in_ranges(ranges: Sequence[KeyRange], puts: Collection[str]) -> str | N
 
 
 def _too_many(limit: int) -> CommandRejectedError:
-    """For a transaction of more operations than the limit."""
+    """Return the error for a transaction that exceeds the operation limit."""
     return CommandRejectedError(
         f"the transaction has, or comes across, more than {limit} comparisons, steps and keys of ranges"
         " (operations_per_command_max): make it smaller",
@@ -406,7 +409,7 @@ def _too_many(limit: int) -> CommandRejectedError:
 
 
 def decode_transact_result(data: bytes) -> tuple[int, TransactResult]:
-    """The revision, and the result of the outermost choice."""
+    """Decode a TRANSACT result into the revision and the outermost transaction's result."""
     result, _ = _decode_result(data, _NUMBER.size)
     return _NUMBER.unpack_from(data)[0], result
 
@@ -440,54 +443,54 @@ def _decode_result(data: bytes, position: int) -> tuple[TransactResult, int]:
     return TransactResult(bool(succeeded), results), position
 
 
-# -- applying one ------------------------------------------------------------------------------------------------------
+# -- execution ---------------------------------------------------------------------------------------------------------
 
 READ_BYTES_MAX: Final = 2 * 1024 * 1024
-"""Bytes of the records that a transaction reads, and of the values that it compares; a single one may be larger. The
-result is kept in the session, and is in one chunk of a snapshot, which must fit a frame between peers."""
+"""The maximum total size of the records that a transaction reads and the values it compares. A single item may exceed
+it. The result is cached in the session, and so ends up in a single snapshot chunk, which must fit in one frame."""
 
 _ORDER: Final = decimal.Context(prec=28, traps=[])
-"""The order of Decimals must not depend on the application's context: NaN has no order, and floats are no error."""
+"""A fixed context for ordering Decimals, independent of the application's. NaN is unordered, and floats do not trap."""
 
 _FIELDS: Final = {Target.CREATE_REVISION: 1, Target.MOD_REVISION: 2, Target.VERSION: 3, Target.LEASE: 4}
-"""Target -> its place in an unpacked record."""
+"""Maps each target to its index in an unpacked record."""
 
 _MISSING: Final = object()
-"""The value of a missing key: equal to itself alone, and without an order."""
+"""The value of a missing key. It is equal only to itself, and is unordered."""
 
 
 class _Branches(NamedTuple):
-    """The steps that are taken, when the branches are chosen."""
+    """The steps to run, after all branches have been chosen."""
 
     succeeded: bool
     steps: list[Put | Delete | Get | _Branches]
 
 
 class TxnExecutor:
-    """Runs one transaction. It only reads the keyspace; the caller commits :meth:`writes`."""
+    """The executor for one transaction. It only reads the keyspace, leaving the caller to commit :meth:`writes`."""
 
     def __init__(self, keyspace: Keyspace, operations: int, operations_max: int, version: int) -> None:
         self._keyspace = keyspace
         self._version = version
-        """Of the commands that take effect."""
+        """The active command version."""
         self._operations = operations
         self._operations_max = operations_max
         self._values_read = self._bytes_read = 0
         self._revision = keyspace.revision + 1
-        """The revision of all writes of this transaction."""
+        """The revision for all writes in this transaction."""
         self._written: dict[str, Record] = {}
-        """Key -> its new record; a tombstone for a key that is deleted."""
+        """Maps each written key to its new record, which is a tombstone if the key is deleted."""
         self._new: SortedList[str] = SortedList()
-        """The written keys that the keyspace does not have."""
+        """The written keys that are not yet in the keyspace."""
 
     def run(self, txn: RawTxn) -> bytes:
-        """The result. Raises RefusedError, and EncodingError for operands that are no encoded values."""
+        """Return the encoded result. Raises CommandRejectedError, or EncodingError for an undecodable operand."""
         parts: list[bytes] = []
         self._execute(self._choose_branches(txn), parts)
         return b"".join(parts)
 
     def writes(self) -> list[KeyWrite]:
-        """The writes to commit at the next revision. Each of them changes something."""
+        """Return the writes to commit at the next revision. None of them is a no-op."""
         return [
             (key, value_of(record) if is_live(record) else None, lease_of(record))
             for key, record in self._written.items()
@@ -515,7 +518,7 @@ class TxnExecutor:
                 parts.append(bytes([StepKind.TXN]))
                 self._execute(step, parts)
 
-    # -- comparisons, of the state before ------------------------------------------------------------------------------
+    # -- comparisons, against the state before the transaction ---------------------------------------------------------
 
     def _holds(self, comparison: Comparison) -> bool:
         target, keys, relation, operand = comparison
@@ -523,7 +526,7 @@ class TxnExecutor:
             wanted = KeyRange(keys, keys + "\0") if isinstance(keys, str) else keys
             return self._keyspace.unchanged_since(wanted, cast("int", operand))
         right: Any = operand
-        if target == Target.VALUE:  # decoded once; raises for an operand that is no value, whatever the keys hold
+        if target == Target.VALUE:  # decode once, so that an invalid operand raises regardless of the stored values
             right = _MISSING if operand is None else decode_value(cast("bytes", operand))
         if isinstance(keys, str):
             return _compare(self._target_value(target, self._keyspace.get(keys)), relation, right)
@@ -536,7 +539,7 @@ class TxnExecutor:
         return not empty or _compare(self._target_value(target, None), relation, right)
 
     def _target_value(self, target: Target, record: Record | None) -> Any:
-        """The property of a record, or of a missing key, that is compared."""
+        """Return the property to compare, from a record or from a missing key."""
         if target == Target.VALUE:
             if record is None:
                 return _MISSING
@@ -551,7 +554,7 @@ class TxnExecutor:
 
     def _put(self, step: Put) -> None:
         key, value, lease = step
-        old = self._keyspace.get(key)  # it is written once: see rule 3
+        old = self._keyspace.get(key)  # rule 3 guarantees that this transaction has not written the key yet
         if old is None:
             self._new.add(key)
             created, version = self._revision, 1
@@ -576,7 +579,7 @@ class TxnExecutor:
                     return
 
     def _visible_records(self, keys: str | KeyRange) -> Iterator[tuple[str, Record]]:
-        """The keys and records as this transaction has left them, in order."""
+        """Yield the keys and records in order, including this transaction's writes so far."""
         if isinstance(keys, str):
             record = self._written.get(keys) or self._keyspace.get(keys)
             if record is not None and is_live(record):
@@ -585,19 +588,19 @@ class TxnExecutor:
         for key in heapq.merge(self._keyspace.iterate_keys(keys), keys.iterate(self._new)):
             self._count_range_key()
             record = self._written.get(key) or self._keyspace.get(key)
-            assert record is not None  # the key is from one of the two
+            assert record is not None  # the key came from either the keyspace or this transaction's writes
             if is_live(record):
                 yield key, record
 
     def _encode_record(self, key: str, record: Record) -> bytes:
         value, created, modified, version, lease = unpack_record(record)
-        assert value is not None  # live
+        assert value is not None  # the record is live
         name = key.encode()
         data = _KEY_VALUE.pack(len(name), len(value), created, modified, version, lease) + name + value
         self._count_read(len(data))
         return data
 
-    # -- rule 5 --------------------------------------------------------------------------------------------------------
+    # -- limits (rule 5) -----------------------------------------------------------------------------------------------
 
     def _count_range_key(self) -> None:
         self._operations += 1

@@ -1,20 +1,20 @@
-"""Values that were read lately are kept decoded, so that the next read of their key is one look-up.
+"""A cache of recently read values in decoded form, so that rereading a key costs a single lookup.
 
-``Keyspace.value_cache`` has a *cell* for each such key. It is empty after the first read, so a value that is read once
-costs little. The second read fills it with ``(value, copy)``: readers get the value itself if it is immutable, and
-otherwise ``copy(value)``, which is theirs to change.
+``Keyspace.value_cache`` has a *cell* for each cached key. The first read creates an empty cell, so values that are read
+only once cost little. The second read fills the cell with ``(value, copy)``. Readers receive the value itself if it is
+immutable, and otherwise ``copy(value)``, which they are free to modify.
 
-Any thread reads while the thread of the event loop changes the map, and there is no lock. These rules prevent that a
-reader gets an old value:
+Any thread may read while the event loop's thread modifies the map, and there is no lock. These rules prevent readers
+from seeing stale values:
 
-1. A reader takes the cell before it reads the record, and fills the cell afterwards. It does not fill it if a change
-   was under way in between: that change may have removed its cells already.
-2. A change removes the cell of a key after it has replaced the record. A reader that still has the old record then
-   fills a cell that nobody finds.
-3. A reader uses no record of a change that is not complete (``Keyspace.sequence``). So nobody sees the new value of one
-   key, and then the old value of another key, in the cell that the same change is about to remove.
-4. A cluster that closes is marked as closed, then removes all cells. A reader looks for that mark after it has taken
-   the cell. So cells need no look at the mark.
+1. A reader fetches the cell before reading the record, and fills the cell afterwards. It leaves the cell empty if a
+   change was in progress in between, because that change may already have removed its cells.
+2. A change removes a key's cell after replacing the record. A reader that still holds the old record then fills a cell
+   that is no longer reachable.
+3. A reader never uses a record from an incomplete change (``Keyspace.sequence``). It therefore cannot see one key's new
+   value and then another key's old value, from a cell that the same change is about to remove.
+4. When a cluster closes, it sets its closed flag and then removes all cells. A reader checks the flag after fetching
+   the cell it will fill, so cache hits do not need to check the flag.
 """
 
 from __future__ import annotations
@@ -27,42 +27,42 @@ from replikv.machine.values import decode_value
 __all__ = ["Cell", "clear_if_full", "fill_cell", "reserve_cell"]
 
 Cell: TypeAlias = list[Any]
-"""Empty, or a value and the function that copies it, None for an immutable value."""
+"""A cache slot. It is either empty, or holds a value and a function that copies it (None if the value is immutable)."""
 
 KEYS_MAX: Final = 5000
-"""Cells of one map. With values of 256 bytes they take up to 20 MB."""
+"""The maximum number of cached keys per map. With 256-byte values, they use up to 20 MB."""
 
 NESTED_KEYS_MAX: Final = 1000
-"""Nested values are kept while there are no more cells than this. The garbage collector walks about ten objects for
-each of them, and one or two for other values."""
+"""Nested values are cached only while the cache has at most this many cells. The garbage collector traverses about ten
+objects for each nested value, compared with one or two for other values."""
 
 VALUE_BYTES_MAX: Final = 512
-"""The largest encoded value that is kept. Decoded, a dict of small numbers takes 16 times as much."""
+"""The maximum encoded size of a cached value. A dict of small numbers is 16 times larger once decoded."""
 
 _MUTABLE: Final = frozenset({dict, list, set})
-"""The mutable types that a value can consist of."""
+"""The mutable types that can appear in a decoded value."""
 
 _CopyPlan: TypeAlias = tuple[Any, tuple[tuple[Any, Any], ...]]
-"""A container, and for each mutable element its key or index and its own parts. So a copy looks at no other element."""
+"""A container, with the key or index and the nested plan of each mutable element. Copying skips all other elements."""
 
 
 def reserve_cell(value_cache: dict[str, Cell], key: str, data: bytes) -> None:
-    """Add an empty cell after the first read of a value, if there is room. :func:`clear_if_full` makes room."""
+    """Add an empty cell after a value's first read, if there is room. :func:`clear_if_full` frees up room."""
     if len(value_cache) < KEYS_MAX and len(data) <= VALUE_BYTES_MAX:
         value_cache[key] = []
 
 
 def clear_if_full(value_cache: dict[str, Cell]) -> None:
-    """Remove all cells if there is no room. Call this every few seconds, so that keys that are read now get cells.
+    """Clear the cache if it is full. Call this every few seconds, so that currently hot keys can be cached.
 
-    It must not be part of a read: with more keys than cells, each read would add a cell that no later read finds.
+    Do not call this as part of a read. With more keys than cells, each read would add a cell that is never hit.
     """
     if len(value_cache) >= KEYS_MAX:
         value_cache.clear()
 
 
 def fill_cell(value_cache: dict[str, Cell], cell: Cell, data: bytes) -> None:
-    """Fill a cell at the second read. It stays empty if there are too many for a nested value."""
+    """Fill a cell on a value's second read. The cell stays empty if the value is nested and the cache is too large."""
     value = decode_value(data)
     filled: tuple[Any, Callable[[Any], Any] | None] = value, None
     if type(value) in _MUTABLE:
@@ -73,7 +73,7 @@ def fill_cell(value_cache: dict[str, Cell], cell: Cell, data: bytes) -> None:
             filled = plan, _copy
         else:
             return
-    cell[:] = filled  # in one step, for the readers in other threads
+    cell[:] = filled  # a single atomic assignment, because other threads may be reading
 
 
 def _copy_plan(value: Any) -> _CopyPlan:

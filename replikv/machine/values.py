@@ -1,12 +1,12 @@
-"""The codec of values: plain data to CBOR (RFC 8949) and back, strict in both directions.
+"""The value codec, which converts plain data to CBOR (RFC 8949) and back, and is strict in both directions.
 
-What may be stored is a closed list of exact types: None, bool, int, float, str, bytes, list, tuple (comes back as
-list), dict, set and frozenset (both come back as set), datetime, date, Decimal, UUID. Instances of subclasses
-(IntEnum, OrderedDict, a str subclass ...) are rejected: they would come back as another type, and their own methods
-would run when they are iterated or compared.
+Only these exact types can be stored: None, bool, int, float, str, bytes, list, tuple (decoded as list), dict, set and
+frozenset (both decoded as set), datetime, date, Decimal and UUID. Instances of subclasses, such as IntEnum, OrderedDict
+or a str subclass, are rejected, because they would be decoded as a different type, and iterating or comparing them
+would run their own methods.
 
-Everything is checked *iteratively* before it is encoded. Where hashing is involved (dict keys, set elements),
-tuples and frozensets stay what they are.
+Values are validated *iteratively* before they are encoded. Tuples and frozensets keep their type when they are used as
+dict keys or set elements.
 """
 
 from __future__ import annotations
@@ -26,22 +26,22 @@ from replikv.errors import EncodingError, ValueTooLargeError
 __all__ = ["DEPTH_MAX", "NON_STR_KEYS_MAX", "decode_value", "encode_value"]
 
 DEPTH_MAX: Final = 64
-"""Nested containers. JSON parsers: 20 (PHP's old default) to 512; deeper data is a mistake or an attack."""
+"""The maximum container nesting depth. JSON parsers allow 20 (PHP's old default) to 512; more is a bug or an attack."""
 
 NON_STR_KEYS_MAX: Final = 1024
-"""Dict keys that are no str, and set elements that are neither str nor bytes, in one value.
+"""The maximum number, per value, of non-str dict keys and of set elements other than str and bytes.
 
-The hashes of str and bytes are seeded per process; all others can be chosen to collide, and n colliding keys cost n²
-comparisons on every replica. 1,024 cost about 20 ms at the worst.
+Only str and bytes hashes are randomized per process. Other keys can be crafted to collide, and n colliding keys cost n²
+comparisons on every replica. With 1,024 keys, the worst case is about 20 ms.
 """
 
 DECIMAL_DIGITS_MAX: Final = 1000
-"""Digits of one Decimal. Decoding takes the square of their number. IEEE 754 decimal128 has 34."""
+"""The maximum number of digits in a Decimal, since decoding time is quadratic. IEEE 754 decimal128 has 34 digits."""
 
 _KEY_BITS: Final = 512
-"""A key of so many bits counts as one more against NON_STR_KEYS_MAX: comparisons of long keys cost more."""
+"""A key counts once more towards NON_STR_KEYS_MAX for each multiple of this size, since long keys compare slowly."""
 
-# "First come, first served" numbers of the CBOR tag registry (RFC 8949, section 9.2): "rkv0", "rkv1" in ASCII.
+# Tags from the first-come, first-served range of the CBOR registry (RFC 8949, section 9.2): "rkv0" and "rkv1" in ASCII.
 _NAIVE_DATETIME_TAG: Final = 0x726B7630
 _DECIMAL_TEXT_TAG: Final = 0x726B7631
 
@@ -52,28 +52,28 @@ _CONTAINERS: Final = frozenset({list, tuple, dict, set, frozenset})
 _BYTES_MIN: Final = {
     type(None): 1,
     bool: 1,
-    float: 3,  # of nan and the infinities; all others take 9
+    float: 3,  # for nan and the infinities; all other floats take 9 bytes
     datetime.datetime: 20,
     datetime.date: 12,
     decimal.Decimal: 4,
     uuid.UUID: 17,
 }
-"""The smallest encoded size of an atom. That of int, str and bytes depends on the value."""
+"""The minimum encoded size of each atomic type. For int, str and bytes, the size depends on the value."""
 
 _DECODER_DEPTH_MAX: Final = 2 * DEPTH_MAX + 4
-"""In the decoder's count: a set is a tag around an array, and so are the innermost Decimal and the outermost margin."""
+"""The decoder's depth limit. A set counts as two levels (a tag and an array), as does a Decimal; the rest is margin."""
 
 
 def encode_value(value: object, bytes_max: int) -> bytes:
-    """The CBOR bytes of a value, which :func:`decode_value` can surely read.
+    """Encode a value as CBOR that :func:`decode_value` is guaranteed to be able to read.
 
     Raises:
-        EncodingError: not plain data.
-        ValueTooLargeError: plain data, but more than ``bytes_max`` bytes, or deeper than ``DEPTH_MAX``.
+        EncodingError: the value is not plain data.
+        ValueTooLargeError: the value is larger than ``bytes_max`` bytes, or nested more deeply than ``DEPTH_MAX``.
     """
     kind = type(value)
     if kind is bytes or kind is str:
-        if len(value) > bytes_max:  # type: ignore[arg-type]  # no isinstance: this is the hot path of every put
+        if len(value) > bytes_max:  # type: ignore[arg-type]  # avoids isinstance on the hot path of every put
             raise _too_large(bytes_max)
     elif kind is int:
         if value.bit_length() >> 3 > bytes_max:  # type: ignore[attr-defined]  # as above
@@ -81,7 +81,7 @@ def encode_value(value: object, bytes_max: int) -> bytes:
     elif kind not in _SCALARS:
         return _encode_checked(value, bytes_max)
     try:
-        data = cbor2.dumps(value)  # a scalar always decodes: no proof needed
+        data = cbor2.dumps(value)  # scalars always decode, so no round-trip check is needed
     except UnicodeEncodeError as exc:
         raise _lone_surrogate(exc) from exc
     if len(data) > bytes_max:
@@ -90,17 +90,17 @@ def encode_value(value: object, bytes_max: int) -> bytes:
 
 
 def decode_value(data: bytes) -> Any:
-    """Decode the CBOR bytes of a value. Each call returns a new object, except for small immutable ones.
+    """Decode a value from CBOR. Each call returns a new object, except for small immutable values.
 
-    Raises EncodingError for bytes that :func:`encode_value` does not write: other tags, indefinite lengths, duplicate
-    keys, bytes after the value.
+    Raises EncodingError for bytes that :func:`encode_value` would not produce, such as unsupported tags, indefinite
+    lengths, duplicate keys or trailing bytes.
     """
     size = len(data)
     first = data[0] if size else 0
     if _FIXED_SIZES[first] == size:
         return cbor2.loads(data)
     major = first >> 5
-    if major == 2 or major == 3:  # a byte string or a text string, sliced here: half of the decoder's time
+    if major == 2 or major == 3:  # slice byte and text strings directly, which is twice as fast as the decoder
         info = first & 31
         if info < 24:
             start, length = 1, info
@@ -127,7 +127,7 @@ def decode_value(data: bytes) -> Any:
             semantic_decoders=_TAGS,
             tag_hook=_reject_tag,
         ).decode()
-    except Exception as exc:  # whatever the constructors of datetime, Decimal ... make of foreign bytes
+    except Exception as exc:  # constructors such as datetime and Decimal may raise anything on invalid input
         raise EncodingError(f"these {size} bytes are no value that replikv has put: {_reason(exc)}") from exc
     if source.tell() != size:
         raise EncodingError(f"{size - source.tell()} bytes follow the value: it was not put by replikv")
@@ -135,8 +135,8 @@ def decode_value(data: bytes) -> Any:
 
 
 def equal_values(left: bytes, right: bytes) -> bool:
-    """Python equality of two encoded values: 1 == 1.0 == True, NaN equals nothing, sets and dicts have no order."""
-    if left == right and left[:1] < b"\x80":  # an int, bytes or str: equal bytes are equal values
+    """Compare two encoded values with Python's ==: 1 == 1.0 == True, NaN != NaN, and sets and dicts are unordered."""
+    if left == right and left[:1] < b"\x80":  # for an int, bytes or str, equal encodings imply equal values
         return True
     return bool(decode_value(left) == decode_value(right))
 
@@ -151,7 +151,7 @@ def _encode_checked(value: object, bytes_max: int) -> bytes:
         data = cbor2.dumps(value, encoders=_ENCODERS if validator.needs_encoders else None)
     except UnicodeEncodeError as exc:
         raise _lone_surrogate(exc) from exc
-    except Exception as exc:  # a tzinfo of the caller's own may raise anything
+    except Exception as exc:  # a custom tzinfo may raise anything
         raise EncodingError(f"the value cannot be encoded: {_reason(exc)}") from exc
     if len(data) > bytes_max:
         raise _too_large(bytes_max)
@@ -163,11 +163,11 @@ def _encode_checked(value: object, bytes_max: int) -> bytes:
 
 
 class _Validator:
-    """One pass over a value that was not encoded yet, without recursion.
+    """A single-pass, non-recursive validator for a value that is about to be encoded.
 
-    ``size`` is a lower bound of the encoded size. The first byte of an item is counted with the container around it,
-    before the item is looked at. So what is far too large ends the walk at once, values that share or contain
-    themselves included, and no more than ``bytes_max`` items ever wait.
+    ``size`` is a lower bound on the encoded size. Each item's first byte is counted with its container, before the item
+    is visited. The walk therefore stops immediately on a grossly oversized value, including one with shared or circular
+    references, and at most ``bytes_max`` items are ever pending.
     """
 
     def __init__(self, bytes_max: int) -> None:
@@ -178,7 +178,7 @@ class _Validator:
 
     def check(self, value: object) -> None:
         self._grow(1)
-        # (value, containers around it, whether it is hashed: a key or an element, or part of one)
+        # Each item is (value, nesting depth, whether it is all or part of a dict key or set element).
         pending: list[tuple[object, int, bool]] = [(value, 0, False)]
         while pending:
             item, depth, hashed = pending.pop()
@@ -211,7 +211,7 @@ class _Validator:
                 break
             kind = type(item)
             if kind is str or kind is bytes:
-                size += len(item)  # type: ignore[arg-type]  # kind says what it is
+                size += len(item)  # type: ignore[arg-type]  # narrowed by the check on kind
             elif hashed or kind not in _SCALARS:
                 pending.append((item, depth, hashed))
             elif kind is int:
@@ -223,7 +223,7 @@ class _Validator:
     def _atom(self, item: object, kind: type, hashed: bool) -> None:
         bits = 0
         if kind is int:
-            bits = item.bit_length()  # type: ignore[attr-defined]  # kind says what it is
+            bits = item.bit_length()  # type: ignore[attr-defined]  # narrowed by the check on kind
             self._grow(bits >> 3)
         elif kind is str or kind is bytes:
             self._grow(len(item))  # type: ignore[arg-type]  # as above
@@ -242,7 +242,7 @@ class _Validator:
     def _decimal(self, item: decimal.Decimal) -> int:
         if item.is_snan():
             raise EncodingError("Decimal('sNaN') cannot be stored: it raises when it is compared; store a quiet NaN")
-        # As text it has all of its digits, and a few characters more. A tuple of ten million digits takes a second.
+        # Check str() first, which is only slightly longer than the digits. as_tuple() takes a second for 10M digits.
         if len(str(item)) > DECIMAL_DIGITS_MAX + 40 or (digits := len(item.as_tuple().digits)) > DECIMAL_DIGITS_MAX:
             raise ValueTooLargeError(
                 f"a Decimal of more than {DECIMAL_DIGITS_MAX} digits cannot be stored: store a str"
@@ -266,12 +266,12 @@ class _Validator:
 def _is_naive(value: datetime.datetime) -> bool:
     try:
         return value.utcoffset() is None
-    except Exception as exc:  # a tzinfo of the caller's own may raise anything
+    except Exception as exc:  # a custom tzinfo may raise anything
         raise EncodingError(f"the tzinfo of a datetime failed: {_reason(exc)}") from exc
 
 
 def _needs_text(value: decimal.Decimal) -> bool:
-    """Whether tag 4 (mantissa and exponent) would lose something: infinity, NaN, the sign of zero."""
+    """Return whether the value is infinite, NaN or negative zero, which tag 4 (mantissa and exponent) cannot encode."""
     return not value.is_finite() or (value.is_zero() and value.is_signed())
 
 
@@ -300,9 +300,9 @@ _ENCODERS: Final[dict[type, Callable[[cbor2.CBOREncoder, Any], Any]]] = {
 
 _INTEGER_SIZES: Final = bytes([1] * 24 + [2, 3, 5, 9] + [0] * 4)
 _FIXED_SIZES: Final = (2 * _INTEGER_SIZES).ljust(0xF4, b"\0") + bytes([1, 1, 1, 0, 0, 0, 0, 9, 0, 0, 0, 0])
-"""First byte -> size of the whole: integers of at most eight bytes, False, True, None, double floats; 0 for all
-others. No tag, no container, nothing behind them: the decoder's defaults are strict enough, and take a third of the
-time."""
+"""Maps a first byte to the total encoded size, for integers of up to eight bytes, False, True, None and doubles. All
+other entries are 0. These values have no tags, containers or trailing bytes, so the decoder's default settings are
+strict enough, and three times faster."""
 
 
 def _reject(_value: object, _immutable: bool) -> object:
@@ -327,8 +327,8 @@ def _decode_decimal_text(text: str, _immutable: bool) -> decimal.Decimal:
     return value
 
 
-# What cbor2 would build on top of our list: shared references (cycles), bigfloats and rationals (2**2**31), regular
-# expressions, MIME messages, IP addresses, complex numbers.
+# Tags that cbor2 would otherwise decode into unsupported types: shared references (cycles), bigfloats and rationals
+# (2**2**31), regular expressions, MIME messages, IP addresses and complex numbers.
 _UNSUPPORTED_TAGS: Final = (1, 5, 25, 28, 29, 30, 35, 36, 52, 54, 100, 256, 260, 261, 43000, 55799)
 _TAGS: Final[dict[int, Any]] = {
     **dict.fromkeys(_UNSUPPORTED_TAGS, _reject),
@@ -337,7 +337,7 @@ _TAGS: Final[dict[int, Any]] = {
 }
 
 
-# -- words -------------------------------------------------------------------------------------------------------------
+# -- error messages ----------------------------------------------------------------------------------------------------
 
 
 def _too_large(bytes_max: int) -> ValueTooLargeError:
@@ -372,7 +372,7 @@ def _has_any_attribute(*names: str) -> Callable[[type], bool]:
 
 
 _REMEDIES: Final[tuple[tuple[Callable[[type], bool], str], ...]] = (
-    # Dataclasses, and the classes of attrs, msgspec and pydantic.
+    # Dataclasses, and attrs, msgspec and pydantic classes.
     (
         _has_any_attribute("__dataclass_fields__", "__attrs_attrs__", "__struct_fields__", "model_fields"),
         "store.typed(prefix, class) stores objects of such a class",
@@ -391,8 +391,8 @@ _REMEDIES: Final[tuple[tuple[Callable[[type], bool], str], ...]] = (
     (lambda kind: hasattr(kind, "keys") and hasattr(kind, "__getitem__"), "convert it with dict()"),
     (lambda kind: not issubclass(kind, str | bytes) and hasattr(kind, "__iter__"), "convert it with list()"),
 )
-"""Advice for frequent wrong types, found by the attributes of the class, since its package is not imported here. The
-first entry that fits is used."""
+"""Advice for commonly used unsupported types. Classes are recognized by their attributes, because their packages are
+not imported here. The first matching entry is used."""
 
 
 def _reason(exc: BaseException) -> str:

@@ -1,1 +1,1 @@
-"""Tools for data directories and backups that no peer uses: restore, export, and recovery from a lost majority."""
+"""Offline tools for backups and for the data directories of stopped peers: restore, export and quorum recovery."""

@@ -1,37 +1,37 @@
-"""Quorum recovery: the data of one survivor becomes a new cluster, when a majority of the old one is lost for good.
+"""Quorum recovery: create a new cluster from one survivor's data after a majority of the old one is permanently lost.
 
-Consensus cannot do this: without a majority, it is not known which entries were committed. So the operator decides, and
-the rules are:
+Consensus cannot do this, because without a majority there is no way to tell which entries were committed. Recovery is
+therefore the operator's decision, and it follows these rules:
 
-1.  The new cluster has all data of the survivor. The last entries of its log may not be known to be committed. They are
-    applied, because they may have been acknowledged. If they were not, their callers got OutcomeUnknownError, so either
-    outcome is right.
-2.  Entries that the survivor does not have are lost, also acknowledged ones.
-3.  The new cluster cannot be mistaken for the old one. It has another id, so that it rejects peers of the old cluster.
-    This node has another incarnation, and the term is above all terms that this node has seen. Revisions and positions
-    continue so far ahead that none is used twice, also none that only the lost majority knew.
-4.  This node is the only voter, since no other data is left. The other members begin as learners without data.
-5.  The old directory is renamed, and otherwise left as any start leaves it.
+1.  The new cluster has all of the survivor's data. The last entries in its log may not be known to be committed, but
+    they are applied anyway, because they may have been acknowledged. If they were not, their callers received
+    OutcomeUnknownError, so either outcome is valid.
+2.  Entries that the survivor does not have are lost, even if they were acknowledged.
+3.  The new cluster cannot be mistaken for the old one. It has a different id, so it rejects the old cluster's peers.
+    The surviving node has a new incarnation, and a term higher than any it has seen. Revisions and positions jump far
+    enough ahead that none is reused, including those known only to the lost majority.
+4.  The surviving node is the only voter, since no other data remains. The other members start as empty learners.
+5.  The old directory is renamed, but is otherwise modified no more than by a normal startup.
 
-The new state is in a snapshot at the index after the last entry, so that no other log has an entry there. At the index
-of the last entry, another log could have the same index and term, and a different state.
+The new state is stored in a snapshot at the index after the last entry, so that no other log has a matching entry. At
+the last entry's own index, another log could have the same index and term but a different state.
 
-All functions block, and need no event loop: the cluster is down.
+All functions are blocking and need no event loop, since the cluster is down.
 
-The new data directory replaces the old one, which is kept under another name. This is safe to interrupt at any point.
-For a directory D and the stamp T of one attempt, these names exist:
+The new data directory replaces the old one, which is kept under a different name. The process can safely be interrupted
+at any point. For a directory D and an attempt with timestamp T, the possible states are:
 
 ===========================  ===========================================================================================
-D                            nothing was done yet; or all is done, and the operator has removed D.before-T
+D                            not started yet; or finished, and the operator has removed D.before-T
 D, D.recovering-T            the new directory is incomplete, and can be deleted
-D.recovering-T, D.before-T   between the two renames; the new directory is complete, but was never reported
-D, D.before-T                done: D is new, and D.before-T is the old directory
-all three                    between the two renames, and another process has made a new D since
+D.recovering-T, D.before-T   between the two renames; the new directory is complete, but success was never reported
+D, D.before-T                finished: D is the new directory, and D.before-T is the old one
+all three                    between the two renames, and another process has since created a new D
 ===========================  ===========================================================================================
 
 (``before`` is short for ``before-recover``.) In the third state, :func:`settle` renames the old directory back to D,
-and the recovery begins again. In the fifth, the operator has to decide. A directory cannot be renamed to the name of
-one that is not empty, so the data of another process is never lost.
+and the recovery starts over. In the fifth, the operator has to decide. A rename cannot overwrite a non-empty directory,
+so another process's data is never lost.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ __all__ = [
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Survivor:
-    """The data in the directory, before the recovery."""
+    """A summary of the surviving peer's data before the recovery."""
 
     directory: Path
     node_id: str
@@ -88,36 +88,36 @@ class Survivor:
     members: Membership
     """The configuration as of the last entry."""
     last_index: int
-    """The last entry of the log. Everything that the cluster acknowledged after it is lost."""
+    """The index of the last log entry. Anything that the cluster acknowledged after this entry is lost."""
     last_term: int
-    """Of several survivors, the one with the highest (last_term, last_index) has lost least."""
+    """The last entry's term. Among several survivors, the highest (last_term, last_index) has lost the least data."""
     commit_index: int
-    """The survivor knows that entries up to here are committed. Later ones may be, too."""
+    """The highest index that the survivor knows to be committed. Later entries may also have been committed."""
     revision: int
     keys: int
 
     @property
     def uncertain(self) -> int:
-        """The number of entries that are kept, although it is not known whether they were committed."""
+        """The number of entries that are kept even though they may not have been committed."""
         return self.last_index - self.commit_index
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Recovered:
-    """The new cluster."""
+    """A description of the cluster created by a recovery."""
 
     survivor: Survivor
     kept: Path
-    """The old directory, under its new name."""
+    """The new path of the old directory."""
     cluster_id: str
     members: Membership
     address: str
     listen: str
     index: int
-    """The index of the snapshot with which the new cluster begins."""
+    """The index of the new cluster's initial snapshot."""
     term: int
     revision: int
-    """The newest revision, and the oldest one that can be read or watched from."""
+    """The current revision, which is also the oldest one that can be read or watched from."""
 
 
 def recover(
@@ -127,35 +127,35 @@ def recover(
     machine: StateMachine | None = None,
     settings: Settings | None = None,
 ) -> Recovered:
-    """Make the data in ``directory`` a new cluster, in which the peer of this directory is the only voter.
+    """Create a new cluster from the data in ``directory``, with that directory's peer as the only voter.
 
-    Use this only when a majority of the old cluster is lost for good, and all of its processes are stopped. Writes that
-    the lost peers acknowledged and this peer had not received are lost. The old directory is kept under another name.
+    Use this only if a majority of the old cluster is permanently lost and all of its processes are stopped. Writes that
+    the lost peers acknowledged but this peer never received are lost. The old directory is kept under a different name.
 
     Afterwards, start this peer with ``Cluster(data_dir=directory)``, and the others with an empty directory and
-    ``join=``. After a crash or an error, call this function again: no step is left half done.
+    ``join=``. It is safe to call this function again after a crash or an error, because no step is left half done.
 
     Args:
         directory: the ``data_dir`` of the survivor with the longest log.
-        members: node id -> address of all members of the new cluster, this peer included. None stands for the address
-            that the old cluster knew. The others are learners until they have joined.
-        machine: a new instance of the StateMachine that ``Cluster`` gets, if it gets one.
-        settings: the settings of the cluster; only ``wal_segment_bytes`` matters here.
+        members: maps the node id of each member of the new cluster, including this peer, to its address. Use None to
+            keep the address from the old cluster. The other members are learners until they have joined.
+        machine: a new instance of the StateMachine that is passed to ``Cluster``, if there is one.
+        settings: the cluster's settings. Only ``wal_segment_bytes`` is used.
 
     Raises:
-        ConfigurationError: there is nothing to recover, ``members`` is invalid, or ``machine`` is needed.
+        ConfigurationError: there is nothing to recover, ``members`` is invalid, or ``machine`` is required but missing.
         DataDirInUseError: the peer is running.
-        CorruptionError: the directory is damaged.
-        StorageError: the disk has failed or is full.
+        CorruptionError: the directory is corrupt.
+        StorageError: the disk failed or is full.
     """
     with Recovery(directory, members, machine=machine, settings=settings) as recovery:
         return recovery.carry_out()
 
 
 class Recovery:
-    """:func:`recover` in two steps, so that the operator can check the data in between. The directory stays locked.
+    """A two-step :func:`recover` that lets the operator inspect the data first. The directory stays locked throughout.
 
-    Arguments and errors are those of :func:`recover`; nothing is changed before :meth:`carry_out`.
+    The arguments and exceptions are the same as for :func:`recover`. Nothing changes until :meth:`carry_out` is called.
     """
 
     def __init__(
@@ -193,15 +193,15 @@ class Recovery:
 
     @property
     def members(self) -> Membership:
-        """The membership with which the new cluster will begin."""
+        """The new cluster's initial membership."""
         return self._snapshot.membership
 
     def close(self) -> None:
-        """Unlock the directory. May be called twice."""
+        """Unlock the directory. This method is idempotent."""
         self._storage.close()
 
     def carry_out(self) -> Recovered:
-        """Recover. Call it once. If it raises, the old directory has its old name, or the one in the message."""
+        """Run the recovery, at most once. On failure, the old directory is at its old path or the one in the error."""
         discard_leftovers(self._filesystem, self._directory)
         stamp = datetime.now(UTC).strftime("%Y%m%dT%H%M%S.%fZ")
         replacement = Replacement(self._filesystem, self._directory, stamp)
@@ -254,7 +254,7 @@ class Recovery:
         return identity
 
     def _replay(self) -> Survivor:
-        """Apply all entries of the log, committed or not."""
+        """Apply all log entries, whether or not they are committed."""
         image, replica = self._storage.image, self._replica
         membership = replay(self._storage, replica)
         return Survivor(
@@ -274,7 +274,7 @@ class Recovery:
     def _plan(self, members: Mapping[str, str | None]) -> tuple[Identity, SnapshotMetadata]:
         node_id, survivor = self._old_identity.node_id, self.survivor
         index = survivor.last_index + 1
-        # Not the last entry's term: this node may have voted in a later one.
+        # The last entry's term is not enough, because this node may have voted in a later term.
         term = max(self._storage.image.hard_state.term, survivor.last_term) + 1
         if node_id not in members:
             raise ConfigurationError(
@@ -287,7 +287,7 @@ class Recovery:
             if (other := taken.setdefault(record.address, name)) != name:
                 raise ConfigurationError(f"{other!r} and {name!r} have the same address: {record.address}")
         address = records[node_id].address
-        # The peer binds its new address, unless the old one had a separate listen address.
+        # The peer listens on its new address, unless it previously had a separate listen address.
         listen = address if self._old_identity.listen == self._old_identity.address else self._old_identity.listen
         identity = Identity(uuid.uuid4().hex, node_id, uuid.uuid4().hex, address, listen)
         records[node_id] = dataclasses.replace(records[node_id], incarnation=identity.incarnation, bound_index=index)
@@ -305,7 +305,7 @@ class Recovery:
             raise ConfigurationError(
                 f"the old cluster does not know the address of {node_id!r}: add it, as in {node_id}=10.0.0.2:7001"
             )
-        # The member sends its attributes again when it joins. Old ones, such as ``learner``, do not count any more.
+        # Drop the old attributes, such as ``learner``. The member sends its attributes again when it joins.
         return MemberRecord(address)
 
     # -- writing the new directory -------------------------------------------------------------------------------------
@@ -329,9 +329,9 @@ class Recovery:
 
 
 def replay(storage: Storage, replica: Replica) -> Membership:
-    """Apply the snapshot and all entries of the log, committed or not, to a new replica. Returns the last membership.
+    """Apply the snapshot and all log entries, committed or not, to a new replica. Return the final membership.
 
-    Raises UpgradeRequiredError if the log has commands that the replica does not know.
+    Raises UpgradeRequiredError if the log contains commands that the replica does not support.
     """
     image = storage.image
     snapshot = image.snapshot()
@@ -367,7 +367,7 @@ _KEPT_INFIX: Final = ".before-recover-"
 
 
 class Replacement:
-    """One attempt to replace ``directory``, an absolute path. The caller holds the directory's lock."""
+    """One attempt to replace ``directory``, which must be an absolute path. The caller must hold its lock."""
 
     def __init__(self, filesystem: FileSystem, directory: Path, stamp: str) -> None:
         self._filesystem = filesystem
@@ -375,13 +375,13 @@ class Replacement:
         self.new = directory.with_name(f"{directory.name}{_NEW_INFIX}{stamp}")
         """The path at which the new directory is written. Its files must be closed before :meth:`swap`."""
         self.kept = directory.with_name(f"{directory.name}{_KEPT_INFIX}{stamp}")
-        """The path of the old directory afterwards."""
+        """The path that the old directory is moved to."""
 
     def swap(self) -> None:
-        """Rename both directories, durably.
+        """Durably move the old directory aside, and move the new one into its place.
 
-        Raises StorageError. The old directory then has its old path, or ``kept``, as the message says. It is safe to
-        begin again with :func:`settle`.
+        Raises StorageError on failure. The message says whether the old directory is at its original path or at
+        ``kept``. It is then safe to start over with :func:`settle`.
         """
         if self.kept.exists():
             raise StorageError(f"{self.kept} exists already: try again")
@@ -403,9 +403,9 @@ class Replacement:
 
 
 def settle(filesystem: FileSystem, directory: Path) -> None:
-    """Rename the old directory back to ``directory``, an absolute path, if a replacement was interrupted in between.
+    """Roll back a replacement of ``directory`` (an absolute path) that was interrupted between its two renames.
 
-    Raises DataDirInUseError while the replacement is under way, and StorageError if the operator has to decide.
+    Raises DataDirInUseError if the replacement is still in progress, and StorageError if the operator must intervene.
     """
     for stamp in _stamps(filesystem, directory):
         interrupted = Replacement(filesystem, directory, stamp)
@@ -433,13 +433,13 @@ def settle(filesystem: FileSystem, directory: Path) -> None:
 
 
 def discard_leftovers(filesystem: FileSystem, directory: Path) -> None:
-    """Remove the incomplete directories of interrupted attempts. The caller holds the directory's lock."""
+    """Remove incomplete directories left by interrupted attempts. The caller must hold the directory's lock."""
     for stamp in _stamps(filesystem, directory):
         Replacement(filesystem, directory, stamp).discard()
 
 
 def check_replaceable(directory: Path) -> None:
-    """Raise ConfigurationError for a directory that cannot be renamed."""
+    """Raise ConfigurationError if the directory cannot be renamed."""
     if os.path.ismount(directory):  # Path.is_mount fails on Windows before Python 3.12
         raise ConfigurationError(
             f"{directory} is a mount point, which cannot be renamed: copy its content to another directory, recover"

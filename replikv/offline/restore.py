@@ -1,18 +1,18 @@
-"""Makes a new cluster from a backup or from exported lines, and exports the map of a backup or a data directory.
+"""Create a new cluster from a backup or an export, and export the map from a backup or a data directory.
 
-The new cluster cannot be mistaken for the old one, which may still run:
+The new cluster cannot be mistaken for the old one, which may still be running:
 
-1.  It has another id, so that it rejects peers of the old cluster. A cluster of one gets a random id. With several
-    first members, each computes the id from the state and the members: so peers that were restored from different
-    backups reject each other.
-2.  Revisions and positions continue so far ahead that none is used twice (``NUMBERS_LEFT_OUT``). A watch since a
-    revision of the old cluster gets CompactedError.
-3.  Sessions are dropped. A token names a command of the old cluster. The new cluster could find out whether the command
-    is in the backup, but not whether the old cluster has applied it. It answers that the session is not known, and
-    never applies the command.
+1.  It has a different id, so it rejects the old cluster's peers. A single-node cluster is given a random id. If there
+    are several initial members, each one derives the id from the state and the member list, so peers that were restored
+    from different backups reject each other.
+2.  Revisions and positions jump far enough ahead that none is reused (``NUMBERS_LEFT_OUT``). A watch from one of the
+    old cluster's revisions fails with CompactedError.
+3.  Sessions are dropped. An existing token refers to a command in the old cluster, and the new cluster could tell only
+    whether that command is in the backup, not whether the old cluster applied it. The new cluster therefore reports the
+    session as unknown, and never applies the command.
 
-All first members begin with the same snapshot at the first index and in the first term, without a vote: as at any first
-start, except for the state. All functions block, and need no event loop.
+All initial members start with the same snapshot at index 1 and term 1, and with no vote. Apart from the state, this is
+the same as a normal bootstrap. All functions are blocking and need no event loop.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ _FIRST_TERM: Final = 1
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Restored:
-    """The new peer and its cluster."""
+    """A description of the restored peer and its new cluster."""
 
     directory: Path
     cluster_id: str
@@ -71,10 +71,10 @@ class Restored:
     address: str
     members: Membership
     revision: int
-    """The newest revision, and the oldest one that can be read or watched from."""
+    """The current revision, which is also the oldest one that can be read or watched from."""
     keys: int
     leased_keys_left_out: int = 0
-    """After an import: keys with a lease, which only the processes of the old cluster kept alive."""
+    """The number of leased keys that an import skipped, because only the old cluster's processes kept them alive."""
 
 
 def restore(
@@ -87,28 +87,28 @@ def restore(
     cluster_name: str = "",
     settings: Settings | None = None,
 ) -> Restored:
-    """Make a new cluster that begins with the state in the backup, and write the data of one of its peers.
+    """Create a new cluster from a backup, and write the data directory for one of its peers.
 
-    The whole backup is read and checked before anything is written. To begin with several voters, restore the same file
-    on each machine, with the same ``members``. Then start each peer with ``Cluster(data_dir=directory)``; others join
-    with an empty directory and ``join=``. If the call was interrupted, call it again: an incomplete directory counts as
-    empty. If it runs as root, the files belong to the owner of the directory.
+    The whole backup is read and verified before anything is written. To start with several voters, restore the same
+    file on each host, with the same ``members``. Then start each peer with ``Cluster(data_dir=directory)``. Additional
+    peers can join with an empty directory and ``join=``. If the call is interrupted, simply repeat it, since an
+    incomplete directory is treated as empty. When run as root, the new files belong to the directory's owner.
 
     Args:
         backup: the backup file.
-        directory: the ``data_dir`` of the new peer: missing, or empty.
-        node_id: the node id of that peer.
-        members: node id -> address of the first voters. By default, this peer alone, without an address.
-        listen: the address to bind; by default, this peer's address.
-        cluster_name: use a new one each time that the same backup is restored with the same several members: else the
-            peers of these clusters could connect to each other.
-        settings: the settings of the cluster; only ``wal_segment_bytes`` matters here.
+        directory: the new peer's ``data_dir``, which must be empty or not exist yet.
+        node_id: the new peer's node id.
+        members: maps each initial voter's node id to its address. Defaults to just this peer, without an address.
+        listen: the address to bind. Defaults to this peer's address.
+        cluster_name: a name that distinguishes the new cluster. Use a different name each time you restore the same
+            backup with the same multi-node ``members``, or the peers of those clusters could connect to each other.
+        settings: the cluster's settings. Only ``wal_segment_bytes`` is used.
 
     Raises:
-        CorruptionError: the backup is damaged. Nothing was written.
+        CorruptionError: the backup is corrupt. Nothing was written.
         ConfigurationError: ``members`` is invalid, or the directory is not empty.
-        DataDirInUseError: a peer is running in the directory.
-        StorageError: the disk has failed or is full.
+        DataDirInUseError: a running peer is using the directory.
+        StorageError: the disk failed or is full.
     """
     _, replica = read_backup(backup)
     replica.sessions.table.clear()
@@ -119,9 +119,9 @@ def restore(
 
 
 def read_backup(path: str | os.PathLike[str]) -> tuple[Backup, Replica]:
-    """The description in the backup's header, and the replica in it, with its sessions and positions.
+    """Return the backup's header metadata and the replica it contains, with sessions and positions intact.
 
-    The whole file is checked. Raises CorruptionError, StorageError.
+    The whole file is verified. Raises CorruptionError or StorageError.
     """
     with BackupReader(path) as reader:
         replica = Replica(OpaqueMachine())
@@ -133,7 +133,7 @@ def read_backup(path: str | os.PathLike[str]) -> tuple[Backup, Replica]:
 
 
 def check_backup(path: str | os.PathLike[str]) -> Backup:
-    """Read and check the whole backup, as :func:`restore` does. Returns the description in its header."""
+    """Read and verify the whole backup, as :func:`restore` does, and return its header metadata."""
     return read_backup(path)[0]
 
 
@@ -147,7 +147,7 @@ def begin_cluster(
     cluster_name: str = "",
     settings: Settings | None = None,
 ) -> Restored:
-    """Make a new cluster that begins with the state of the replica. As :func:`restore`."""
+    """Create a new cluster from the replica's state. See :func:`restore` for the other arguments."""
     path = Path(directory).absolute()
     members = {node_id: ""} if members is None else dict(members)
     _check_members(node_id, members)
@@ -202,7 +202,7 @@ def _check_members(node_id: str, members: Mapping[str, str]) -> None:
 
 
 def check_new(directory: str | os.PathLike[str]) -> None:
-    """Raise ConfigurationError if no new cluster can be made in the directory: it is missing or empty."""
+    """Raise ConfigurationError unless a new cluster can be created in the directory, which must be missing or empty."""
     path = Path(directory).absolute()
     _check_empty(path)
     if path.is_dir() and (identity := read_meta(OsFileSystem(), path)) is not None:
@@ -217,7 +217,7 @@ def _already_initialized(directory: Path, identity: Identity) -> ConfigurationEr
 
 
 def _check_empty(directory: Path) -> None:
-    """Raise ConfigurationError for a directory with files of others. The storage checks the files of replikv."""
+    """Raise ConfigurationError if the directory contains unrelated files. The storage layer checks replikv's own."""
     if directory.exists() and not directory.is_dir():
         raise ConfigurationError(f"{directory} is not a directory: choose one that is empty or does not exist yet")
     unknown = {path.name for path in directory.iterdir()} - _KNOWN_FILES if directory.is_dir() else set()
@@ -245,27 +245,27 @@ _KNOWN_FILES: Final = frozenset(
 
 
 class ExportedLines(Iterator[str]):
-    """The lines of an export, and the number of their keys."""
+    """An iterator over the lines of an export, with counts of the exported and omitted keys."""
 
     def __init__(self, keyspace: Keyspace, about: dict[str, str]) -> None:
         self._lines = export_lines(keyspace, about)
         self.leased_keys_left_out = count_leased(keyspace)
-        """Keys with a lease: locks, leaderships, jobs that are being worked on, services."""
+        """The number of omitted keys that have a lease, such as locks, leaderships, running jobs and services."""
         self.keys = len(keyspace) - self.leased_keys_left_out
-        """Keys that have a line."""
+        """The number of exported keys."""
 
     def __next__(self) -> str:
         return next(self._lines)
 
 
 def export_map(source: str | os.PathLike[str]) -> ExportedLines:
-    """The lines of a backup, or of the ``data_dir`` of a peer that is not running (``docs/backup.md`` has their form).
+    """Export the map from a backup or from a stopped peer's ``data_dir``. See ``docs/backup.md`` for the line format.
 
-    This call reads and checks the whole source. The state of a directory is that after the last entry of its log,
-    committed or not: it has all acknowledged writes, and may have writes that were never acknowledged. Keys with a
-    lease are left out, and the result counts them. So is the state of the application's own StateMachine.
+    This call reads and verifies the whole source. A directory is exported as of its last log entry, committed or not,
+    so the export has all acknowledged writes and may include unacknowledged ones. Keys with a lease are omitted, and
+    the result reports how many there were. The state of the application's own StateMachine is also omitted.
 
-    Raises CorruptionError, DataDirInUseError, StorageError, and ConfigurationError if the directory is not a peer's.
+    Raises CorruptionError, DataDirInUseError or StorageError, or ConfigurationError if it is not a data directory.
     """
     path = Path(source)
     if not path.is_dir():
@@ -286,18 +286,18 @@ def export_map(source: str | os.PathLike[str]) -> ExportedLines:
 
 
 class MapItems(Protocol):
-    """What a new cluster begins with."""
+    """A source of keys and values for a new cluster's initial map."""
 
     @property
     def revision(self) -> int:
-        """The newest revision that the keys had where they come from, or 0."""
+        """The latest revision of the source that the keys came from, or 0."""
 
     @property
     def leased(self) -> int:
-        """Keys with a lease, which are not among the items. The number is complete after the last item."""
+        """The number of leased keys omitted from the items. It is final only after the last item has been read."""
 
     def items(self) -> Iterator[tuple[str, bytes]]:
-        """Each key once, and its encoded value. Raises EncodingError."""
+        """Yield each key once, with its encoded value. Raises EncodingError for invalid input."""
 
 
 def import_map(
@@ -309,14 +309,14 @@ def import_map(
     listen: str | None = None,
     settings: Settings | None = None,
 ) -> Restored:
-    """Make a new cluster with the map in the lines, and write the data of its only voter to ``directory``.
+    """Create a new cluster from exported lines, and write its only voter's data to ``directory``.
 
-    All lines are read and checked before anything is written. All keys get the same revision, far above the one in the
-    header. Keys with a lease, which earlier versions of replikv have exported, are left out, and the result counts
-    them. The cluster begins with one voter, and others join it. Two peers must not import the same lines: lines do not
-    have the order of sets in memory, so the replicas would differ.
+    All lines are read and validated before anything is written. All keys are given the same revision, far above the one
+    in the header. Leased keys, which exports from earlier releases include, are skipped and counted in the result. The
+    cluster starts with one voter, and other peers then join it. Do not import the same lines on two peers: an export
+    does not preserve the in-memory order of sets, so the replicas would differ.
 
-    Raises EncodingError with the number of the line, and the errors of :func:`replikv.offline.restore.restore`.
+    Raises EncodingError with the line number, and the same exceptions as :func:`replikv.offline.restore.restore`.
     """
     settings = settings if settings is not None else Settings()
     read = ExportReader(lines, key_bytes_max=settings.key_bytes_max, value_bytes_max=settings.value_bytes_max)
@@ -332,7 +332,7 @@ def import_items(
     listen: str | None = None,
     settings: Settings | None = None,
 ) -> Restored:
-    """As :func:`import_map`, with items from anywhere."""
+    """Like :func:`import_map`, but read the items from any source."""
     replica = Replica()
     if read.revision + NUMBERS_LEFT_OUT >= 2**63:
         raise EncodingError(f"revision {read.revision} is too high: no later revisions are left for the new cluster")

@@ -1,6 +1,6 @@
-"""Raft without I/O: the caller passes input in, and receives what to persist, send and apply as data.
+"""A sans-I/O Raft core: the caller feeds it input, and gets back data that describes what to persist, send and apply.
 
-No clock, no randomness of its own, no logging, nothing but the standard library. References are to Ongaro's thesis
-("Consensus: Bridging Theory and Practice", 2014) and to the paper ("In Search of an Understandable Consensus
-Algorithm", 2014).
+The core has no clock, random source or logging of its own, and depends only on the standard library. "Thesis" refers
+to Ongaro's "Consensus: Bridging Theory and Practice" (2014), and "paper" to "In Search of an Understandable Consensus
+Algorithm" (2014).
 """

@@ -1,14 +1,14 @@
 """Membership changes: simple changes, joint consensus and learners (thesis 4.1, 4.3).
 
-Pure functions. Two rules prevent that a majority of the old and a majority of the new configuration decide separately:
+These are pure functions. Two rules prevent the old and new configurations from reaching independent majorities:
 
 1.  A simple change adds, removes, promotes or demotes at most one voter, so that any two majorities overlap.
-2.  A larger change needs a joint configuration, in which a majority of the new voters and a majority of the outgoing
-    voters must agree. A voter that becomes a learner stays an outgoing voter until the joint configuration is left
-    (``learners_next``), so that no node is a voter and a learner at once. Leaving is a change of its own.
+2.  A larger change goes through a joint configuration, in which a majority of the new voters and a majority of the
+    outgoing voters must agree. A demoted voter remains an outgoing voter until the cluster leaves the joint
+    configuration (``learners_next``), so that no node is both a voter and a learner. Leaving is a separate change.
 
-The semantics are those of etcd's confchange package, with one difference: ``Transition.AUTO`` makes a simple change
-wherever rule 1 allows one. etcd decides by the number of changes.
+The semantics follow etcd's confchange package, with one difference: ``Transition.AUTO`` uses a simple change whenever
+rule 1 allows it, whereas etcd decides based on the number of changes.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ __all__ = ["apply_change", "enter_joint", "leave_joint", "simple"]
 
 
 def apply_change(membership: Membership, change: MembershipChange, index: int) -> Membership:
-    """The membership after the change in the entry at ``index``.
+    """Return the membership that results from applying the change in the entry at ``index``.
 
-    Raises InvalidChangeError, with a reason, when the change cannot be applied to this membership.
+    Raises InvalidChangeError, with the reason, if the change cannot be applied to this membership.
     """
     if change.only_updates:
         return change.updated(membership, index)
@@ -39,7 +39,7 @@ def apply_change(membership: Membership, change: MembershipChange, index: int) -
 
 
 def simple(membership: Membership, changes: Collection[MemberChange], *, index: int = 0) -> Membership:
-    """Make the changes in one step; they may change at most one voter."""
+    """Apply the changes in a single step, without joint consensus. At most one voter may change."""
     if membership.joint:
         raise InvalidChangeError("the configuration is joint: leave it before the next change")
     after = _MutableMembership(membership)
@@ -55,7 +55,7 @@ def simple(membership: Membership, changes: Collection[MemberChange], *, index: 
 def enter_joint(
     membership: Membership, changes: Collection[MemberChange], *, auto_leave: bool, index: int = 0
 ) -> Membership:
-    """Enter the joint configuration: the current voters become the outgoing ones, and the changes make the new ones."""
+    """Enter a joint configuration. The current voters become the outgoing set, and the changes produce the new set."""
     if membership.joint:
         raise InvalidChangeError("the configuration is already joint: leave it before the next change")
     if not membership.voters:
@@ -68,7 +68,7 @@ def enter_joint(
 
 
 def leave_joint(membership: Membership) -> Membership:
-    """Leave the joint configuration: the outgoing voters are removed, or become learners."""
+    """Leave the joint configuration. Outgoing voters are removed or become learners."""
     if not membership.joint:
         raise InvalidChangeError("the configuration is not joint: there is nothing to leave, and no change is given")
     after = _MutableMembership(membership)
@@ -80,7 +80,7 @@ def leave_joint(membership: Membership) -> Membership:
 
 
 class _MutableMembership:
-    """A membership's sets while changes are made to them."""
+    """A mutable copy of a membership's node sets, used while applying changes."""
 
     def __init__(self, membership: Membership) -> None:
         self.voters = set(membership.voters)
@@ -90,7 +90,7 @@ class _MutableMembership:
         self.auto_leave = membership.auto_leave
 
     def apply(self, changes: Iterable[MemberChange]) -> None:
-        """Make the changes, in order. Changes without a node id and removals of unknown nodes are ignored."""
+        """Apply the changes in order, ignoring changes without a node id and removals of unknown nodes."""
         for change in changes:
             if change.node_id == NO_NODE:
                 continue
@@ -100,7 +100,7 @@ class _MutableMembership:
                     self.voters.add(change.node_id)
                 case ChangeKind.ADD_LEARNER:
                     self._drop(change.node_id)
-                    # An outgoing voter becomes a learner when it stops voting, so that no node is both.
+                    # An outgoing voter becomes a learner only after it stops voting, so that no node is both.
                     (self.learners_next if change.node_id in self.outgoing else self.learners).add(change.node_id)
                 case ChangeKind.REMOVE:
                     self._drop(change.node_id)
@@ -115,7 +115,7 @@ class _MutableMembership:
         self.learners_next.discard(node_id)
 
     def membership(self, before: Membership, changes: Iterable[MemberChange], index: int) -> Membership:
-        """The membership of these sets, with a record for each member. ``index`` is that of the entry."""
+        """Build a Membership from these sets, with a record for each member. ``index`` is the change's log index."""
         after = Membership(
             voters=frozenset(self.voters),
             outgoing=frozenset(self.outgoing),

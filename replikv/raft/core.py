@@ -1,14 +1,14 @@
 """The Raft state machine of one node: how it handles messages, ticks and requests.
 
-The core does no I/O. Messages to send, entries to persist and entries to apply collect in fields, and ``RawNode``
-(node.py) hands them out. Elections are in elections.py, the work of a leader in leader.py, membership changes in
+The core does no I/O. Outgoing messages, entries to persist and entries to apply accumulate in fields, which ``RawNode``
+(node.py) drains. Elections are in elections.py, leader logic in leader.py, and membership changes in
 reconfiguration.py.
 
-Durability: ``messages`` may be sent at once. ``messages_after_append`` depend on the term, the vote and the entries at
-the time they were made, so they are sent only once those are on disk. Requests for votes are among them. A candidate
-that lost its term in a crash could lead the same term twice, and a candidate that lost the end of its log could win an
-election with entries that it no longer has. Messages to the node itself (its own vote, the leader's acknowledgement of
-its own entries) wait in the same way, so that nothing counts before it is durable (thesis 10.2.1, 11.7.3).
+Durability: ``messages`` may be sent immediately. ``messages_after_append`` depend on the term, vote and entries that
+were current when they were created, so they are held back until that state is on disk. This includes vote requests: a
+candidate that lost its term in a crash could lead the same term twice, and one that lost the tail of its log could win
+an election on the strength of entries it no longer has. Self-addressed messages (the node's own vote, and the leader's
+acknowledgement of its own entries) are held back too, so that nothing counts until durable (thesis 10.2.1, 11.7.3).
 """
 
 from __future__ import annotations
@@ -45,42 +45,44 @@ from replikv.raft.stable import StableStorage
 __all__ = ["Config", "ProposalDroppedError", "Raft"]
 
 TERMS_AHEAD_MAX = 1 << 32
-"""How far the term of a message may be ahead: an election a second for 136 years. Higher terms are damaged data."""
+"""The largest accepted term jump, enough for one election per second for 136 years. Larger jumps mean corrupt data."""
 
 READ_HOPS_MAX = 3
-"""Asking node -> old leader -> leader is two hops. More hops mean that nodes forward a read in a circle."""
+"""The hop limit for a forwarded read. Requester to old leader to new leader is two hops; more indicates a loop."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Config:
-    """The settings of one core. Times in ticks, sizes in bytes; None is unlimited."""
+    """The configuration of a Raft core. Times are in ticks and sizes in bytes; None means unlimited."""
 
     node_id: str
     election_ticks: int = 10
-    """An election timeout is this many ticks to twice as many. A leader sends heartbeats at each tick."""
+    """The minimum election timeout, which is randomized up to twice this value. Leaders send heartbeats every tick."""
     pre_vote: bool = False
-    """Ask for pre-votes before a campaign, so that an isolated node does not raise its term (thesis 9.6)."""
+    """Whether to hold a pre-vote before campaigning, so that an isolated node does not bump its term (thesis 9.6)."""
     check_quorum: bool = False
-    """A leader that receives nothing from a majority for an election timeout steps down (thesis 6.2). A node that has
-    received a message of a leader within an election timeout ignores candidates (thesis 4.2.3)."""
+    """Whether a leader steps down if it has not heard from a majority for an election timeout (thesis 6.2). Also makes
+    a node ignore candidates if it has heard from a leader within the last election timeout (thesis 4.2.3)."""
     read_lease: bool = False
-    """Serve reads without a round of heartbeats while a majority has promised not to vote (thesis 6.4.1). Needs
-    ``check_quorum``, and the same value on every member: the promise of a member without it ends with a restart.
+    """Whether to serve reads without a heartbeat round while a majority has promised not to vote (thesis 6.4.1).
 
-    The lease depends on clocks (reads.py states the assumptions) and on ``RawNode.set_time``. Without a time or
-    without a lease, reads use ReadIndex."""
+    Requires ``check_quorum``. All members must use the same value, because a member that has this option disabled
+    forgets its promise when it restarts.
+
+    The lease relies on clocks (see reads.py for the assumptions) and on ``RawNode.set_time``. Reads fall back to
+    ReadIndex if the time is unknown or the leader holds no lease."""
     message_bytes_max: int | None = None
     entry_bytes_max: int | None = None
-    """A larger entry that is applied is not sent as an entry: a follower receives it in a snapshot."""
+    """The size limit for sending an entry that is already applied. Followers receive larger ones in a snapshot."""
     uncommitted_bytes_max: int | None = None
     piggyback_commit: bool = False
-    """Send a new commit index with the next entries, or when ``RawNode.send_commit`` is called, and do not answer a
-    message that has nothing else. False: send it at once, and answer everything."""
+    """Whether to delay a new commit index until the next entries are sent or ``RawNode.send_commit`` is called, and to
+    skip replies to commit-only messages. If False, the index is sent immediately and every message is answered."""
     inflight_messages_max: int = 256
     inflight_bytes_max: int | None = None
     applied: int = 0
-    """The index that the state machine has already applied when the node starts: that of the newest snapshot, or 0. The
-    membership comes from that snapshot, and later changes are applied again."""
+    """The index that the state machine has already applied at startup: the latest snapshot's index, or 0. The
+    membership is loaded from that snapshot, and later changes are reapplied."""
 
     def __post_init__(self) -> None:
         if not self.node_id:
@@ -109,7 +111,7 @@ class Raft:
         self.id = config.node_id
         self.random = random
         self.log = RaftLog(storage)
-        # The index of the change or the snapshot that set the configuration in force.
+        # The index of the membership change or snapshot that established the current configuration.
         self.membership_index = storage.snapshot().index
         self.tracker = Tracker(
             membership,
@@ -121,63 +123,63 @@ class Raft:
         self.vote = hard_state.vote
         if hard_state.commit > self.log.last_index():
             raise InternalError(f"stored commit {hard_state.commit} is beyond the log's end {self.log.last_index()}")
-        # A snapshot holds committed state. It may be newer than the commit index, which is not always saved.
+        # A snapshot contains only committed state. It may be ahead of the commit index, which is not always saved.
         self.log.commit_to(max(hard_state.commit, storage.snapshot().index))
         if config.applied:
             self.log.applied_to(config.applied)
 
-        # A commit index that takes effect only when it is on disk: see replication.maybe_commit.
+        # A commit index that takes effect only once it is on disk. See replication.maybe_commit.
         self.commit_to_save = 0
 
-        # Set by the runtime while a backup may have to be restored: this node does not campaign with an empty log. A
-        # request from a candidate with an empty log shows that there is nothing to restore, and clears it.
+        # Set by the runtime while a backup may still need restoring, to stop this node from campaigning with an empty
+        # log. Cleared by a vote request from a candidate with an empty log, which shows there is nothing to restore.
         self.awaits_log = False
 
         self.role = Role.FOLLOWER
-        # The leader of self.term, or NO_NODE while this node does not know it.
+        # The leader of self.term, or NO_NODE if unknown.
         self.leader = NO_NODE
-        # Ticks since the last message of the leader (follower), the begin of the campaign (candidate), or the last
-        # check of the quorum (leader).
+        # Ticks since the leader's last message (follower), the start of the campaign (candidate), or the last quorum
+        # check (leader).
         self.election_elapsed = 0
-        # Ticks since this node last answered any leader. That leader may hold a lease that depends on the answer, so a
-        # restart counts as an answer, and a new term does not reset this.
+        # Ticks since this node last replied to any leader. That leader may hold a lease based on the reply, so a
+        # restart counts as a reply, and a new term does not reset the counter.
         self.leader_contact_elapsed = 0
-        # The leader of this term whose process seems to have ended, the ticks since then, and the last request for a
-        # pre-vote that this node has ignored in this tick: see failover.py.
+        # Fast failover state (see failover.py): the current term's leader if its process appears to have exited, the
+        # ticks since that was reported, and the last pre-vote request ignored during this tick.
         self.suspected_leader = NO_NODE
         self.suspected_ticks = 0
         self.ignored_request: RequestVote | None = None
         # The (term, index) up to which this node has acknowledged entries since the last tick.
         self.acknowledged = (0, 0)
-        # The time of the current input, in ticks of the runtime's clock; None while it is unknown.
+        # The time of the current input, in ticks of the runtime's clock, or None if unknown.
         self.now: float | None = None
-        # In [election_ticks, 2 * election_ticks - 1], drawn again at each change of role or term (paper 5.2).
+        # In [election_ticks, 2 * election_ticks - 1]. Re-randomized whenever the role or term changes (paper 5.2).
         self.randomized_election_ticks = 0
 
         self.messages: list[Message] = []
         self.messages_after_append: list[Message] = []
-        # Reads of this node that may be served once their index is applied.
+        # Local reads that may be served once their index has been applied.
         self.read_states: list[ReadState] = []
 
-        # -- only for a leader (volatile: reset at each election) --
-        # The node that receives leadership in a transfer under way.
+        # -- leader-only state (volatile, reset at each election) --
+        # The target of the leadership transfer in progress.
         self.transferee = NO_NODE
-        # A membership change may be proposed only when everything up to this index is applied: at most one is
-        # under way (thesis 4.1). A new leader takes the end of its log, because the log may hold a change.
+        # A membership change may be proposed only after this index is applied, so that at most one is in progress
+        # (thesis 4.1). A new leader sets this to its last index, because its log may contain an unapplied change.
         self.pending_membership_index = 0
-        # The end of the log at the election. This leader appended all later entries.
+        # The last log index when this leader was elected. All later entries were appended by this leader.
         self.election_index = 0
-        # Payload bytes of this leader's entries that are not applied yet.
+        # The total payload size of this leader's entries that have not been applied yet.
         self.uncommitted_bytes = 0
-        # The number of heartbeat rounds: learners receive heartbeats in turn.
+        # The number of heartbeat rounds so far, used to stagger heartbeats to learners.
         self.heartbeats = 0
-        # Whether nothing has happened for a while, as the runtime has told with the last tick.
+        # Whether the runtime reported the cluster as idle on the last tick.
         self.idle = False
         self.reads = ReadQueue()
         self.lease = ReadLease(config.election_ticks)
-        # Whether the followers have not been sent the newest commit index yet.
+        # Whether the latest commit index still has to be sent to the followers.
         self.commit_unsent = False
-        # A member needs a snapshot at this index or later, because the newest one does not serve it. 0: no member does.
+        # The minimum index of a new snapshot, if a member cannot use the latest one. 0 if no new snapshot is needed.
         self.snapshot_wanted_index = 0
 
         self.become_follower(self.term, NO_NODE)
@@ -186,35 +188,35 @@ class Raft:
 
     @property
     def hard_state(self) -> HardState:
-        """What has to be durable."""
+        """The state that must be persisted: term, vote and commit index."""
         return HardState(self.term, self.vote, max(self.log.committed, self.commit_to_save))
 
     @property
     def membership(self) -> Membership:
-        """The configuration in force."""
+        """The current configuration."""
         return self.tracker.membership
 
     # -- roles ---------------------------------------------------------------------------------------------------------
 
     def become_follower(self, term: int, leader_id: str) -> None:
-        """Follow ``leader_id`` in ``term``; NO_NODE: the leader is not known yet."""
+        """Become a follower of ``leader_id`` in ``term``. Pass NO_NODE if the leader is not known yet."""
         self._enter(Role.FOLLOWER, term)
         self.leader = leader_id
 
     def become_pre_candidate(self) -> None:
-        """Begin to ask for pre-votes. Term and vote stay, so nothing has to be durable (thesis 9.6)."""
+        """Become a pre-candidate. The term and vote are unchanged, so nothing needs to be persisted (thesis 9.6)."""
         check_transition(self.role, Role.PRE_CANDIDATE)
         self.tracker.reset_votes()
         self.role = Role.PRE_CANDIDATE
         self.leader = NO_NODE
 
     def become_candidate(self) -> None:
-        """Campaign in the next term, and vote for this node."""
+        """Become a candidate in the next term, and vote for this node."""
         self._enter(Role.CANDIDATE, self.term + 1)
         self.vote = self.id
 
     def become_leader(self) -> None:
-        """Lead, and append an empty entry: older entries commit only through an entry of this term (paper 5.4.2)."""
+        """Become leader and append a no-op, since older entries commit only via a current-term entry (paper 5.4.2)."""
         self._enter(Role.LEADER, self.term)
         self.leader = self.id
         progress = self.tracker.progress[self.id]
@@ -253,7 +255,7 @@ class Raft:
     # -- time ----------------------------------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """One unit of time has passed."""
+        """Advance the logical clock by one tick."""
         self.election_elapsed += 1
         self.leader_contact_elapsed += 1
         self.acknowledged = (0, 0)
@@ -265,19 +267,19 @@ class Raft:
         elif self.leader_contact_elapsed >= 2 * self.config.election_ticks and (
             self.id in self.membership.learners or elections.lacks_log(self)
         ):
-            self.leader = NO_NODE  # a voter has campaigned by now, and so has given up its leader
+            self.leader = NO_NODE  # a voter would have campaigned by now, which also clears its leader
         else:
             failover.tick(self)
 
     def commit_as_sole_voter(self) -> None:
-        """On the only voter, commit the durable log, up to the next membership change.
+        """If this node is the only voter, commit its durable entries up to the next membership change.
 
-        This is safe without messages and without a write. The configuration in force is applied, so it is committed,
-        and no later configuration can be committed without this log. So the next leader is this node, or needs its
-        vote, and this node votes only for a log that has all its entries. Its next election would commit the same
-        entries (paper 5.4.2).
+        This is safe without any messages or disk writes. The current configuration has been applied, so it is
+        committed, and no later configuration can be committed without this node's log. The next leader therefore either
+        is this node or needs its vote, and this node votes only for a candidate that has all of its entries. The next
+        election would commit the same entries anyway (paper 5.4.2).
 
-        Does nothing while committed entries wait to be applied: they may change the configuration.
+        Does nothing while committed entries are waiting to be applied, because they may change the configuration.
         """
         log, membership = self.log, self.membership
         if membership.joint or membership.voters != {self.id} or log.applied < log.committed:
@@ -289,7 +291,7 @@ class Raft:
         log.commit_to(next(changes, high - 1))
 
     def commit_saved(self, index: int) -> None:
-        """This commit index is on disk: entries that waited for it are committed now, under any leader."""
+        """Commit the entries that were waiting for this commit index to reach the disk, whoever the leader is now."""
         if index <= self.log.committed:
             return
         self.log.commit_to(index)
@@ -300,7 +302,7 @@ class Raft:
     # -- messages ------------------------------------------------------------------------------------------------------
 
     def send(self, message: Message) -> None:
-        """Queue a message, with this node as the sender and its term unless it carries its own."""
+        """Queue an outgoing message, filling in this node's id and term unless they are already set."""
         if not message.sender:
             message.sender = self.id
         if not message.term and not isinstance(message, ReadIndex | ReadIndexResponse):
@@ -313,7 +315,7 @@ class Raft:
             self.messages.append(message)
 
     def step(self, message: Message) -> None:
-        """Handle a message of another node, or a message to this node itself that is durable now."""
+        """Handle a message from another node, or a self-addressed message whose write has completed."""
         if message.term not in (0, self.term) and not self._handle_term(message):
             return
         if isinstance(message, RequestVote):
@@ -325,22 +327,22 @@ class Raft:
             self._step_follower_or_candidate(message)
 
     def _handle_term(self, message: Message) -> bool:
-        """Follow a newer term, reject an older one (paper 5.1). Whether to handle the message."""
+        """Adopt a newer term or reject an older one (paper 5.1). Return whether to go on processing the message."""
         if message.term > self.term:
             return self._handle_newer_term(message)
         if isinstance(message, AppendEntries | Heartbeat | InstallSnapshot):
-            # The members ignore a leader of an older term. The answer tells it the newer term. Otherwise a node with a
-            # higher term than its leader could neither follow nor become leader.
+            # Messages from a stale leader are ignored, but the reply informs that leader of the newer term. Without it,
+            # a node whose term is higher than its leader's could neither follow nor become leader.
             if self.config.check_quorum or self.config.pre_vote:
                 self.send(AppendEntriesResponse(to=message.sender))
         elif isinstance(message, RequestVote) and message.pre_vote:
-            # Without an answer, nodes that ask for pre-votes in an older term could block all elections.
+            # Without a reply, nodes that request pre-votes in an older term could block all elections.
             self.send(RequestVoteResponse(to=message.sender, reject=True, pre_vote=True))
         return False
 
     def _handle_newer_term(self, message: Message) -> bool:
         if message.term - self.term > TERMS_AHEAD_MAX:
-            return False  # damaged data: to follow it would use up the terms on every disk
+            return False  # corrupt data: adopting this term would permanently exhaust the term space on every node
         if isinstance(message, RequestVote):
             if not message.transfer and elections.in_leader_lease(self):
                 self.ignored_request = message if message.pre_vote else None
@@ -389,8 +391,8 @@ class Raft:
     def _handle_append(self, message: AppendEntries) -> None:
         response = AppendEntriesResponse(to=message.sender)
         if message.previous_index < self.log.committed:
-            # Committed entries match, and the answer tells the leader so. If they differ, a member that had lost its
-            # state has voted or acknowledged. Then there are two histories, and this node cannot choose one.
+            # Committed entries must match, and the reply says so. A mismatch means that a member voted or acknowledged
+            # after losing its state. The histories have then diverged, and this node cannot choose between them.
             self._check_committed(message)
             response.index = self.log.committed
         else:
@@ -398,14 +400,14 @@ class Raft:
             if last is not None:
                 response.index = last
             else:
-                # The logs can match at this log's largest index whose term is not above previous_term, not later: the
-                # leader has no entries of higher terms there.
+                # The logs can match no later than this log's highest index whose term is at most previous_term, because
+                # the leader has no entries with a higher term in that range.
                 hint = min(message.previous_index, self.log.last_index())
                 response.index, response.reject = message.previous_index, True
                 response.hint_index, response.hint_term = self.log.find_conflict_by_term(hint, message.previous_term)
         if not response.reject:
-            # A message without entries tells the commit index, or repeats a question whose answer was lost. The leader
-            # repeats such questions after heartbeats, so one answer per tick is enough.
+            # A message without entries either carries the commit index or retries a probe whose reply was lost. The
+            # leader retries such probes after heartbeats, so one reply per tick is enough.
             acknowledged = (self.term, response.index)
             if self.config.piggyback_commit and not message.entries and acknowledged == self.acknowledged:
                 return
@@ -427,13 +429,13 @@ class Raft:
         self.send(AppendEntriesResponse(to=message.sender, index=index))
 
     def restore(self, snapshot: SnapshotMetadata) -> bool:
-        """Replace the log by the snapshot; False if the log already has its entries (paper, section 7)."""
+        """Replace the log with the snapshot. Return False if the log already has its entries (paper, section 7)."""
         if snapshot.index <= self.log.committed:
             return False
         if self.role is not Role.FOLLOWER:
             raise InternalError(f"a {self.role} cannot take a snapshot")
         if self.id not in snapshot.membership.ids:
-            return False  # this node is not a member in the snapshot: it was meant for another node
+            return False  # the snapshot does not list this node as a member, so it was meant for another node
         if self.log.matches(snapshot.index, snapshot.term):
             self.log.commit_to(snapshot.index)
             return False
@@ -445,10 +447,10 @@ class Raft:
     # -- requests ------------------------------------------------------------------------------------------------------
 
     def transfer_leadership(self, to: str) -> bool:
-        """Transfer leadership to the node, or ask the leader to do so.
+        """Transfer leadership to the given node, or ask the leader to do so.
 
-        False: the node cannot become leader, or no leader is known. True does not mean success: only the next leader
-        shows that (transfer.py).
+        Return False if that node cannot become leader, or if no leader is known. True does not guarantee success; only
+        the result of the next election confirms the transfer (see transfer.py).
         """
         if self.role is Role.LEADER:
             return transfer.begin(self, to)
@@ -458,20 +460,20 @@ class Raft:
         return True
 
     def read_index(self, context: int) -> bool:
-        """Begin a linearizable read; a ReadState with ``context`` will have the index. False: no leader is known."""
+        """Start a linearizable read that yields a ReadState with ``context``. Return False if no leader is known."""
         if self.role is Role.LEADER:
             reads.add_read(self, self.id, context)
             return True
         return self.forward_read(ReadIndex(to=self.leader, sender=self.id, context=context))
 
     def forward_read(self, message: ReadIndex) -> bool:
-        """Forward a read to the leader, with the asking node as the sender. False: no leader, or too many hops."""
+        """Forward a read to the leader, keeping its sender. Return False if there is no leader or too many hops."""
         if self.leader == NO_NODE or message.hops >= READ_HOPS_MAX:
             return False
         self.send(ReadIndex(to=self.leader, sender=message.sender, context=message.context, hops=message.hops + 1))
         return True
 
     def applied_to(self, index: int) -> None:
-        """Entries up to ``index`` are applied."""
+        """Record that the entries up to ``index`` have been applied."""
         self.log.applied_to(max(index, self.log.applied))
         reconfiguration.maybe_leave_joint(self)

@@ -1,6 +1,6 @@
 """Elections: campaigns, votes, and when a node may campaign or vote (paper 5.2, 5.4.1; thesis 4.2.3, 9.6).
 
-Functions on a ``Raft``, called by core.py.
+These functions operate on a ``Raft`` instance and are called from core.py.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ __all__: list[str] = []
 
 
 def promotable(raft: Raft) -> bool:
-    """Whether the node may campaign: it is a voter, and no received snapshot waits for the disk."""
+    """Return whether the node may campaign: it must be a voter, with no received snapshot waiting to be persisted."""
     progress = raft.tracker.progress.get(raft.id)
     return (
         progress is not None and not progress.is_learner and raft.log.unstable.snapshot is None and not lacks_log(raft)
@@ -27,17 +27,17 @@ def promotable(raft: Raft) -> bool:
 
 
 def lacks_log(raft: Raft) -> bool:
-    """Whether the node must not campaign because its log is empty: see ``Raft.awaits_log``."""
+    """Return whether the node's empty log prevents it from campaigning. See ``Raft.awaits_log``."""
     return raft.awaits_log and raft.log.last_index() == 0
 
 
 def campaign(raft: Raft, *, transfer: bool = False) -> None:
-    """Begin an election now.
+    """Start an election immediately.
 
-    Does nothing on a leader, on a learner, or while a committed membership change is not applied. With ``read_lease``,
-    also does nothing while a leader may hold a lease that depends on this node's answers.
+    Does nothing on a leader or learner, or while a committed membership change is unapplied. With ``read_lease``, it
+    also does nothing while a leader may hold a lease based on this node's replies.
 
-    ``transfer``: the leader has asked for it (thesis 3.10). Skips the pre-vote and overrides leader stickiness.
+    Set ``transfer`` if the leader requested the election (thesis 3.10), to skip the pre-vote and leader stickiness.
     """
     if raft.role is Role.LEADER or not promotable(raft) or unapplied_membership_change(raft):
         return
@@ -48,22 +48,22 @@ def campaign(raft: Raft, *, transfer: bool = False) -> None:
 
 
 def unapplied_membership_change(raft: Raft) -> bool:
-    """Whether a committed membership change is not applied yet: the node would count votes by an old configuration."""
+    """Return whether a committed membership change is unapplied, so votes would be counted in a stale configuration."""
     return raft.log.changes_membership(raft.log.applied + 1, raft.log.committed)
 
 
 def in_leader_lease(raft: Raft) -> bool:
-    """Whether to ignore candidates of newer terms, because a leader sent a message lately (thesis 4.2.3)."""
+    """Return whether to ignore higher-term candidates because a leader was heard from recently (thesis 4.2.3)."""
     return (
         raft.config.check_quorum and raft.leader != NO_NODE and raft.election_elapsed < raft.config.election_ticks
     ) or promised_not_to_vote(raft)
 
 
 def promised_not_to_vote(raft: Raft) -> bool:
-    """Whether a leader may hold a read lease that depends on this node's last answer (thesis 6.4.1).
+    """Return whether a leader may hold a read lease based on this node's last reply (thesis 6.4.1).
 
-    Unlike leader stickiness, the promise lasts beyond a restart and beyond a newer term. After both, this node knows no
-    leader, but the leader that it answered may still use the lease.
+    Unlike leader stickiness, this promise survives restarts and term changes. In both cases the node no longer has a
+    known leader, but the leader it last replied to may still be using the lease.
     """
     return raft.config.read_lease and raft.leader_contact_elapsed < raft.config.election_ticks
 
@@ -96,15 +96,15 @@ def _request_votes(raft: Raft, *, pre_vote: bool = False, transfer: bool = False
 
 
 def handle_request(raft: Raft, message: RequestVote) -> None:
-    """Answer a request for a vote or a pre-vote.
+    """Respond to a vote or pre-vote request.
 
-    Membership does not matter here. The candidate may already be a member in a newer configuration, and the vote of a
-    learner counts for a candidate that knows it as a voter (thesis 4.2.2).
+    Membership is deliberately not checked. The candidate may already be a member in a newer configuration, and a
+    learner's vote counts if the candidate's configuration lists it as a voter (thesis 4.2.2).
     """
     if message.last_index == 0:
         raft.awaits_log = False
-    # A vote for another candidate of this term stays, and so does a known leader. A pre-vote of a later term is no
-    # promise: the node may grant it to several candidates.
+    # The node cannot vote if it has voted for another candidate in this term or already has a leader. A pre-vote for a
+    # later term is not binding, so it may be granted to several candidates.
     can_vote = (
         raft.vote == message.sender
         or (raft.vote == NO_NODE and raft.leader == NO_NODE)
@@ -131,40 +131,41 @@ def handle_request(raft: Raft, message: RequestVote) -> None:
 
 
 def _learn_commit(raft: Raft, message: RequestVote | RequestVoteResponse) -> bool:
-    """Take over the commit index of a candidate or a voter, if this log has that entry; whether it is higher.
+    """Adopt a candidate's or voter's commit index if the log has that entry. Return whether the commit index advanced.
 
-    An entry may remove or demote members that alone know that it is committed. They do not campaign, and they may
-    reject all candidates, because their logs are longer. Other members that it removed may have ended. The remaining
-    voters learn here that the change is committed, so they stop counting those votes. (raft-rs: "commit by vote".)
+    The members that an entry removes or demotes may be the only ones that know it is committed. They do not campaign,
+    and they may reject every candidate because their own logs are longer. Other removed members may have shut down.
+    This is how the remaining voters learn that the change is committed, so that they stop counting those members'
+    votes. raft-rs calls this "commit by vote".
     """
     return raft.role is not Role.LEADER and raft.log.maybe_commit(message.commit, message.commit_term)
 
 
 def report_commit(raft: Raft, index: int, term: int) -> None:
-    """As :func:`_learn_commit`, from a former member that answers no requests for votes any more."""
+    """Like :func:`_learn_commit`, for a commit index from a former member that no longer answers vote requests."""
     if raft.role is not Role.LEADER and raft.log.maybe_commit(index, term) and raft.role is not Role.FOLLOWER:
-        raft.become_follower(raft.term, NO_NODE)  # a change that is not applied may have other voters
+        raft.become_follower(raft.term, NO_NODE)  # an unapplied change may alter the set of voters
 
 
 def record_vote(raft: Raft, message: RequestVoteResponse) -> bool | None:
-    """Count a vote: whether the election is won; None while it is undecided, or for an answer to an earlier campaign.
+    """Count a vote and return whether the election is won, or None if it is undecided or the response is stale.
 
-    After a won pre-vote the node campaigns at once. After a lost one it becomes a follower.
+    After winning a pre-vote, the node campaigns immediately. After losing one, it becomes a follower.
     """
     if _learn_commit(raft, message) and unapplied_membership_change(raft):
         raft.become_follower(raft.term, NO_NODE)
-        raft.election_elapsed = raft.randomized_election_ticks  # campaigns again with the next tick
+        raft.election_elapsed = raft.randomized_election_ticks  # campaign again on the next tick
         return False
     if message.pre_vote is not (raft.role is Role.PRE_CANDIDATE):
         return None
     if message.pre_vote and not message.reject and message.term != raft.term + 1:
-        return None  # an answer to an earlier campaign
+        return None  # a response to an earlier campaign
     raft.tracker.record_vote(message.sender, not message.reject)
     result = raft.tracker.tally()
     if result is VoteResult.PENDING:
         return None
     if result is VoteResult.LOST:
-        # The term stays, also after a lost pre-vote: a voter with a higher term has sent it with the rejection.
+        # Keep the current term, even after a lost pre-vote. Any higher term was already adopted from the rejection.
         raft.become_follower(raft.term, NO_NODE)
         return False
     if raft.role is Role.PRE_CANDIDATE:

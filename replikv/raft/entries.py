@@ -1,4 +1,4 @@
-"""The entries of the log, and the other state that must survive a crash."""
+"""Log entries, and the other state that must survive a crash."""
 
 from __future__ import annotations
 
@@ -10,23 +10,23 @@ from replikv.raft.membership import Membership
 __all__ = ["ENTRY_OVERHEAD_BYTES", "NO_NODE", "Entry", "EntryKind", "HardState", "SnapshotMetadata", "payload_bytes"]
 
 NO_NODE: Final = ""
-"""The node id for "no node": no vote, no leader."""
+"""The placeholder node id that means "no vote" or "no leader"."""
 
 ENTRY_OVERHEAD_BYTES: Final = 24
-"""The bytes that an entry counts in size limits in addition to its data: index, term, length and kind, rounded up."""
+"""The per-entry overhead that counts towards size limits: index, term, length and kind, rounded up."""
 
 
 class EntryKind(enum.IntEnum):
-    """The kind of data in an entry. The numbers are on disk and on the wire: never change one."""
+    """The kind of data in an entry. The values are used on disk and on the wire, so they must never change."""
 
     COMMANDS = 0
-    """A CBOR sequence of commands for the replicated state; empty in the no-op of a new leader."""
+    """A CBOR sequence of state machine commands. Empty in a new leader's no-op entry."""
     MEMBERSHIP = 1
     """A MembershipChange, which the core applies."""
 
 
 class Entry(NamedTuple):
-    """One entry of the log. Entries with equal index and term are equal, in every log (Log Matching, paper 5.3)."""
+    """A log entry. Entries with the same index and term are identical in every log (Log Matching, paper 5.3)."""
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which nobody calls on an entry
     term: int
@@ -35,14 +35,14 @@ class Entry(NamedTuple):
 
     @property
     def size(self) -> int:
-        """Bytes that count against message, memory and log limits."""
+        """The size in bytes that counts towards message, memory and log limits."""
         return ENTRY_OVERHEAD_BYTES + len(self.data)
 
 
 class HardState(NamedTuple):
     """The state that must be durable before a message that depends on it is sent (paper, figure 2: persistent state).
 
-    ``commit`` may be lower than the current commit index: it is usually written only together with other data.
+    ``commit`` may lag behind the current commit index, because it is usually written only along with other data.
     """
 
     term: int = 0
@@ -51,7 +51,7 @@ class HardState(NamedTuple):
 
 
 class SnapshotMetadata(NamedTuple):
-    """The log position of a snapshot, and the membership at that position. Storage holds the data."""
+    """A snapshot's log position and the membership at that position. The snapshot data itself is kept in storage."""
 
     index: int  # type: ignore[assignment]  # as in Entry
     term: int
@@ -59,5 +59,5 @@ class SnapshotMetadata(NamedTuple):
 
 
 def payload_bytes(entries: tuple[Entry, ...] | list[Entry]) -> int:
-    """The bytes of data in the entries, without overhead. Flow control counts these."""
+    """Return the total payload size of the entries, excluding overhead. Flow control is based on this size."""
     return sum([len(entry.data) for entry in entries])

@@ -1,12 +1,12 @@
-"""The errors of rejected proposals.
+"""Exceptions for rejected proposals.
 
 ::
 
     ProposalDroppedError
     ├── ChangePendingError   another membership change has to be applied first
-    └── InvalidChangeError   the membership change is not valid for the configuration in force
+    └── InvalidChangeError   the membership change is not valid for the current configuration
 
-Users never see them: the runtime repeats the proposal, or raises an error of its own.
+These never reach users. The runtime either retries the proposal or raises its own error.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ __all__ = ["ChangePendingError", "InvalidChangeError", "ProposalDroppedError"]
 
 
 class ProposalDroppedError(Exception):
-    """The core did not append the proposal, and never will. The caller may repeat it later, or at another node."""
+    """The core did not append the proposal, and never will. The caller may retry later or on another node."""
 
 
 class ChangePendingError(ProposalDroppedError):
-    """At most one membership change is under way: try again once ``index`` is applied (thesis 4.1)."""
+    """Only one membership change may be in progress at a time. Retry once ``index`` is applied (thesis 4.1)."""
 
     def __init__(self, message: str, index: int) -> None:
         super().__init__(message)
@@ -27,4 +27,4 @@ class ChangePendingError(ProposalDroppedError):
 
 
 class InvalidChangeError(ProposalDroppedError):
-    """The change cannot be applied to the configuration in force. The same change may be valid for another."""
+    """The change cannot be applied to the current configuration, although it may be valid for a different one."""

@@ -1,19 +1,23 @@
-"""An election without the timeout, when the process of the leader has ended.
+"""Fast failover: elect a new leader without waiting for the election timeout when the leader's process has exited.
 
-Its kernel closes its connections and refuses new ones. The runtime reports that, and these rules follow:
+The kernel on the leader's host closes its connections and refuses new ones. The runtime reports this to the core, which
+then applies these rules:
 
-1.  A voter with such a report forgets its leader. So it no longer ignores candidates (thesis 4.2.3). The next message
-    of a leader undoes that.
-2.  The first of these voters, by node id, asks for pre-votes at once. The next one does when it rejects that request,
-    since its log is longer. Else each does after a few ticks, one after the other, so that the votes are not split.
-3.  A request that came before the report, and was ignored, is answered with the report.
-4.  All of this ends with the term, or after an election timeout. The ordinary timeout runs meanwhile.
+1.  A voter that receives such a report forgets its leader, and so stops ignoring candidates (thesis 4.2.3). The next
+    message from a leader reverts this.
+2.  The voter with the lowest node id requests pre-votes immediately. If the next voter rejects that request because its
+    own log is longer, it requests pre-votes itself. Otherwise the voters campaign one after another, staggered over a
+    few ticks to avoid a split vote.
+3.  A request that was ignored because it arrived before the report is answered when the report arrives.
+4.  These rules stop applying when the term changes, or after an election timeout. The regular election timer keeps
+    running throughout.
 
-A report is only a hint. Terms and votes stay as they are, and a pre-vote needs a majority without a leader. So a wrong
-report deposes no leader that a majority hears. With ``read_lease`` the reports are ignored: a voter has promised the
-leader an election timeout, and a closed connection does not prove that the leader serves no more reads.
+A report is only a hint. It does not change terms or votes, and a pre-vote succeeds only if a majority has no leader, so
+a false report cannot depose a leader that still reaches a majority. With ``read_lease``, reports are ignored: each
+voter has promised not to vote for an election timeout, and a closed connection does not prove that the leader has
+stopped serving reads.
 
-Functions on a ``Raft``, called by core.py.
+These functions operate on a ``Raft`` instance and are called from core.py.
 """
 
 from __future__ import annotations
@@ -32,7 +36,7 @@ __all__: list[str] = []
 
 
 def report_down(raft: Raft, node_id: str) -> None:
-    """A new connection to the node has failed."""
+    """Handle a failed attempt to connect to the node."""
     if raft.role is not Role.FOLLOWER or node_id != raft.leader or not elections.promotable(raft):
         return
     if raft.config.read_lease or not raft.config.pre_vote:
@@ -46,17 +50,17 @@ def report_down(raft: Raft, node_id: str) -> None:
 
 
 def on_vote_answered(raft: Raft, request: RequestVote) -> None:
-    """This node has answered a request for a vote."""
+    """Update the failover state after this node has responded to a vote request."""
     if raft.suspected_leader == NO_NODE or not request.pre_vote:
         return
     if raft.log.is_up_to_date(request.last_index, request.last_term):
-        raft.suspected_ticks = 0  # that candidate gets its time
+        raft.suspected_ticks = 0  # give that candidate time to win
     elif _campaign_rank(raft, raft.id) == _campaign_rank(raft, request.sender) + 1:
         elections.campaign(raft)
 
 
 def tick(raft: Raft) -> None:
-    """Campaign if it is the turn of this node."""
+    """Campaign if the leader is suspected to be down and this node is next in line."""
     raft.ignored_request = None
     if raft.leader_contact_elapsed >= raft.config.election_ticks:
         raft.suspected_leader = NO_NODE
@@ -67,5 +71,5 @@ def tick(raft: Raft) -> None:
 
 
 def _campaign_rank(raft: Raft, node_id: str) -> int:
-    """The number of voters that campaign before this one."""
+    """Return the number of voters that campaign before ``node_id``."""
     return len([voter for voter in raft.tracker.voters() if voter < node_id and voter != raft.suspected_leader])

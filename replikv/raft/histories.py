@@ -1,7 +1,7 @@
-"""The error text for members whose logs contradict each other.
+"""Error messages for members whose logs have diverged.
 
-Raft assumes that a member never loses durable state, and that it runs only once. The text says what to do when one of
-these assumptions is violated.
+Raft assumes that a member never loses durable state, and that only one instance of it runs at a time. These messages
+explain what to do when either assumption is violated.
 """
 
 from __future__ import annotations
@@ -17,5 +17,5 @@ DIVERGED_LOGS_ADVICE: Final = (
 
 
 def two_leaders(term: int, one: str, other: str) -> str:
-    """The error text for two leaders of one term."""
+    """Return the error message for two leaders in the same term."""
     return f"two leaders in term {term}: {one} and {other}: {DIVERGED_LOGS_ADVICE}"

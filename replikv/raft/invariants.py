@@ -1,29 +1,29 @@
-"""The invariants of a cluster, in every state and in every change of state, under message loss and crashes.
+"""Cluster invariants that must hold in every state and across every transition, despite message loss and crashes.
 
-:class:`Invariants` checks the cores of one cluster. The test or simulator that runs them calls ``observe`` after each
-step of a core, ``observe_sent`` for each message, ``observe_applied`` for the entries that a state machine receives,
-``read_requested`` and ``read_answered`` for reads, and ``restarted`` for a node that has lost its state in memory. A
-violation raises InternalError, whose message begins with the name of the invariant. The checks also remember nodes that
-are gone, so they detect violations that no node can.
+:class:`Invariants` checks the cores of one cluster. The test or simulator that drives them calls ``observe`` after each
+step of a core, ``observe_sent`` for each message, ``observe_applied`` for entries passed to a state machine,
+``read_requested`` and ``read_answered`` for reads, and ``restarted`` when a node loses its in-memory state. A violation
+raises InternalError with a message that starts with the invariant's name. The checker also remembers nodes that no
+longer exist, so it can detect violations that no individual node could.
 
-An observation costs O(members + new entries), so that every step of a long run can be checked.
+An observation costs O(members + new entries), which is cheap enough to check every step of a long run.
 
 ======================  =============================================================================================
 election safety         at most one leader in a term (paper 5.2)
-one vote per term       a node votes for at most one candidate in a term, crashes included (5.2)
+one vote per term       a node votes for at most one candidate in a term, even across crashes (5.2)
 leader append-only      a leader never overwrites or deletes entries of its own log (5.3)
-log matching            entries with equal index and term are equal, and so are the entries before them (5.3)
+log matching            entries with the same index and term are identical, as are all preceding entries (5.3)
 leader completeness     a new leader's log has all entries that were committed before its election (5.4.2)
 state machine safety    no two nodes apply or commit different entries at an index (5.4.3)
-linearizable reads      a read sees everything that any node had committed when the read began (thesis 6.4)
-monotonic positions     term, commit, applied and membership index never decrease while a node runs, and neither does
-                        the match index of a member on a leader
+linearizable reads      a read sees everything that any node had committed when the read started (thesis 6.4)
+monotonic positions     the term and the commit, applied and membership indexes never decrease while a node runs, and
+                        neither does a leader's match index for a member
 durable before sent     votes, acknowledgements and campaigns match the state on the sender's disk (figure 2)
-true acknowledgements   a follower has all entries up to its match index on the leader, on disk
+true acknowledgements   a follower has persisted all entries up to the leader's match index for it
 one configuration       all nodes that have applied the same index have the same membership (thesis 4)
-one change at a time    a leader appends no membership change while an earlier one is not applied (thesis 4.1)
+one change at a time    a leader never appends a membership change while an earlier one is unapplied (thesis 4.1)
 quorum overlap          majorities of consecutive configurations overlap (thesis 4.1, 4.3)
-voters and learners     are disjoint; a candidate or leader is a voter, or was one until just now
+voters and learners     the two sets are disjoint; a candidate or leader is a voter, or has only just stopped being one
 ======================  =============================================================================================
 """
 
@@ -50,12 +50,12 @@ __all__ = ["Invariants", "quorums_overlap"]
 
 
 _DURABLE: Final = (AppendEntriesResponse, RequestVote, RequestVoteResponse)
-"""The messages that depend on the state on the sender's disk."""
+"""The message types that depend on the sender's durable state."""
 
 
 @dataclasses.dataclass(slots=True)
 class _Observation:
-    """The state of a core at its last observation, since its start."""
+    """The most recently observed state of a core. It is discarded when the core restarts."""
 
     # If this is unchanged, there is nothing to check.
     key: tuple[object, ...]
@@ -68,42 +68,41 @@ class _Observation:
     applied: int
     membership: Membership
     membership_index: int
-    # terms[i] is the term at index first + i. Earlier entries are compacted. ``end`` is (index, term) of the last
-    # entry.
+    # terms[i] is the term at index first + i. Earlier entries are compacted. ``end`` is the last entry's (index, term).
     first: int
     end: tuple[int, int]
     terms: list[int]
 
 
 class Invariants:
-    """Checks the cores of one cluster."""
+    """An invariant checker for the cores of one cluster."""
 
     def __init__(self) -> None:
-        # Node id -> its last observation.
+        # Maps each node id to the node's last observation.
         self._seen: dict[str, _Observation] = {}
-        # Term -> its leader.
+        # Maps each term to its leader.
         self._leaders: dict[int, str] = {}
-        # (node id, term) -> the candidate that it voted for, which may be itself.
+        # Maps (node id, term) to the candidate that the node voted for, which may be itself.
         self._votes: dict[tuple[str, int], str] = {}
-        # Node id -> the highest term in its messages that need a durable term.
+        # Maps each node id to the highest term it has sent in a message that requires a durable term.
         self._sent_term: dict[str, int] = {}
-        # (index, term) -> (term of the entry before, the entry), for each entry that has been in any log.
+        # Maps (index, term) to (previous entry's term, entry), for every entry that has appeared in any log.
         self._entries: dict[tuple[int, int], tuple[int, Entry]] = {}
-        # Index -> term of the committed entry.
+        # Maps each committed index to the term of its entry.
         self._committed: dict[int, int] = {}
-        # Term -> the highest commit index of a node in that term.
+        # Maps each term to the highest commit index that any node reached in that term.
         self._committed_in: dict[int, int] = {}
         # The highest commit index of any node.
         self._committed_index = 0
-        # (node id, context) of a pending read -> the highest commit index when it began.
+        # Maps a pending read's (node id, context) to the highest commit index when the read started.
         self._reads: dict[tuple[str, int], int] = {}
-        # (leader, follower) -> the term, the match index and the follower's observation of the last successful check.
+        # Maps (leader, follower) to the term, match index and follower observation from the last successful check.
         self._verified_matches: dict[tuple[str, str], tuple[int, int, _Observation]] = {}
-        # (leader, member) -> its progress, and its highest match index so far.
+        # Maps (leader, member) to the member's progress and its highest match index so far.
         self._matches: dict[tuple[str, str], tuple[Progress, int]] = {}
-        # Index of a change, or of the first snapshot -> the membership from that index on.
+        # Maps the index of each change, and of the first snapshot, to the membership from that index on.
         self._memberships: dict[int, Membership] = {}
-        # Node id -> the index of the first entry that records its address.
+        # Maps each node id to the index of the first entry that records the node's address.
         self._address_indexes: dict[str, int] = {}
 
     # -- observations --------------------------------------------------------------------------------------------------
@@ -135,7 +134,7 @@ class Invariants:
             return
         self._check_state(raft)
         if seen is not None and seen.first == first and seen.end == last_entry_id:
-            terms = seen.terms  # nothing was appended: logs with the same end are equal
+            terms = seen.terms  # nothing was appended, since logs with the same last entry are identical
         else:
             terms = self._record_log(raft, seen)
         self._record_membership(raft, seen)
@@ -160,7 +159,7 @@ class Invariants:
         )
 
     def observe_sent(self, message: Message, storage: StableStorage) -> None:
-        """Check a message that is being sent against the state on its sender's disk."""
+        """Check an outgoing message against the state on the sender's disk."""
         if not isinstance(message, _DURABLE):
             return
         hard_state, _ = storage.initial_state()
@@ -190,7 +189,7 @@ class Invariants:
         self._record_vote(sender, message.term, candidate)
 
     def observe_applied(self, node_id: str, entries: Iterable[Entry]) -> None:
-        """Check the entries that a state machine receives."""
+        """Check the entries that are passed to a state machine."""
         for entry in entries:
             if entry.kind == EntryKind.MEMBERSHIP:
                 for change in MembershipChange.decode(entry.data).changes:
@@ -207,11 +206,11 @@ class Invariants:
                 _violated("state machine safety", f"{node_id} applies another entry {entry.index} than other nodes")
 
     def read_requested(self, node_id: str, context: int) -> None:
-        """A read begins on the node."""
+        """Record that a read has started on the node."""
         self._reads[node_id, context] = self._committed_index
 
     def read_answered(self, node_id: str, read: ReadState) -> bool:
-        """Check the index that a read is answered at; whether the read was pending."""
+        """Check the index at which a read is served. Return whether the read was pending."""
         at_start = self._reads.pop((node_id, read.context), None)
         if at_start is not None and not at_start <= read.index <= self._committed_index:
             _violated(
@@ -222,12 +221,12 @@ class Invariants:
         return at_start is not None
 
     def restarted(self, node_id: str) -> None:
-        """The node has lost its state in memory and its pending reads: it starts from its disk."""
+        """Record that the node restarted from disk, losing its in-memory state and pending reads."""
         self._seen.pop(node_id, None)
         self._reads = {read: at_start for read, at_start in self._reads.items() if read[0] != node_id}
 
     def replaced(self, node_id: str) -> None:
-        """The node was removed, and its disk deleted: a new node with the same id has made no promises."""
+        """Forget the promises of a node that was removed and wiped. They do not bind a new node with the same id."""
         self.restarted(node_id)
         self._sent_term.pop(node_id, None)
         self._votes = {vote: candidate for vote, candidate in self._votes.items() if vote[0] != node_id}
@@ -293,7 +292,7 @@ class Invariants:
     # -- logs ----------------------------------------------------------------------------------------------------------
 
     def _record_log(self, raft: Raft, seen: _Observation | None) -> list[int]:
-        """Check the new entries of the log; the terms of all its entries."""
+        """Check the log's new entries, and return the terms of all its entries."""
         log = raft.log
         first, last = log.first_index(), log.last_index()
         known = seen.terms if seen is not None and seen.first <= first else []
@@ -356,7 +355,7 @@ class Invariants:
                 )
 
     def _check_progress(self, raft: Raft) -> None:
-        """Check the leader's progress of the members that are in its term."""
+        """Check the progress that the leader tracks for each member in the same term."""
         leader, term, seen, verified = raft.id, raft.term, self._seen, self._verified_matches
         for node_id, progress in raft.tracker.progress.items():
             match = progress.match
@@ -375,7 +374,7 @@ class Invariants:
             follower = seen.get(node_id)
             if match == 0 or follower is None or follower.term != term:
                 continue
-            # If neither has changed, there is nothing to check: a leader only appends.
+            # A leader only appends, so there is nothing to check unless the match index or the follower has changed.
             known = verified.get((leader, node_id))
             if known is not None and known[2] is follower and known[1] == match and known[0] == term:
                 continue
@@ -403,7 +402,7 @@ class Invariants:
         before = max((known for known in self._memberships if known <= index), default=None)
         if before is None:
             self._memberships[index] = membership
-        elif not self.is_membership_at(index, membership):  # a snapshot repeats that of the last change
+        elif not self.is_membership_at(index, membership):  # a snapshot repeats the last change's membership
             if before == index or max(self._memberships) > index:
                 _violated(
                     "one configuration", f"{raft.id} has {membership} from entry {index} on, other nodes have another"
@@ -415,9 +414,9 @@ class Invariants:
             self._memberships[index] = membership
 
     def is_membership_at(self, index: int, membership: Membership) -> bool:
-        """Whether this is the membership that was observed at the index.
+        """Return whether ``membership`` matches the membership observed at the index.
 
-        Addresses that no entry has recorded yet are not compared: each peer takes them from its own arguments.
+        Addresses that are not yet recorded in the log are ignored, because each peer reads them from its own arguments.
         """
 
         def agreed(one: Membership) -> Membership:
@@ -429,7 +428,7 @@ class Invariants:
 
 
 def _check_one_change_at_a_time(raft: Raft, index: int) -> None:
-    """Check that the leader has applied all earlier changes. It may have done so since it appended this one."""
+    """Check that the leader has applied all earlier membership changes, possibly after appending this one."""
     low = max(raft.log.applied + 1, raft.log.first_index())
     before = raft.log.slice(low, index) if low < index else []
     pending = [entry.index for entry in before if entry.kind == EntryKind.MEMBERSHIP]
@@ -441,7 +440,7 @@ def _check_one_change_at_a_time(raft: Raft, index: int) -> None:
 
 
 def quorums_overlap(one: Membership, other: Membership) -> bool:
-    """Whether each quorum of one configuration has a node in common with each quorum of the other."""
+    """Return whether every quorum of one configuration intersects every quorum of the other."""
     return _quorums_overlap(one.voters, one.outgoing, other.voters, other.outgoing)
 
 

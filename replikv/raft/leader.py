@@ -1,7 +1,7 @@
-"""The work of a leader: check the quorum, append proposals, count acknowledgements (paper 5.3, 5.4.2; thesis 6.2).
+"""Leader logic: checking the quorum, appending proposals and counting acknowledgements (paper 5.3, 5.4.2; thesis 6.2).
 
-Functions on a ``Raft`` whose role is leader. The messages to followers are in replication.py, reads in reads.py,
-leadership transfer in transfer.py.
+These functions operate on a ``Raft`` instance in the leader role. See replication.py for messages to followers,
+reads.py for reads, and transfer.py for leadership transfer.
 """
 
 from __future__ import annotations
@@ -47,12 +47,12 @@ def tick(raft: Raft) -> None:
     replication.heartbeat_learners(raft)
     reconfiguration.maybe_leave_joint(raft)
     if not raft.tracker.membership.is_voter(raft.id):
-        # Repeated: a successor that had not applied this membership change has ignored the first one.
+        # Resend on every tick: the successor ignores TimeoutNow until it has applied this membership change.
         transfer.send_timeout_now(raft)
 
 
 def _still_leading(raft: Raft) -> bool:
-    """Whether this leader is a voter, and a quorum has sent messages in the last election timeout (thesis 6.2)."""
+    """Return whether this leader is a voter and has heard from a quorum in the last election timeout (thesis 6.2)."""
     if not raft.tracker.membership.is_voter(raft.id):
         return False
     if not raft.config.check_quorum:
@@ -64,7 +64,7 @@ def _still_leading(raft: Raft) -> bool:
 
 
 def step(raft: Raft, message: Message) -> None:
-    """Handle a message of the leader's term, or without a term."""
+    """Handle a message that has the leader's term or no term."""
     if isinstance(message, AppendEntriesResponse):
         progress = raft.tracker.progress.get(message.sender)
         if progress is None:
@@ -97,10 +97,10 @@ def step(raft: Raft, message: Message) -> None:
 
 
 def propose(raft: Raft, data: bytes, kind: EntryKind) -> int:
-    """Append one entry and send it to the followers; its index. Raises ProposalDroppedError.
+    """Append an entry, send it to the followers and return its index. Raises ProposalDroppedError if it is rejected.
 
-    The limit on uncommitted bytes never blocks progress: it admits an empty entry, and any entry while nothing is
-    uncommitted.
+    The limit on uncommitted bytes never blocks progress. An empty entry is always accepted, and so is an entry of any
+    size when nothing is uncommitted.
     """
     if not raft.tracker.membership.is_voter(raft.id):
         raise ProposalDroppedError(f"{raft.id} leads, but is no longer a voter: it is transferring leadership")
@@ -124,8 +124,8 @@ def reduce_uncommitted(raft: Raft, entries: Sequence[Entry]) -> None:
 
 
 def _handle_reject(raft: Raft, progress: Progress, message: AppendEntriesResponse) -> None:
-    # The logs cannot match above the hint, nor above the leader's largest index whose term is not above the hint's. So
-    # there are at most as many probes as terms in which the logs differ (paper 5.3, at the end).
+    # The logs cannot match above the hint, or above the leader's highest index whose term is at most the hint's term.
+    # This needs at most one probe for each term in which the logs differ (paper, end of 5.3).
     next_probe = message.hint_index
     if message.hint_term > 0:
         next_probe, _ = raft.log.find_conflict_by_term(message.hint_index, message.hint_term)
@@ -136,7 +136,7 @@ def _handle_reject(raft: Raft, progress: Progress, message: AppendEntriesRespons
 
 
 def on_commit_advanced(raft: Raft) -> None:
-    """The commit index has grown: begin postponed reads, and send it to the followers."""
+    """Start postponed reads and propagate the commit index to the followers, after it has advanced."""
     reads.release_postponed(raft)
     raft.commit_unsent = True
     if not raft.config.piggyback_commit:
@@ -151,19 +151,19 @@ def _handle_acknowledgement(raft: Raft, progress: Progress, message: AppendEntri
             f" {last_index}: {DIVERGED_LOGS_ADVICE}"
         )
     was_paused = progress.is_paused()
-    # An answer to a probe shows where the logs match, even if it repeats a known index.
+    # A reply to a probe shows where the logs match, even if the index is already known.
     probe_matched = progress.match == message.index and progress.state is ProgressState.PROBE
     if not progress.maybe_update(message.index) and not probe_matched:
         return
     if progress.state is ProgressState.PROBE:
         progress.become_replicate()
     elif progress.state is ProgressState.SNAPSHOT and progress.match + 1 >= raft.log.first_index():
-        # The follower's log reaches the first entry of this log again, by the snapshot or by entries.
+        # The follower has caught up to the start of the leader's log, through either the snapshot or entries.
         progress.become_probe()
         progress.become_replicate()
     elif progress.state is ProgressState.REPLICATE:
         progress.inflights.free_le(message.index)
-    # An acknowledgement of what is committed already, as from the slowest follower, commits nothing more.
+    # Acknowledging entries that are already committed, as the slowest follower does, cannot advance the commit index.
     committed = message.index > raft.log.committed and replication.maybe_commit(raft)
     if committed:
         on_commit_advanced(raft)

@@ -1,4 +1,4 @@
-"""The replicated log as the core reads it: stable storage, the entries that are not durable yet, and the positions."""
+"""The core's view of the replicated log: stable storage, entries that are not yet durable, and the log positions."""
 
 from __future__ import annotations
 
@@ -14,26 +14,26 @@ __all__ = ["RaftLog", "check_slice"]
 
 
 SCAN_PAGE_BYTES = 1 << 20
-"""How much of the log a scan reads at once; etcd: 1 MiB as well."""
+"""The number of bytes that a log scan reads at a time. etcd also uses 1 MiB."""
 
 
 class RaftLog:
-    """The log in its two parts, and three positions in it: committed, handed out for applying, applied.
+    """The stable and unstable parts of the log, with the committed, applying and applied indexes.
 
     Invariant: applied <= applying <= committed <= last_index().
     """
 
     def __init__(self, storage: StableStorage) -> None:
-        # All durable entries since the last compaction; read-only here.
+        # All durable entries since the last compaction. This class only reads from it.
         self.storage = storage
-        # The entries that are not durable yet: those from unstable.offset on. Earlier ones are in storage.
+        # The entries from unstable.offset on, which are not yet durable. Earlier entries are in storage.
         self.unstable = Unstable(storage.last_index() + 1)
         base = storage.first_index() - 1
-        # The highest index known to be on a majority of disks. Never decreases.
+        # The highest index known to be durable on a majority. Never decreases.
         self.committed = base
-        # The highest index that was handed out for applying.
+        # The highest index that has been passed to the caller to apply.
         self.applying = base
-        # The highest index that is applied. No entry up to it is handed out again.
+        # The highest applied index. Entries up to this index are never passed to the caller again.
         self.applied = base
 
     def __repr__(self) -> str:
@@ -45,25 +45,25 @@ class RaftLog:
     # -- positions -----------------------------------------------------------------------------------------------------
 
     def first_index(self) -> int:
-        """The first index that is not compacted."""
+        """Return the first index that has not been compacted."""
         snapshot = self.unstable.snapshot
         return self.storage.first_index() if snapshot is None else snapshot.index + 1
 
     def last_index(self) -> int:
-        """The last index, durable or not; first_index() - 1 when there are no entries."""
+        """Return the last index, whether or not it is durable, or first_index() - 1 if there are no entries."""
         unstable = self.unstable
         return unstable.offset + len(unstable.entries) - 1
 
     def stable_index(self) -> int:
-        """The last durable index. A received snapshot counts at once, durable or not."""
+        """Return the last durable index. A received snapshot counts immediately, even before it is durable."""
         return self.unstable.offset - 1
 
     def last_term(self) -> int:
-        """The term at last_index()."""
+        """Return the term at last_index()."""
         return self.last_entry_id()[1]
 
     def last_entry_id(self) -> tuple[int, int]:
-        """(index, term) of the end of the log."""
+        """Return the (index, term) of the last entry."""
         entries = self.unstable.entries
         if entries:
             return entries[-1][:2]
@@ -71,7 +71,7 @@ class RaftLog:
         return index, self.term(index)
 
     def term(self, index: int) -> int:
-        """The term at the index, known for [first_index() - 1, last_index()].
+        """Return the term at the index, which must be in [first_index() - 1, last_index()].
 
         Raises CompactedIndexError below that range and UnavailableIndexError above it.
         """
@@ -88,14 +88,14 @@ class RaftLog:
         return self.storage.term(index)
 
     def matches(self, index: int, term: int) -> bool:
-        """Whether the log is known to have an entry of this term at the index."""
+        """Return whether the log is known to have an entry with this index and term."""
         try:
             return self.term(index) == term
         except (CompactedIndexError, UnavailableIndexError):
             return False
 
     def is_up_to_date(self, index: int, term: int) -> bool:
-        """Whether a log that ends in (index, term) is at least as up-to-date as this one (paper 5.4.1)."""
+        """Return whether a log that ends at (index, term) is at least as up-to-date as this log (paper 5.4.1)."""
         own_index, own_term = self.last_entry_id()
         return (term, index) >= (own_term, own_index)
 
@@ -104,12 +104,11 @@ class RaftLog:
     def maybe_append(
         self, previous_index: int, previous_term: int, entries: Sequence[Entry], committed: int
     ) -> int | None:
-        """Take over a leader's entries and commit index (paper, figure 2: AppendEntries, steps 2 to 5).
+        """Accept the leader's entries and commit index (paper, figure 2: AppendEntries, steps 2 to 5).
 
         Returns the last index at which the log is known to match the leader's. If the log does not match at the
-        previous entry, returns None and changes nothing. Later entries of the log stay unless an entry conflicts,
-        because a late message must not shorten the log. Raises InternalError for a conflict at or below the commit
-        index.
+        previous entry, returns None and changes nothing. Later entries are kept unless there is a conflict, because a
+        delayed message must not truncate the log. Raises InternalError for a conflict at or below the commit index.
         """
         if not self.matches(previous_index, previous_term):
             return None
@@ -126,7 +125,7 @@ class RaftLog:
         return last_new
 
     def append(self, entries: Sequence[Entry]) -> None:
-        """Replace all entries from the first one's index on.
+        """Append the entries, replacing any existing entries at or after the first new index.
 
         Raises InternalError if an entry is at or below the commit index, or if there would be a gap.
         """
@@ -136,17 +135,17 @@ class RaftLog:
             self.unstable.truncate_and_append(entries)
 
     def find_conflict(self, entries: Sequence[Entry]) -> int:
-        """The first of these indexes at which the log has another entry or none; 0 if it has all these entries."""
+        """Return the index of the first given entry that is missing from the log or conflicts with it, or 0 if none."""
         for entry in entries:
             if not self.matches(entry.index, entry.term):
                 return entry.index
         return 0
 
     def find_conflict_by_term(self, index: int, term: int) -> tuple[int, int]:
-        """The last (index, term) of this log that is at or below both: the last place where two logs may match.
+        """Return the last (index, term) in the log that exceeds neither argument, which is the last possible match.
 
-        So a leader and a follower skip a whole term per round trip (paper 5.3, the optimisation at its end). Outside of
-        the known range, returns the index with term 0. O(entries skipped).
+        This lets a leader and a follower skip a whole term per round trip (the optimization at the end of paper 5.3).
+        For an index outside the known range, returns that index with term 0. O(entries skipped).
         """
         while index > 0:
             try:
@@ -159,7 +158,7 @@ class RaftLog:
         return 0, 0
 
     def restore(self, snapshot: SnapshotMetadata) -> None:
-        """A received snapshot replaces the whole log. Raises InternalError if it is older than the commit index."""
+        """Replace the whole log with a received snapshot. Raises InternalError if it is behind the commit index."""
         if snapshot.index < self.committed:
             raise InternalError(f"restoring a snapshot at {snapshot.index} would undo the commit of {self.committed}")
         self.committed = snapshot.index
@@ -168,9 +167,9 @@ class RaftLog:
     # -- committing ----------------------------------------------------------------------------------------------------
 
     def commit_to(self, index: int) -> None:
-        """Raise the commit index; a lower one changes nothing.
+        """Advance the commit index to ``index``. A lower index is ignored.
 
-        Raises InternalError beyond the end of the log: then the log has lost entries.
+        Raises InternalError if the index is past the end of the log, which means that the log has lost entries.
         """
         if index <= self.committed:
             return
@@ -183,9 +182,9 @@ class RaftLog:
         self.committed = index
 
     def maybe_commit(self, index: int, term: int) -> bool:
-        """Commit up to the index if the entry there is of this term. Returns whether the commit index has grown.
+        """Commit up to the index if the entry there has the given term. Return whether the commit index advanced.
 
-        With the leader's term this is the rule of paper 5.4.2: a majority does not commit entries of older terms.
+        Passing the leader's term enforces paper 5.4.2: entries from older terms are not committed by counting replicas.
         """
         if index <= self.committed or not self.matches(index, term):
             return False
@@ -195,18 +194,18 @@ class RaftLog:
     # -- applying ------------------------------------------------------------------------------------------------------
 
     def max_appliable_index(self) -> int:
-        """The last index that may be applied: committed, and durable on this node.
+        """Return the last index that may be applied, meaning that it is both committed and durable on this node.
 
-        While a received snapshot is not durable, no entry may be: the later ones need the state of the snapshot.
+        Nothing may be applied until a received snapshot is durable, because later entries depend on its state.
         """
         return self.applying if self.unstable.snapshot else min(self.committed, self.unstable.offset - 1)
 
     def has_next_committed_entries(self) -> bool:
-        """Whether :meth:`take_committed_entries` has any. O(1)."""
+        """Return whether :meth:`take_committed_entries` would return any entries. O(1)."""
         return self.applying < self.max_appliable_index()
 
     def take_committed_entries(self) -> list[Entry]:
-        """Hand out the entries that may be applied and were not handed out yet."""
+        """Return the entries that are ready to be applied and have not been returned before."""
         low, index = self.applying + 1, self.max_appliable_index()
         if index < low:
             return []
@@ -214,22 +213,22 @@ class RaftLog:
         return self.slice(low, index + 1)
 
     def applied_to(self, index: int) -> None:
-        """The entries up to the index are applied."""
+        """Record that the entries up to the index have been applied."""
         if not self.applied <= index <= self.committed:
             raise InternalError(f"applied {index} is not within applied {self.applied} to committed {self.committed}")
         self.applied = index
-        # An installed snapshot may be ahead of the entries that were handed out.
+        # An installed snapshot may be ahead of the entries passed to the caller so far.
         self.applying = max(self.applying, index)
 
     # -- reading -------------------------------------------------------------------------------------------------------
 
     def entries(self, low: int, bytes_max: int | None = None) -> list[Entry]:
-        """The entries from ``low`` to the end, limited as in :meth:`slice`; none if ``low`` is beyond the end."""
+        """Return the entries from ``low`` onwards, if any, with the same size limit as :meth:`slice`."""
         last_index = self.last_index()
         return [] if low > last_index else self.slice(low, last_index + 1, bytes_max)
 
     def slice(self, low: int, high: int, bytes_max: int | None = None) -> list[Entry]:
-        """The entries of [low, high): at least one, then as many as fit ``bytes_max`` (their ``size`` added up).
+        """Return the entries in [low, high), limited to a total ``size`` of ``bytes_max`` but always at least one.
 
         Raises CompactedIndexError for ``low < first_index()``, InternalError for invalid bounds.
         """
@@ -251,7 +250,7 @@ class RaftLog:
     def scan(self, low: int, high: int, page_bytes: int, visit: Callable[[list[Entry]], bool]) -> None:
         """Visit the entries of [low, high) in pages, each limited to ``page_bytes`` as in :meth:`slice`.
 
-        The scan ends when ``visit`` returns False, or raises.
+        The scan stops when ``visit`` returns False or raises an exception.
         """
         while low < high:
             page = self.slice(low, high, page_bytes)
@@ -260,7 +259,7 @@ class RaftLog:
             low += len(page)
 
     def changes_membership(self, low: int, high: int) -> bool:
-        """Whether an entry of [low, high] changes the membership. Compacted entries are applied, and do not count."""
+        """Return whether [low, high] contains a membership change. Compacted entries, already applied, are skipped."""
         found = False
 
         def visit(entries: list[Entry]) -> bool:
@@ -272,14 +271,14 @@ class RaftLog:
         return found
 
     def snapshot(self) -> SnapshotMetadata:
-        """The newest snapshot, durable or not."""
+        """Return the latest snapshot, whether or not it is durable."""
         return self.storage.snapshot() if self.unstable.snapshot is None else self.unstable.snapshot
 
 
 def check_slice(term: int, previous_index: int, previous_term: int, entries: Sequence[Entry]) -> None:
-    """Check that a leader of this term can have sent these entries, before the log changes. Raises ValueError.
+    """Raise ValueError unless a leader in ``term`` could have sent these entries. Call this before modifying the log.
 
-    In every log the indexes grow by one, and the terms never decrease and never exceed the leader's.
+    In a valid log, indexes are consecutive, and terms never decrease or exceed the leader's term.
     """
     index, last_term = previous_index, previous_term
     for entry in entries:

@@ -1,7 +1,7 @@
-"""The membership: voters, learners, their addresses and their incarnations.
+"""Cluster membership: voters and learners, with their addresses and incarnations.
 
-The log holds it as changes, and each snapshot holds it whole. Its bytes are canonical JSON: it is readable in a hex
-dump, and new fields need no new format. Unknown attributes of a member are kept.
+The log records membership changes, and each snapshot contains the full membership. The encoding is canonical JSON,
+which is readable in a hex dump and can gain fields without a format change. Unknown member attributes are preserved.
 Sources: thesis, chapter 4; joint consensus as in section 4.3.
 """
 
@@ -20,21 +20,21 @@ __all__ = ["ChangeKind", "MemberChange", "MemberRecord", "Membership", "Membersh
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class MemberRecord:
-    """What the cluster knows about one member."""
+    """The replicated metadata for one member."""
 
     address: str
     """The address that other members connect to."""
     incarnation: str = ""
-    """The random name of the data directory that is bound to this id; empty until the leader has bound one."""
+    """The random id of the data directory that is bound to this node id. Empty until the leader binds one."""
     bound_index: int = 0
-    """The log index at which the incarnation was bound. Of two incarnations, that with the higher index is newer."""
+    """The log index at which the incarnation was bound. A higher index means a newer incarnation."""
     attributes: Mapping[str, str] = dataclasses.field(default_factory=dict)
-    """Other facts that members report about themselves: zone, software version."""
+    """Additional self-reported metadata, such as the member's zone and software version."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Membership:
-    """One configuration. Immutable: a change makes a new one.
+    """An immutable cluster configuration. Every change produces a new instance.
 
     Invariants: voters and learners are disjoint; ``learners_next`` is a subset of ``outgoing``; ``outgoing`` is empty
     unless the configuration is joint; each id in any set has a record.
@@ -45,11 +45,11 @@ class Membership:
     """The voters of the previous configuration, while the configuration is joint."""
     learners: frozenset[str] = frozenset()
     learners_next: frozenset[str] = frozenset()
-    """Outgoing voters that become learners when the joint configuration is left."""
+    """Outgoing voters that become learners when the cluster leaves the joint configuration."""
     auto_leave: bool = False
     """Whether the leader leaves the joint configuration automatically."""
     members: Mapping[str, MemberRecord] = dataclasses.field(default_factory=dict)
-    # The result of encode(), cached: every segment and every snapshot begins with it.
+    # The cached result of encode(), which is written at the start of every segment and snapshot.
     _encoded: bytes | None = dataclasses.field(default=None, init=False, repr=False, compare=False)
 
     @property
@@ -59,25 +59,25 @@ class Membership:
 
     @property
     def ids(self) -> frozenset[str]:
-        """All members. Each receives the log."""
+        """The ids of all members, that is, all nodes that receive the log."""
         return self.voters | self.outgoing | self.learners | self.learners_next
 
     def is_voter(self, node_id: str) -> bool:
-        """Whether the node's vote and acknowledgements count, in either half of a joint configuration."""
+        """Return whether the node is a voter, in either half of a joint configuration."""
         return node_id in self.voters or node_id in self.outgoing
 
     @classmethod
     def of_voters(cls, addresses: Mapping[str, str]) -> Membership:
-        """The first configuration of a new cluster, in which all members vote: node id -> address."""
+        """Return a new cluster's initial configuration, in which every member votes. ``addresses`` is keyed by id."""
         records = {node_id: MemberRecord(address) for node_id, address in sorted(addresses.items())}
         return cls(voters=frozenset(records), members=records)
 
     def with_records(self, records: Mapping[str, MemberRecord]) -> Membership:
-        """The same configuration, with these records instead of the previous ones."""
+        """Return a copy of this configuration with the given member records replaced."""
         return dataclasses.replace(self, members=dict(sorted({**self.members, **records}.items())))
 
     def encode(self) -> bytes:
-        """Canonical JSON: equal memberships have equal bytes."""
+        """Encode as canonical JSON, so that equal memberships produce identical bytes."""
         if self._encoded is None:
             object.__setattr__(self, "_encoded", self._encode())
         assert self._encoded is not None
@@ -105,7 +105,7 @@ class Membership:
 
     @classmethod
     def decode(cls, data: bytes) -> Membership:
-        """The reverse of :meth:`encode`."""
+        """Decode the output of :meth:`encode`."""
         fields = _loads(data)
         return cls(
             voters=frozenset(fields["voters"]),
@@ -118,29 +118,29 @@ class Membership:
 
 
 class ChangeKind(enum.StrEnum):
-    """The kind of a change to one member."""
+    """The kind of change made to a member."""
 
     ADD_VOTER = "add-voter"
     ADD_LEARNER = "add-learner"
     REMOVE = "remove"
     UPDATE = "update"
-    """Changes only its record: address, incarnation, attributes."""
+    """Change only the member's record: its address, incarnation or attributes."""
 
 
 class Transition(enum.StrEnum):
     """How a change takes effect (etcd's ConfChangeV2)."""
 
     AUTO = "auto"
-    """A simple change if at most one voter changes; otherwise as JOINT_IMPLICIT."""
+    """A simple change if at most one voter changes, and otherwise the same as JOINT_IMPLICIT."""
     JOINT_IMPLICIT = "joint-implicit"
     """A joint configuration that the leader leaves automatically."""
     JOINT_EXPLICIT = "joint-explicit"
-    """A joint configuration that an empty change leaves."""
+    """A joint configuration that stays in effect until an empty change is applied."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class MemberChange:
-    """The change of one member. A field that is None stays as it is in the member's record."""
+    """A change to one member. Fields that are None leave the member's record unchanged."""
 
     kind: ChangeKind
     node_id: str
@@ -149,7 +149,7 @@ class MemberChange:
     attributes: Mapping[str, str] | None = None
 
     def recorded(self, record: MemberRecord, index: int) -> MemberRecord:
-        """The member's record after this change in the entry at ``index``."""
+        """Return the member's record with this change applied. ``index`` is the change's log index."""
         if self.address is not None:
             record = dataclasses.replace(record, address=self.address)
         if self.incarnation is not None and self.incarnation != record.incarnation:
@@ -161,18 +161,18 @@ class MemberChange:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class MembershipChange:
-    """The data of a MEMBERSHIP entry. An empty change leaves the joint configuration."""
+    """The payload of a MEMBERSHIP entry. An empty change exits the joint configuration."""
 
     changes: tuple[MemberChange, ...] = ()
     transition: Transition = Transition.AUTO
 
     @property
     def only_updates(self) -> bool:
-        """Whether no set of voters or learners changes: such a change needs no quorum rule."""
+        """Whether the change only updates member records. Voters and learners stay the same, so quorums do too."""
         return bool(self.changes) and all(change.kind is ChangeKind.UPDATE for change in self.changes)
 
     def encode(self) -> bytes:
-        """Canonical JSON."""
+        """Encode as canonical JSON."""
         changes = [
             {name: value for name, value in dataclasses.asdict(change).items() if value is not None}
             for change in self.changes
@@ -181,7 +181,7 @@ class MembershipChange:
 
     @classmethod
     def decode(cls, data: bytes) -> MembershipChange:
-        """The reverse of :meth:`encode`."""
+        """Decode the output of :meth:`encode`."""
         fields = _loads(data)
         return cls(
             tuple(MemberChange(**{**change, "kind": ChangeKind(change["kind"])}) for change in fields["changes"]),
@@ -189,7 +189,7 @@ class MembershipChange:
         )
 
     def updated(self, membership: Membership, index: int) -> Membership:
-        """The membership after the UPDATE changes of this entry at ``index``; removed members are ignored."""
+        """Return the membership with this entry's UPDATE changes applied at ``index``, skipping removed members."""
         records: dict[str, MemberRecord] = {}
         for change in self.changes:
             record = records.get(change.node_id, membership.members.get(change.node_id))

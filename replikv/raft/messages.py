@@ -1,8 +1,8 @@
-"""The messages between cores: one class per RPC of the paper (figure 2) and the thesis.
+"""The messages that cores exchange, with one class for each RPC in the paper (figure 2) and the thesis.
 
-Every message carries the sender's term, with two exceptions. ReadIndex and ReadIndexResponse have no term (0). A
-pre-vote carries the term of the campaign that would follow (thesis 9.6). AppendEntriesResponse and RequestVoteResponse
-depend on durable state: the core keeps them apart, and they are sent only when that state is on disk.
+Every message carries the sender's term, with two exceptions: ReadIndex and ReadIndexResponse have no term (0), and a
+pre-vote carries the term of the election that would follow it (thesis 9.6). AppendEntriesResponse and
+RequestVoteResponse depend on durable state, so the core queues them separately until that state is on disk.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ __all__ = [
 
 @dataclasses.dataclass(slots=True, kw_only=True)
 class Message:
-    """The envelope. ``sender`` and ``to`` are node ids."""
+    """The base class for all messages. ``sender`` and ``to`` are node ids."""
 
     to: str
     sender: str = ""
@@ -48,10 +48,11 @@ class AppendEntries(Message):
 
 @dataclasses.dataclass(slots=True, kw_only=True)
 class AppendEntriesResponse(Message):
-    """The log matches up to ``index``. With ``reject``, it does not match at ``index``, the request's previous_index.
+    """Confirmation that the log matches up to ``index``, or a rejection.
 
-    A rejection hints where the logs may match: ``hint_index`` is the follower's largest index whose term is not above
-    the request's previous_term, and ``hint_term`` is its term (paper 5.3, the optimisation at its end).
+    If ``reject`` is set, the log does not match at ``index``, which is the request's previous_index. A rejection also
+    hints at where the logs may match: ``hint_index`` is the follower's highest index whose term is at most the
+    request's previous_term, and ``hint_term`` is the term at that index (the optimization at the end of paper 5.3).
     """
 
     index: int = 0
@@ -62,23 +63,23 @@ class AppendEntriesResponse(Message):
 
 @dataclasses.dataclass(slots=True, kw_only=True)
 class RequestVote(Message):
-    """A candidate asks for a vote, or with ``pre_vote`` for a pre-vote (paper 5.2, thesis 9.6)."""
+    """A candidate's request for a vote, or for a pre-vote if ``pre_vote`` is set (paper 5.2, thesis 9.6)."""
 
     last_index: int = 0
     last_term: int = 0
     pre_vote: bool = False
     transfer: bool = False
-    """Whether the leader has asked for this campaign: then leader stickiness does not apply (thesis 3.10, 4.2.3)."""
+    """Whether the leader requested this campaign, in which case leader stickiness is bypassed (thesis 3.10, 4.2.3)."""
     commit: int = 0
     commit_term: int = 0
 
 
 @dataclasses.dataclass(slots=True, kw_only=True)
 class RequestVoteResponse(Message):
-    """The vote. A granted pre-vote repeats the term of the request; all other answers carry the voter's term.
+    """The response to a vote request. A granted pre-vote echoes the request's term; all others carry the voter's term.
 
-    The request and the answer carry the commit index of their sender (0: none). A removed voter may be the only member
-    that knows the commit of its removal, and so that the remaining voters do not need its vote.
+    Both the request and the response carry the sender's commit index (0 if none). A removed voter may be the only
+    member that knows its removal is committed, and therefore that the remaining voters no longer need its vote.
     """
 
     reject: bool = False
@@ -91,8 +92,8 @@ class RequestVoteResponse(Message):
 class Heartbeat(Message):
     """An AppendEntries without entries and without a log position, so that it never conflicts.
 
-    ``commit`` is never above the index at which the logs are known to match. ``read_position`` is the newest
-    position in the leader's queue of reads at the time of sending (thesis 6.4).
+    ``commit`` never exceeds the index at which the logs are known to match. ``read_position`` is the latest position in
+    the leader's read queue when the heartbeat was sent (thesis 6.4).
     """
 
     commit: int = 0
@@ -101,45 +102,45 @@ class Heartbeat(Message):
 
 @dataclasses.dataclass(slots=True, kw_only=True)
 class HeartbeatResponse(Message):
-    """The sender still follows the leader. This confirms every read up to ``read_position``."""
+    """Confirmation that the sender still follows the leader. It covers every read up to ``read_position``."""
 
     read_position: int = 0
 
 
 @dataclasses.dataclass(slots=True, kw_only=True)
 class InstallSnapshot(Message):
-    """A snapshot in place of compacted entries that the follower needs. Its data is sent separately (paper 7)."""
+    """A snapshot for a follower that needs compacted entries. The snapshot data is sent separately (paper 7)."""
 
     snapshot: SnapshotMetadata
 
 
 @dataclasses.dataclass(slots=True, kw_only=True)
 class TimeoutNow(Message):
-    """The leader transfers leadership: the receiver campaigns at once (thesis 3.10)."""
+    """The leader's instruction to campaign immediately, sent during a leadership transfer (thesis 3.10)."""
 
 
 @dataclasses.dataclass(slots=True, kw_only=True)
 class TransferLeadership(Message):
-    """Asks the leader to transfer leadership to ``transferee`` (thesis 3.10); followers forward it."""
+    """A request to transfer leadership to ``transferee`` (thesis 3.10). Followers forward it to the leader."""
 
     transferee: str
 
 
 @dataclasses.dataclass(slots=True, kw_only=True)
 class ReadIndex(Message):
-    """A follower asks for a linearizable read position (thesis 6.4). Forwarding keeps ``sender``.
+    """A follower's request for a linearizable read index (thesis 6.4). ``sender`` is preserved when it is forwarded.
 
-    ``context`` is the number that the sender gave the request; the answer repeats it.
+    ``context`` is a request id chosen by the sender, and is echoed in the response.
     """
 
     context: int
     hops: int = 0
-    """How often it was forwarded. The limit ends a circle of nodes that take each other for the leader."""
+    """The number of times the request was forwarded. A limit breaks loops of nodes that consider each other leader."""
 
 
 @dataclasses.dataclass(slots=True, kw_only=True)
 class ReadIndexResponse(Message):
-    """The read ``context`` is linearizable once the receiver has applied everything up to ``index``."""
+    """The response to a ReadIndex. The read ``context`` is linearizable once the receiver has applied ``index``."""
 
     context: int
     index: int

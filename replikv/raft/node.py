@@ -1,18 +1,18 @@
 """RawNode: the interface between the core and its runtime.
 
-Input goes in by ``step``, ``tick``, ``propose``, ``propose_membership``, ``transfer_leadership``, ``campaign`` and
-``read_index``. Then call ``ready`` and handle everything in its result: nothing is handed out twice.
+Feed it input with ``step``, ``tick``, ``propose``, ``propose_membership``, ``transfer_leadership``, ``campaign`` and
+``read_index``. Then call ``ready`` and handle everything in the result, because nothing is returned twice.
 
-How to handle a Ready:
+To handle a Ready:
 
 1.  Send ``messages`` at any time. They do not depend on a write, so the leader's entries reach the followers while its
-    own write is under way (thesis 10.2.1).
-2.  Make ``write`` durable, after all earlier ones. Then apply it to the storage that the core reads, and call
-    ``persisted``: it returns the messages that may be sent now. The late end of a write changes nothing if its term or
-    its entries are replaced by then.
+    own write is still in progress (thesis 10.2.1).
+2.  Persist ``write`` after all earlier writes. Then apply it to the storage that the core reads from, and call
+    ``persisted``, which returns the messages that can now be sent. A write that completes after its term or entries
+    have been superseded has no effect.
 3.  Apply ``committed`` in order, and call ``applied``. Pass membership entries to ``apply_membership``, in the same
-    order. All these entries are durable on this node, so the applied state is never ahead of its log.
-4.  Serve ``reads`` once their index is applied.
+    order. All of these entries are durable on this node, so the applied state is never ahead of the log.
+4.  Serve ``reads`` once their index has been applied.
 """
 
 from __future__ import annotations
@@ -38,11 +38,11 @@ __all__ = ["RawNode", "Ready"]
 
 
 class Ready(NamedTuple):
-    """The work that the core hands out."""
+    """A batch of work from the core for the runtime to carry out."""
 
     messages: tuple[Message, ...]
     write: Write | None
-    """None if there is nothing to make durable, and no message waits for a write."""
+    """The data to persist, or None if there is none and no message is waiting for a write."""
     committed: tuple[Entry, ...]
     reads: tuple[ReadState, ...]
 
@@ -52,35 +52,35 @@ class RawNode:
 
     def __init__(self, config: Config, storage: StableStorage, random: Random) -> None:
         self.raft = Raft(config, storage, random)
-        # The hard state of the last write. The next write has the hard state only if it differs.
+        # The last hard state written. The next write includes the hard state only if it has changed.
         self._hard_state: HardState = self.raft.hard_state
-        # The writes under way, in order, each with the term and the end of the log when it was handed out.
+        # The in-flight writes, in order, each with the term and last entry id at the time it was issued.
         self._writes: deque[tuple[Write, int, tuple[int, int]]] = deque()
-        # Whether to write the commit index even without other data. This is so after a membership change: a removed
-        # member may end soon, and without the commit index a restarted node could still need its vote.
+        # Whether to write the commit index even if there is no other data. Set after a membership change, because a
+        # removed member may soon shut down, and a node that restarted without the commit index could need its vote.
         self._commit_unsaved = False
-        # The newest time that set_time was called with.
+        # The latest time passed to set_time.
         self._last_time = -math.inf
 
     # -- input ---------------------------------------------------------------------------------------------------------
 
     def tick(self, *, idle: bool = False) -> None:
-        """A tick has passed: one heartbeat interval. The leader of a ``idle`` cluster sends fewer heartbeats."""
+        """Advance the clock by one tick (one heartbeat interval). If ``idle``, a leader sends fewer heartbeats."""
         self.raft.idle = idle
         self.raft.tick()
 
     def step(self, message: Message) -> None:
-        """Handle a message that has arrived."""
+        """Handle an incoming message."""
         self.raft.step(message)
 
     def campaign(self) -> None:
-        """Begin an election without waiting for the election timeout."""
+        """Start an election without waiting for the election timeout."""
         elections.campaign(self.raft)
 
     def propose(self, data: bytes) -> int:
-        """Append one entry; its index.
+        """Append an entry and return its index.
 
-        Raises ProposalDroppedError if this node does not lead, or has too many uncommitted bytes.
+        Raises ProposalDroppedError if this node is not the leader, or has too many uncommitted bytes.
         """
         raft = self.raft
         if raft.role is not Role.LEADER:
@@ -88,11 +88,11 @@ class RawNode:
         return leader.propose(raft, data, EntryKind.COMMANDS)
 
     def propose_membership(self, change: MembershipChange) -> int:
-        """Append a membership change; its index.
+        """Append a membership change and return its index.
 
-        Raises ChangePendingError while another change may be under way, InvalidChangeError if the change is not valid
-        for the configuration in force, and ProposalDroppedError as :meth:`propose`. After an error the log is
-        unchanged.
+        Raises ChangePendingError if another change may be in progress, InvalidChangeError if the change is not valid
+        for the current configuration, and ProposalDroppedError in the same cases as :meth:`propose`. On error, the log
+        is left unchanged.
         """
         raft = self.raft
         if raft.role is not Role.LEADER:
@@ -105,72 +105,72 @@ class RawNode:
     def transfer_leadership(self, to: str) -> bool:
         """Transfer leadership to ``to``, or ask the leader to do so.
 
-        False: ``to`` is not another voter, or no leader is known. The transfer is cancelled after an election timeout.
-        Until then the leader rejects proposals.
+        Returns False if ``to`` is not another voter, or if no leader is known. The leader rejects proposals during the
+        transfer, and cancels the transfer after an election timeout.
         """
         return self.raft.transfer_leadership(to)
 
     def successor(self, unreachable: Collection[str] = ()) -> str:
-        """The best voter to transfer leadership to; NO_NODE if there is none, or if this node does not lead."""
+        """Return the best voter to transfer leadership to, or NO_NODE if there is none or this is not the leader."""
         return transfer.successor(self.raft, unreachable) if self.raft.role is Role.LEADER else NO_NODE
 
     def set_time(self, now: float) -> None:
-        """Set the time of the following input, in ticks of a monotonic clock. Only ``Config.read_lease`` needs it.
+        """Set the time for subsequent input, in ticks of a monotonic clock. Only needed with ``Config.read_lease``.
 
-        The time is valid until the next ``ready``. Read the clock *after* that input has arrived, both reads of this
-        node and messages. A read that arrived before ``now`` may be answered under a lease that is valid at ``now``,
-        even if the process is stopped in between. Raises InternalError if the time goes back.
+        The time is valid until the next call to ``ready``. Read the clock *after* the input has arrived, whether it is
+        a local read or a message. A read that arrived before ``now`` may be served under a lease that is valid at
+        ``now``, even if the process is suspended in between. Raises InternalError if the time goes backwards.
         """
         if now < self._last_time:
             raise InternalError(f"{self.raft.id}: the time went back from {self._last_time} to {now}")
         self.raft.now = self._last_time = now
 
     def read_index(self, context: int) -> bool:
-        """Ask for a linearizable read position. Its ReadState has the same ``context``. False: no leader is known."""
+        """Request a linearizable read index, as a ReadState with ``context``. Return False if no leader is known."""
         return self.raft.read_index(context)
 
     def commit_as_sole_voter(self) -> None:
-        """On the only voter, before it leads: commit the durable log. Does nothing on other nodes."""
+        """Commit the durable log without waiting to be elected, if this node is the only voter."""
         self.raft.commit_as_sole_voter()
 
     def save_commit(self) -> None:
-        """Let the next ``ready`` write the commit index, unless it is written already, for the next restart."""
+        """Make the next ``ready`` persist the commit index, if it is unsaved, so that it survives a restart."""
         if self.raft.log.committed > self._hard_state.commit:
             self._commit_unsaved = True
 
     def send_commit(self) -> None:
-        """Send the commit index to the followers now, unless entries have carried it already."""
+        """Send the commit index to the followers now, unless it was already sent along with entries."""
         if self.raft.commit_unsent:
             replication.broadcast_append(self.raft)
 
     @property
     def snapshot_wanted(self) -> bool:
-        """Whether a member needs a newer snapshot than the newest one: take one of the current state."""
+        """Whether the runtime should take a new snapshot, because the latest one is too old for some member."""
         index = self.raft.snapshot_wanted_index
         return index > 0 and index > self.raft.log.snapshot().index
 
     def report_unreachable(self, node_id: str) -> None:
-        """Messages to the node, or the connection to it, were lost."""
+        """Report that the connection to the node, or messages sent to it, were lost."""
         if self.raft.role is Role.LEADER:
             replication.report_unreachable(self.raft, node_id)
 
     def report_down(self, node_id: str) -> None:
-        """A new connection to the node has failed: its process may have ended (failover.py)."""
+        """Report a failed attempt to connect to the node, whose process may have exited (see failover.py)."""
         failover.report_down(self.raft, node_id)
 
     def report_commit(self, index: int, term: int) -> None:
-        """A peer of this cluster knows that the entry with this index and term is committed."""
+        """Report that, according to a peer in this cluster, the entry with this index and term is committed."""
         elections.report_commit(self.raft, index, term)
 
     def report_snapshot(self, node_id: str, *, failed: bool) -> None:
-        """The snapshot of an InstallSnapshot was sent, or ``failed``."""
+        """Report whether sending the snapshot data for an InstallSnapshot message succeeded or failed."""
         if self.raft.role is Role.LEADER:
             replication.report_snapshot(self.raft, node_id, failed=failed)
 
     # -- output --------------------------------------------------------------------------------------------------------
 
     def has_ready(self) -> bool:
-        """Whether :meth:`ready` has anything to hand out."""
+        """Return whether :meth:`ready` would return any work."""
         raft = self.raft
         return bool(
             raft.messages
@@ -182,15 +182,16 @@ class RawNode:
         )
 
     def _hard_state_due(self) -> bool:
-        """Whether to write the hard state even without other data.
+        """Return whether the hard state must be written even if there is no other data.
 
-        A new commit index alone is worth no sync, except after save_commit: the leader tells it again after a restart.
+        Unless save_commit was called, a new commit index alone is not worth an fsync, because the leader resends it
+        after a restart.
         """
         raft, (term, vote, commit) = self.raft, self._hard_state
         return raft.term != term or raft.vote != vote or raft.commit_to_save > commit or self._commit_unsaved
 
     def ready(self) -> Ready:
-        """Hand out all work that there is now. Its parts may be empty."""
+        """Return all pending work. Any field of the result may be empty."""
         raft = self.raft
         raft.now = None
         messages, raft.messages = tuple(raft.messages), []
@@ -213,7 +214,7 @@ class RawNode:
         return write
 
     def persisted(self, write: Write) -> list[Message]:
-        """The write is durable and in the storage that the core reads; the messages that may be sent now.
+        """Report that the write is durable and visible in the core's storage. Return the messages that can now be sent.
 
         Raises InternalError if an earlier write has not completed.
         """
@@ -223,9 +224,9 @@ class RawNode:
         _, term, last_entry_id = self._writes.popleft()
         if write.snapshot is not None:
             raft.log.unstable.stable_snapshot_to(write.snapshot.index)
-        # While the write of an entry is under way, another leader may replace the entry, and a third leader may restore
-        # it. Then the end of the first write does not show what storage holds after the later ones (ABA). Within a term
-        # this cannot happen. A newer term causes a write of its own, which covers the whole log at that time.
+        # While an entry is being written, a second leader may replace it and a third may restore it. Completion of the
+        # first write then says nothing about what storage will hold after the later writes (the ABA problem). This
+        # cannot happen within a term. A newer term triggers its own write, which covers the whole log at that point.
         if term == raft.term:
             raft.log.unstable.stable_to(*last_entry_id)
         if write.hard_state is not None and write.hard_state.commit >= raft.commit_to_save:
@@ -239,17 +240,17 @@ class RawNode:
         return outgoing
 
     def apply_membership(self, entry: Entry) -> Membership:
-        """Apply a committed MEMBERSHIP entry; the new configuration."""
+        """Apply a committed MEMBERSHIP entry and return the new configuration."""
         self._commit_unsaved = True
         return reconfiguration.apply(self.raft, entry)
 
     def applied(self, entries: tuple[Entry, ...] | list[Entry]) -> None:
-        """These entries are applied: the next ones, in order, of those that ``ready`` has handed out."""
+        """Report that these entries have been applied. Entries must be reported in the order ``ready`` returns them."""
         if entries:
             self.raft.applied_to(entries[-1].index)
             if self.raft.role is Role.LEADER:
                 leader.reduce_uncommitted(self.raft, entries)
 
     def installed(self, index: int) -> None:
-        """The state of the received snapshot at ``index`` has replaced the applied state."""
+        """Report that the state machine has been restored from the received snapshot at ``index``."""
         self.raft.applied_to(index)

@@ -1,4 +1,4 @@
-"""The progress of each member, as a leader knows it, and the votes that a candidate has received."""
+"""Tracking of each member's replication progress on a leader, and of the votes received by a candidate."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ class ProgressState(enum.Enum):
     """How entries are sent to a member."""
 
     PROBE = "probe"
-    """It is not known where the logs match: send one message, then wait for its answer or for that of a heartbeat."""
+    """The match point is unknown. Send one message, then wait for a response to it or to a heartbeat."""
     REPLICATE = "replicate"
-    """The logs match: send without waiting for answers, as far as the window allows (thesis 10.2.1)."""
+    """The logs match. Pipeline messages without waiting for responses, up to the window size (thesis 10.2.1)."""
     SNAPSHOT = "snapshot"
-    """A snapshot is being sent: send no entries until it has arrived or failed."""
+    """A snapshot is being sent. Send no entries until the transfer completes or fails."""
 
 
 class Inflights:
-    """The window of messages with entries that were sent and are not acknowledged.
+    """The sliding window of AppendEntries messages that have been sent but not yet acknowledged.
 
-    It is full with ``size`` messages, or with ``bytes_max`` bytes (None: no limit). The last message may exceed the
-    bytes. Invariant: the indexes in the window ascend.
+    The window is full once it holds ``size`` messages or ``bytes_max`` bytes (None means no limit). The last message
+    may overshoot the byte limit. Invariant: the indexes in the window are in ascending order.
     """
 
     __slots__ = ("_bytes_max", "_size", "_window", "bytes")
@@ -36,9 +36,9 @@ class Inflights:
     def __init__(self, size: int, bytes_max: int | None) -> None:
         self._size = size
         self._bytes_max = bytes_max
-        # (index of the message's last entry, its bytes), oldest first.
+        # The (last entry index, size in bytes) of each message, oldest first.
         self._window: collections.deque[tuple[int, int]] = collections.deque()
-        # The bytes in the window, added up.
+        # The total size of the messages in the window.
         self.bytes = 0
 
     @property
@@ -47,19 +47,19 @@ class Inflights:
         return len(self._window)
 
     def add(self, index: int, size: int) -> None:
-        """A message of this size was sent; ``index`` is its last entry's. Raises InternalError when full."""
+        """Record a sent message of ``size`` bytes that ends at ``index``. Raises InternalError if already full."""
         if self.full():
             raise InternalError(f"sending entry {index} into a window full with {self.count} messages")
         self._window.append((index, size))
         self.bytes += size
 
     def free_le(self, index: int) -> None:
-        """The entries up to the index were acknowledged."""
+        """Remove the messages that are covered by an acknowledgement of ``index``."""
         while self._window and self._window[0][0] <= index:
             self.bytes -= self._window.popleft()[1]
 
     def full(self) -> bool:
-        """Whether nothing more may be sent."""
+        """Return whether the window has no room for another message."""
         return len(self._window) >= self._size or (self._bytes_max is not None and self.bytes >= self._bytes_max)
 
     def reset(self) -> None:
@@ -70,45 +70,45 @@ class Inflights:
 
 @dataclasses.dataclass(slots=True)
 class Progress:
-    """What the leader knows of one member's log."""
+    """The leader's view of one member's log."""
 
     inflights: Inflights
     """The unacknowledged messages while the state is REPLICATE; empty otherwise."""
     match: int = 0
-    """The highest index at which its log is known to match, durably. Never decreases within a term."""
+    """The highest index known to be durably replicated on the member. Never decreases within a term."""
     next: int = 1
-    """The next index to send: match < next. While REPLICATE, the entries in between are sent and unacknowledged."""
+    """The next index to send, always above ``match``. In the REPLICATE state, the entries in between are in flight."""
     state: ProgressState = ProgressState.PROBE
     pending_snapshot: int = 0
     """The index of the snapshot that is being sent while the state is SNAPSHOT, 0 otherwise."""
     recent_active: bool = False
-    """Whether it has sent a message since the last check of the quorum."""
+    """Whether the member has sent a message since the last quorum check."""
     paused: bool = False
-    """Whether AppendEntries wait for an answer: to a probe, or because the window is full."""
+    """Whether sending is paused until a response arrives, because a probe is outstanding or the window is full."""
     is_learner: bool = False
 
     def become_probe(self) -> None:
-        """It is not known any more where the logs match. After a snapshot, the first probe follows its index."""
+        """Switch to PROBE to find where the logs match. After a snapshot, probing starts just past its index."""
         # report_snapshot clears pending_snapshot first if the snapshot has failed.
         pending_snapshot = self.pending_snapshot if self.state is ProgressState.SNAPSHOT else 0
         self._reset(ProgressState.PROBE)
         self.next = max(self.match, pending_snapshot) + 1
 
     def become_replicate(self) -> None:
-        """The logs match at ``match``."""
+        """Switch to REPLICATE, now that the logs are known to agree up to ``match``."""
         self._reset(ProgressState.REPLICATE)
         self.next = self.match + 1
 
     def become_snapshot(self, index: int) -> None:
-        """A snapshot at the index was sent."""
+        """Switch to SNAPSHOT after sending a snapshot at ``index``."""
         self._reset(ProgressState.SNAPSHOT)
         self.pending_snapshot = index
         self.next = index + 1
 
     def sent_entries(self, count: int, size: int) -> None:
-        """An AppendEntries with ``count`` entries of ``size`` bytes was sent; a count of 0 is an empty message.
+        """Record that an AppendEntries was sent with ``count`` entries (possibly 0), totalling ``size`` bytes.
 
-        Raises InternalError while a snapshot is being sent, or when the window was full already.
+        Raises InternalError if a snapshot is being sent, or if the window was already full.
         """
         if self.state is ProgressState.REPLICATE:
             if count:
@@ -121,7 +121,7 @@ class Progress:
             raise InternalError("sending entries to a member that awaits a snapshot")
 
     def maybe_update(self, index: int) -> bool:
-        """The member has acknowledged the index. Returns whether ``match`` has grown: late answers change nothing."""
+        """Record an acknowledgement of ``index`` and return whether ``match`` advanced. Stale ones are ignored."""
         if index <= self.match:
             return False
         self.match = index
@@ -130,9 +130,9 @@ class Progress:
         return True
 
     def maybe_decrease_to(self, rejected: int, hint: int) -> bool:
-        """The logs do not match at ``rejected``, but may match at ``hint``. Returns whether ``next`` was set.
+        """Handle a rejection at ``rejected``, with a possible match at ``hint``. Return whether ``next`` was updated.
 
-        A rejection that contradicts newer knowledge is late, and is ignored.
+        A rejection that contradicts more recent information is stale, and is ignored.
         """
         if self.state is ProgressState.REPLICATE:
             if rejected <= self.match:
@@ -146,7 +146,7 @@ class Progress:
         return True
 
     def is_paused(self) -> bool:
-        """Whether entries must wait for an answer or for the end of a snapshot."""
+        """Return whether sending entries must wait for a response or for a snapshot transfer to finish."""
         return self.paused or self.state is ProgressState.SNAPSHOT
 
     def _reset(self, state: ProgressState) -> None:
@@ -157,7 +157,7 @@ class Progress:
 
 
 class Tracker:
-    """The members of one configuration: a leader's progress of each, a candidate's votes."""
+    """Per-member state for the current configuration: replication progress on a leader, and votes on a candidate."""
 
     def __init__(
         self, membership: Membership, *, inflight_messages_max: int, inflight_bytes_max: int | None = None
@@ -165,20 +165,20 @@ class Tracker:
         self._inflight_messages_max = inflight_messages_max
         self._inflight_bytes_max = inflight_bytes_max
         self.membership = Membership()
-        # One for each of membership.ids, in sorted order, so that runs of the simulator are reproducible.
+        # One item for each id in membership.ids, in sorted order so that simulator runs are reproducible.
         self.progress: dict[str, Progress] = {}
-        # The votes of the current election: node id -> granted. Only those of voters count.
+        # Maps each node id to whether it granted its vote in the current election. Only votes from voters count.
         self.votes: dict[str, bool] = {}
         self.switch(membership, 1)
 
     # -- members -------------------------------------------------------------------------------------------------------
 
     def voters(self) -> list[str]:
-        """The voters of both halves of the configuration, sorted."""
+        """Return the sorted ids of the voters in both halves of the configuration."""
         return sorted(self.membership.voters | self.membership.outgoing)
 
     def new_progress(self, node_id: str, last_index: int) -> Progress:
-        """The progress of a member that has not answered yet: the first probe follows ``last_index``."""
+        """Return the progress for a member that has not responded yet. Probing starts just past ``last_index``."""
         return Progress(
             Inflights(self._inflight_messages_max, self._inflight_bytes_max),
             next=last_index + 1,
@@ -186,10 +186,10 @@ class Tracker:
         )
 
     def switch(self, membership: Membership, next_index: int) -> None:
-        """Change to a new membership. Members that stay keep their progress; ``next_index`` is the first for new ones.
+        """Switch to a new membership. Existing members keep their progress, and new ones start at ``next_index``.
 
-        A new member counts as active until the next check of the quorum, because it had no time to answer. A member
-        with another incarnation is a new one: it does not have what the former one has acknowledged.
+        A new member counts as active until the next quorum check, because it has had no time to respond. A member whose
+        incarnation changed is treated as new, because it lacks the entries that its previous incarnation acknowledged.
         """
         for node_id, record in self.membership.members.items():
             later = membership.members.get(node_id)
@@ -208,28 +208,28 @@ class Tracker:
     # -- acknowledgements ----------------------------------------------------------------------------------------------
 
     def committed_index(self) -> int:
-        """The largest index that the quorum has acknowledged."""
+        """Return the highest index acknowledged by a quorum."""
         membership = self.membership
         match = {node_id: progress.match for node_id, progress in self.progress.items()}
         return joint_committed_index(membership.voters, membership.outgoing, match)
 
     def quorum_active(self) -> bool:
-        """Whether a quorum has sent messages since ``recent_active`` was last cleared (thesis 6.2)."""
+        """Return whether a quorum has sent messages since ``recent_active`` was last cleared (thesis 6.2)."""
         active = {node_id: progress.recent_active for node_id, progress in self.progress.items()}
         return self._result_of(active) is VoteResult.WON
 
     # -- votes ---------------------------------------------------------------------------------------------------------
 
     def reset_votes(self) -> None:
-        """Remove all votes: a new election begins."""
+        """Clear all votes for a new election."""
         self.votes = {}
 
     def record_vote(self, node_id: str, granted: bool) -> None:
-        """Record a vote. Only the first one of each node counts."""
+        """Record a vote. Only the first vote from each node counts."""
         self.votes.setdefault(node_id, granted)
 
     def tally(self) -> VoteResult:
-        """The result of the election so far."""
+        """Return the result of the election so far."""
         return self._result_of(self.votes)
 
     def _result_of(self, votes: dict[str, bool]) -> VoteResult:

@@ -1,8 +1,8 @@
-"""The decisions of a majority: the acknowledged index, and the result of a vote.
+"""Quorum calculations: the index that a majority has acknowledged, and the result of a vote.
 
-Each function exists for one set of voters and for a joint configuration, in which both sets must agree (thesis 4.3).
-There are no shortcuts here: to sort a few numbers is fast enough, and shortcuts in other implementations have lost
-commits.
+Each function has one variant for a single set of voters and one for a joint configuration, in which both sets must
+agree (thesis 4.3). There are deliberately no fast paths: sorting a few numbers is fast enough, and such optimizations
+have caused lost commits in other implementations.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ __all__ = [
 ]
 
 UNCONSTRAINED_INDEX: Final = 2**63 - 1
-"""The acknowledged index of an empty set of voters: it does not limit the other half of a joint configuration."""
+"""The acknowledged index for an empty set of voters, chosen so as not to limit the other half of a joint quorum."""
 
 
 class VoteResult(enum.Enum):
@@ -33,23 +33,24 @@ class VoteResult(enum.Enum):
 
 
 def committed_index(voters: Collection[str], match: Mapping[str, int]) -> int:
-    """The largest index that a majority has acknowledged; a voter that is absent from ``match`` has acknowledged 0."""
+    """Return the highest index acknowledged by a majority. A voter that is missing from ``match`` counts as 0."""
     if not voters:
         return UNCONSTRAINED_INDEX
     acknowledged = sorted([match.get(voter, 0) for voter in voters])
-    # The len // 2 + 1 largest numbers belong to a majority, and all of it has acknowledged the smallest of them.
+    # The len // 2 + 1 highest indexes form a majority, and each of those voters has acknowledged the lowest of them.
     return acknowledged[(len(acknowledged) - 1) // 2]
 
 
 def joint_committed_index(voters: Collection[str], outgoing: Collection[str], match: Mapping[str, int]) -> int:
-    """The largest index that a majority of each set has acknowledged."""
+    """Return the highest index acknowledged by a majority of both sets."""
     return min(committed_index(voters, match), committed_index(outgoing, match))
 
 
 def vote_result(voters: Collection[str], votes: Mapping[str, bool]) -> VoteResult:
-    """The result of the votes: voter -> granted, absent while it has not answered. Other nodes' votes do not count.
+    """Return the result of a vote, ignoring votes from non-voters.
 
-    An empty set of voters has won, so that it does not block the other half of a joint configuration.
+    ``votes`` maps each voter that has responded to whether it granted its vote. An empty set of voters always wins, so
+    that it does not block the other half of a joint configuration.
     """
     if not voters:
         return VoteResult.WON
@@ -64,7 +65,7 @@ def vote_result(voters: Collection[str], votes: Mapping[str, bool]) -> VoteResul
 
 
 def joint_vote_result(voters: Collection[str], outgoing: Collection[str], votes: Mapping[str, bool]) -> VoteResult:
-    """The result where both sets must grant: lost if one set has lost, won if both have won."""
+    """Return the result of a joint vote, which is lost if it is lost in either set, and won if it is won in both."""
     results = {vote_result(voters, votes), vote_result(outgoing, votes)}
     if VoteResult.LOST in results:
         return VoteResult.LOST

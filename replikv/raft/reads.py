@@ -1,19 +1,20 @@
-"""Linearizable reads without a log entry: by ReadIndex, or under a lease (thesis 6.4, 6.4.1).
+"""Linearizable reads that bypass the log, using either ReadIndex or a leader lease (thesis 6.4, 6.4.1).
 
-ReadIndex: the leader records its commit index when the read arrives. It answers when a majority has acknowledged a
-heartbeat that was sent after that, because then it was still the leader. Each read has a position in the leader's
-queue. A heartbeat carries the newest position, and its answer confirms all positions up to it. Positions never repeat
-within a leadership, and the queue ends with the leadership. So an old acknowledgement confirms only older reads.
+ReadIndex: the leader records its commit index when the read arrives. It responds once a majority has acknowledged a
+heartbeat sent after that point, which proves that it was still the leader. Each read has a position in the leader's
+queue. A heartbeat carries the latest position, and the response confirms all positions up to that one. Positions are
+never reused within a term, and the queue is discarded when the leader steps down, so an old acknowledgement can confirm
+only older reads.
 
-Lease: a member that answers a heartbeat votes for nobody for an election timeout after it received the heartbeat. So
-once a majority has answered, no majority elects another leader until an election timeout after the heartbeat was
-*sent*, and reads need no round. A lease counted from the answers would outlast these promises.
+Lease: a member that responds to a heartbeat does not vote for an election timeout after receiving it. Once a majority
+has responded, no other leader can be elected until an election timeout after the heartbeat was *sent*, so reads need no
+heartbeat round. A lease measured from the arrival of the responses would outlast the members' promises.
 
-The lease assumes two things of clocks. Each member's clock runs evenly, to within a tenth, over an election timeout.
-The leader's clock continues while its process is stopped (SIGSTOP) and while its machine sleeps. ReadIndex uses no
-clock.
+The lease makes two assumptions about clocks: each member's clock drifts by at most 10% over an election timeout, and
+the leader's clock keeps running while its process is stopped (SIGSTOP) or its host is suspended. ReadIndex does not
+rely on clocks.
 
-The functions take a ``Raft`` whose role is leader.
+These functions operate on a ``Raft`` instance in the leader role.
 """
 
 from __future__ import annotations
@@ -32,27 +33,27 @@ if TYPE_CHECKING:
 __all__ = ["CLOCK_DRIFT_MAX", "PendingRead", "ReadLease", "ReadQueue", "ReadState", "lease_ticks"]
 
 CLOCK_DRIFT_MAX = 0.1
-"""How much faster one member's clock may run than another's. Crystals are off by 0.0001; virtual machines by more."""
+"""The maximum relative drift between two members' clocks. Quartz clocks drift by about 0.0001, and VM clocks more."""
 
 ROUNDS_MAX = 64
-"""Rounds of heartbeats that wait to be confirmed. Older ones are forgotten, which only makes the lease shorter."""
+"""The maximum number of unconfirmed heartbeat rounds to track. Dropping older rounds only shortens the lease."""
 
 POSTPONED_READS_MAX = 65_536
-"""Reads that may wait for the leader's first commit. More are dropped; the asking peer repeats them."""
+"""The maximum number of reads waiting for the leader's first commit. Excess reads are dropped, and peers retry them."""
 
 
 # -- the queue ---------------------------------------------------------------------------------------------------------
 
 
 class ReadState(NamedTuple):
-    """A read of this node is linearizable once everything up to ``index`` is applied here."""
+    """A local read, which is linearizable once this node has applied everything up to ``index``."""
 
     context: int
     index: int  # type: ignore[assignment]  # hides tuple.index, which nobody calls on a read state
 
 
 class PendingRead(NamedTuple):
-    """A read that waits for a majority's acknowledgement of ``position``."""
+    """A read that is waiting for a majority to acknowledge ``position``."""
 
     position: int
     commit: int
@@ -61,32 +62,32 @@ class PendingRead(NamedTuple):
 
 
 class ReadQueue:
-    """The reads that a leader has not answered yet, of one leadership."""
+    """The reads that the leader has not answered yet. Each term has its own queue."""
 
     def __init__(self) -> None:
-        # The position of the last read that was added, or of a round of heartbeats without one; heartbeats carry it.
+        # The position of the latest read, or of a heartbeat round that had no read. Heartbeats carry this value.
         self.position = 0
-        # Ascending positions, and so ascending commit indexes.
+        # Ordered by position, and therefore also by commit index.
         self.pending: deque[PendingRead] = deque()
-        # Reads that arrived before the leader had committed in its own term. Until then its commit index may be older
-        # than what an earlier leader has acknowledged (thesis 6.4, step 1). (asker, context) in order of arrival.
+        # The (requester, context) of reads that arrived before the leader committed an entry in its term, oldest first.
+        # Until then, its commit index may be behind what an earlier leader acknowledged (thesis 6.4, step 1).
         self.postponed: deque[tuple[str, int]] = deque()
-        # Node id -> the highest position it acknowledged. Only grows.
+        # Maps each node id to the highest position that the node has acknowledged. Values never decrease.
         self.acknowledged: dict[str, int] = {}
 
     def add(self, commit: int, requester: str, context: int) -> int:
-        """Queue a read at the commit index; its position."""
+        """Queue a read at the given commit index and return its position."""
         self.position += 1
         self.pending.append(PendingRead(self.position, commit, requester, context))
         return self.position
 
     def acknowledge(self, node_id: str, position: int) -> None:
-        """The node has answered a heartbeat that carried this position."""
+        """Record that the node responded to a heartbeat that carried this position."""
         if position > self.acknowledged.get(node_id, 0):
             self.acknowledged[node_id] = position
 
     def confirmed(self, position: int) -> list[PendingRead]:
-        """Remove and return the reads that a majority has confirmed, by answering up to ``position``."""
+        """Remove and return the reads up to ``position``, which a majority has confirmed."""
         ready = []
         while self.pending and self.pending[0].position <= position:
             ready.append(self.pending.popleft())
@@ -97,48 +98,48 @@ class ReadQueue:
 
 
 def lease_ticks(election_ticks: int) -> float:
-    """How long a lease lasts: a member counts its first tick at once, so an election timeout may be one tick short."""
+    """Return the lease duration. A member's first tick may come immediately, so its timeout can be one tick short."""
     return (election_ticks - 1) * (1 - CLOCK_DRIFT_MAX)
 
 
 class ReadLease:
-    """The lease of one leadership. Times are the runtime's, in ticks.
+    """A leader's read lease for one term. Times are in ticks of the runtime's clock.
 
-    A round of heartbeats is identified by its position in the leader's queue of reads: heartbeats carry it, and answers
-    repeat it.
+    A heartbeat round is identified by its position in the leader's read queue, which heartbeats carry and responses
+    echo.
     """
 
     def __init__(self, election_ticks: int) -> None:
         self._ticks = lease_ticks(election_ticks)
-        # (position, when sent) of the rounds not confirmed yet; both grow.
+        # The (position, send time) of each unconfirmed round, in ascending order of both.
         self._rounds: deque[tuple[int, float]] = deque(maxlen=ROUNDS_MAX)
         self.expires = -math.inf
-        """Until when no other leader can have been elected. Only :meth:`revoke` moves it back."""
-        # Whether the leader has sent TimeoutNow: the promises of others do not bind that node, and the leader does not
-        # know when it campaigns.
+        """The time until which no other leader can be elected. Only :meth:`revoke` moves it backwards."""
+        # Whether the leader has sent TimeoutNow. The recipient's campaign overrides the other members' promises, and
+        # the leader cannot tell when that campaign will start.
         self._disabled = False
 
     def sent(self, position: int, now: float) -> None:
-        """A round of heartbeats is sent, not before ``now``."""
+        """Record a heartbeat round that is sent no earlier than ``now``."""
         self._rounds.append((position, now))
 
     def confirm(self, position: int) -> None:
-        """A majority has answered the round at this position."""
+        """Extend the lease, now that a majority has responded to the round at this position."""
         while self._rounds and self._rounds[0][0] <= position:
             _, sent = self._rounds.popleft()
             self.expires = max(self.expires, sent + self._ticks)
 
     def holds(self, now: float | None) -> bool:
-        """Whether a read that arrived before ``now`` may be served; never when the time is not known."""
+        """Return whether a read that arrived before ``now`` may be served. Always False if the time is unknown."""
         return now is not None and now < self.expires and not self._disabled
 
     def revoke(self) -> None:
-        """The voters have changed: the members that promised may no longer be a majority. New rounds count again."""
+        """Revoke the lease until a new round is confirmed. After a voter change, old promises may not be a majority."""
         self._rounds.clear()
         self.expires = -math.inf
 
     def disable(self) -> None:
-        """There is no lease any more in this leadership."""
+        """Disable the lease for the rest of this term."""
         self._disabled = True
 
 
@@ -146,7 +147,7 @@ class ReadLease:
 
 
 def add_read(raft: Raft, requester: str, context: int) -> None:
-    """Answer a read under the lease. Without a lease, queue it and send a round of heartbeats."""
+    """Serve a read under the lease or, if there is no lease, queue the read and send a round of heartbeats."""
     if not replication.committed_in_own_term(raft):
         if len(raft.reads.postponed) < POSTPONED_READS_MAX:
             raft.reads.postponed.append((requester, context))
@@ -160,7 +161,7 @@ def add_read(raft: Raft, requester: str, context: int) -> None:
 
 
 def release_postponed(raft: Raft) -> None:
-    """Begin the postponed reads, once an entry of the leader's own term is committed."""
+    """Start the postponed reads once an entry from the leader's own term is committed."""
     if not raft.reads.postponed or not replication.committed_in_own_term(raft):
         return
     position = 0
@@ -173,13 +174,13 @@ def release_postponed(raft: Raft) -> None:
 
 
 def quorum_changed(raft: Raft) -> None:
-    """The voters have changed: earlier answers may be a quorum now, and no further answer may arrive."""
+    """Recheck reads after a voter change. Earlier responses may now form a quorum, and no more may be coming."""
     release_postponed(raft)
     _answer_confirmed(raft)
 
 
 def acknowledge(raft: Raft, node_id: str, position: int) -> None:
-    """The node has answered a heartbeat that carried this position, as a follower of this leader."""
+    """Handle a follower's response to a heartbeat from this leader that carried ``position``."""
     raft.reads.acknowledge(node_id, position)
     if raft.config.read_lease:
         raft.lease.confirm(_confirmed_position(raft))

@@ -1,16 +1,16 @@
 """Membership changes in the log (thesis 4; changer.py computes the configurations).
 
-A configuration takes effect when its entry is *applied*, as in etcd, not when it is appended as in the thesis. This is
-safe for three reasons:
+A configuration takes effect when its entry is *applied*, as in etcd, rather than when it is appended, as in the thesis.
+This is safe for three reasons:
 
-- At most one change is under way.
-- A node with a committed change that it has not applied does not campaign.
-- An entry that was proposed after a change was applied carries the commit index of that change. So each node that has
-  the entry on disk knows that the change is committed.
+- At most one change is in progress at a time.
+- A node does not campaign while it has a committed but unapplied change.
+- An entry that is proposed after a change was applied is sent with a commit index that covers the change. Every node
+  that has the entry on disk therefore knows that the change is committed.
 
-So two configurations that are in use at the same time are at most one change apart, and their majorities overlap.
+As a result, any two configurations in use at the same time are at most one change apart, and their majorities overlap.
 
-Functions on a ``Raft``.
+These functions operate on a ``Raft`` instance.
 """
 
 from __future__ import annotations
@@ -39,17 +39,17 @@ def check(raft: Raft, change: MembershipChange) -> None:
             f" {raft.log.applied} is",
             pending,
         )
-    # This check is exact: no entry between the applied index and this one changes the membership.
+    # This check is exact, because no entry between the applied index and the new entry changes the membership.
     changer.apply_change(raft.tracker.membership, change, raft.log.last_index() + 1)
 
 
 def apply(raft: Raft, entry: Entry) -> Membership:
-    """Apply a committed membership entry, in log order; the new configuration."""
+    """Apply a committed membership entry and return the new configuration. Entries must be applied in log order."""
     before = raft.tracker.membership
     if entry.index <= raft.membership_index:
-        return before  # a snapshot that includes this entry arrived after the entry was handed out
+        return before  # a snapshot that covers this entry arrived while the entry was waiting to be applied
     if not before.voters:
-        # A node that starts with an empty log needs the first configuration, or a snapshot.
+        # A node that starts with an empty log needs either the initial configuration or a snapshot.
         raise InternalError(f"entry {entry.index} changes the membership, without the configuration before it")
     try:
         after = changer.apply_change(before, MembershipChange.decode(entry.data), entry.index)
@@ -58,8 +58,8 @@ def apply(raft: Raft, entry: Entry) -> Membership:
     raft.membership_index = entry.index
     if raft.role is Role.LEADER:
         for node_id in sorted(before.ids - after.ids - {raft.id}):
-            replication.send_commit(raft, node_id)  # the last message to the node: it learns of its removal
-    # The last entry, not the end of the log, so that the first probe of a new member has an entry (as in etcd).
+            replication.send_commit(raft, node_id)  # this final message informs the node of its removal
+    # Start at the last entry rather than after it, so that a new member's first probe carries an entry (as in etcd).
     raft.tracker.switch(after, max(raft.log.last_index(), 1))
     if raft.role is not Role.LEADER:
         if raft.role is not Role.FOLLOWER and not after.is_voter(raft.id):
@@ -76,7 +76,7 @@ def apply(raft: Raft, entry: Entry) -> Membership:
 
 
 def _on_members_changed(raft: Raft) -> None:
-    """Commit what a smaller quorum allows, and send entries to new members without waiting for the next proposal."""
+    """Commit whatever the new quorum allows, and send entries to new members without waiting for the next proposal."""
     if replication.maybe_commit(raft):
         replication.broadcast_append(raft)
     else:
@@ -87,10 +87,10 @@ def _on_members_changed(raft: Raft) -> None:
 
 
 def _begin_step_down(raft: Raft) -> None:
-    """This leader is no voter any more: it sends the commit index, and transfers leadership (thesis 4.2.2).
+    """Send the commit index and transfer leadership, because this leader is no longer a voter (thesis 4.2.2).
 
-    It leads, without counting itself, until the successor campaigns, but for an election timeout at most. A leader that
-    stepped down at once could be the only member that knows the commit of its removal.
+    The node remains leader, without counting itself in the quorum, until the successor campaigns or an election timeout
+    elapses. If it stepped down immediately, it could be the only member that knows its removal is committed.
     """
     if replication.maybe_commit(raft) or raft.commit_unsent:
         replication.broadcast_append(raft)
@@ -101,10 +101,10 @@ def _begin_step_down(raft: Raft) -> None:
 
 
 def maybe_leave_joint(raft: Raft) -> None:
-    """Propose to leave the joint configuration, if it leaves automatically and no change or transfer is under way.
+    """Propose leaving the joint configuration, if ``auto_leave`` is set and no change or transfer is in progress.
 
-    Every leader does this after it has applied entries, and at each heartbeat. The leader that entered the joint
-    configuration may have lost leadership, and a transfer may have prevented an earlier proposal (etcd#12136).
+    Every leader calls this after applying entries and on each heartbeat, because the leader that entered the joint
+    configuration may have lost leadership, or a transfer may have blocked an earlier proposal (etcd#12136).
     """
     if (
         raft.role is Role.LEADER

@@ -1,6 +1,6 @@
-"""The messages of a leader: entries, snapshots, heartbeats, the commit index (paper 5.3, 7; thesis 10.2).
+"""The messages that a leader sends: entries, snapshots, heartbeats and the commit index (paper 5.3, 7; thesis 10.2).
 
-Functions on a ``Raft`` whose role is leader.
+These functions operate on a ``Raft`` instance in the leader role.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ if TYPE_CHECKING:
 __all__ = ["idle_learner_ticks", "idle_voter_ticks"]
 
 LEARNER_HEARTBEATS = 3
-"""Heartbeats per election timeout to a learner that lacks entries. It counts as alive if it answers one of them."""
+"""The heartbeats sent to a lagging learner per election timeout. The learner counts as alive if it responds to any."""
 
 
 # -- the leader's log --------------------------------------------------------------------------------------------------
 
 
 def append(raft: Raft, data: bytes, kind: EntryKind) -> int:
-    """Append one entry to the leader's log; its index. The leader acknowledges it only when it is durable."""
+    """Append an entry to the leader's log and return its index. The leader acknowledges it only once it is durable."""
     raft.uncommitted_bytes += len(data)
     index = raft.log.last_index() + 1
     raft.log.append([Entry(index, raft.term, data, kind)])
@@ -35,18 +35,18 @@ def append(raft: Raft, data: bytes, kind: EntryKind) -> int:
 
 
 def maybe_commit(raft: Raft) -> bool:
-    """Commit the entries that a majority has on disk, if the last is of the current term (paper 5.4.2).
+    """Commit the entries that a majority has persisted, if the last one is from the current term (paper 5.4.2).
 
-    A membership change is committed here only when the commit index is on this leader's disk; then
-    ``Raft.commit_saved`` continues. The reason: a removed member ends as soon as it receives the commit index. A leader
-    that lost the commit index in a power failure would then wait for votes of members that have ended.
+    A membership change is not committed until the new commit index is on the leader's disk, at which point
+    ``Raft.commit_saved`` finishes the job. This is because a removed member shuts down as soon as it receives the
+    commit index. A leader that lost that index in a power failure would then wait for votes from members that are gone.
     """
     log = raft.log
     index = raft.tracker.committed_index()
     pending = raft.pending_membership_index
     if log.committed < pending <= index and log.matches(index, raft.term):
         if raft.commit_to_save >= pending:
-            return False  # the write is under way
+            return False  # the write is already in progress
         if log.changes_membership(log.committed + 1, index):
             raft.commit_to_save = index
             return False
@@ -54,7 +54,7 @@ def maybe_commit(raft: Raft) -> bool:
 
 
 def committed_in_own_term(raft: Raft) -> bool:
-    """Whether the commit index covers everything that earlier leaders have acknowledged (thesis 6.4)."""
+    """Return whether the commit index covers everything that earlier leaders acknowledged (thesis 6.4)."""
     return raft.log.term(raft.log.committed) == raft.term
 
 
@@ -62,7 +62,7 @@ def committed_in_own_term(raft: Raft) -> bool:
 
 
 def broadcast_append(raft: Raft) -> None:
-    """Send each member the entries that it lacks, as far as its flow control allows."""
+    """Send each member the entries that it is missing, as far as flow control allows."""
     raft.commit_unsent = False
     for node_id in raft.tracker.progress:
         if node_id != raft.id:
@@ -70,9 +70,9 @@ def broadcast_append(raft: Raft) -> None:
 
 
 def broadcast_heartbeat(raft: Raft) -> None:
-    """Send a round of heartbeats to the voters. Their answers show that no other leader was elected."""
+    """Send a round of heartbeats to the voters. Their responses prove that no other leader has been elected."""
     if raft.config.read_lease and raft.now is not None:
-        # The new position, without a read, distinguishes the answers to this round from earlier ones.
+        # Advance the position even though there is no read, to distinguish this round's responses from earlier ones.
         raft.reads.position += 1
         raft.reads.acknowledge(raft.id, raft.reads.position)
         raft.lease.sent(raft.reads.position, raft.now)
@@ -82,27 +82,27 @@ def broadcast_heartbeat(raft: Raft) -> None:
 
 
 def idle_voter_ticks(election_ticks: int) -> int:
-    """The ticks between the heartbeats to the voters of a quiet cluster. An election timeout has at least five."""
+    """Return the heartbeat interval, in ticks, for voters in an idle cluster. At least five fit an election timeout."""
     return 2 if election_ticks >= 10 else 1
 
 
 def heartbeat_voters(raft: Raft) -> None:
-    """Send the heartbeats of a tick to the voters. In a quiet cluster, they are most of the work of all peers."""
+    """Send this tick's heartbeats to the voters. They are throttled when idle, as they are then most of the load."""
     throttled = raft.idle and not raft.config.read_lease
     if not throttled or raft.heartbeats % idle_voter_ticks(raft.config.election_ticks) == 0:
         broadcast_heartbeat(raft)
 
 
 def idle_learner_ticks(election_ticks: int) -> int:
-    """The ticks between the heartbeats to a learner that has the whole log. Less than an election timeout."""
+    """Return the heartbeat interval, in ticks, for an up-to-date learner. It is shorter than an election timeout."""
     return max(1, election_ticks * 7 // 10)
 
 
 def heartbeat_learners(raft: Raft) -> None:
-    """Send heartbeats to learners, in turn, a few times per election timeout: learners start no election.
+    """Send staggered heartbeats to learners. A few per election timeout suffice, since learners never start elections.
 
-    A learner that is being probed receives every heartbeat, as a voter does: its answer triggers the next probe.
-    Those with the whole log receive the fewest, and all at one tick, which wakes the leader least often.
+    A learner that is being probed receives every heartbeat, like a voter, because its response triggers the next probe.
+    Up-to-date learners receive the fewest heartbeats, all on the same tick, to minimize wakeups on the leader.
     """
     stride = max(1, raft.config.election_ticks // LEARNER_HEARTBEATS)
     raft.heartbeats += 1
@@ -118,21 +118,21 @@ def heartbeat_learners(raft: Raft) -> None:
 
 
 def send_heartbeat(raft: Raft, node_id: str) -> None:
-    """Send one member a heartbeat. Its commit index is never above the index at which the logs are known to match."""
+    """Send a heartbeat to one member, with the commit index capped at the member's match index."""
     commit = min(raft.tracker.progress[node_id].match, raft.log.committed)
     raft.send(Heartbeat(to=node_id, commit=commit, read_position=raft.reads.position))
 
 
 def send_commit(raft: Raft, node_id: str) -> None:
-    """Send one member the commit index, even if its flow control is paused."""
+    """Send the commit index to one member, even if flow control has paused replication to it."""
     if not send_append(raft, node_id):
         send_heartbeat(raft, node_id)
 
 
 def send_append(raft: Raft, node_id: str, *, empty: bool = True) -> bool:
-    """Send the node the entries that it lacks, or a snapshot; whether a message was sent.
+    """Send the node its missing entries, or a snapshot. Return whether a message was sent.
 
-    ``empty``: send a message also without entries, for the commit index or as a probe.
+    If ``empty`` is true, send a message even if there are no entries, to carry the commit index or act as a probe.
     """
     progress = raft.tracker.progress[node_id]
     if progress.is_paused():
@@ -140,7 +140,7 @@ def send_append(raft: Raft, node_id: str, *, empty: bool = True) -> bool:
     previous_index = progress.next - 1
     try:
         previous_term = raft.log.term(previous_index)
-        # With a full window an empty message is still sent: it carries the commit index.
+        # If the window is full, still send an empty message to carry the commit index.
         full = progress.inflights.full()
         entries = [] if full else raft.log.entries(progress.next, raft.config.message_bytes_max)
     except CompactedIndexError:
@@ -177,7 +177,7 @@ def _send_snapshot(raft: Raft, node_id: str, progress: Progress) -> bool:
     if snapshot.index == 0:
         raise InternalError(f"{node_id} needs entry {progress.next}, which is compacted without a snapshot")
     if node_id not in snapshot.membership.ids:
-        # The snapshot is older than the node's membership, and the node would reject it. A new snapshot is needed.
+        # The snapshot predates the node's membership, so the node would reject it. Request a new snapshot.
         raft.snapshot_wanted_index = max(raft.membership_index, snapshot.index + 1)
         return False
     progress.become_snapshot(snapshot.index)
@@ -185,18 +185,18 @@ def _send_snapshot(raft: Raft, node_id: str, progress: Progress) -> bool:
     return True
 
 
-# -- reports of the transport ------------------------------------------------------------------------------------------
+# -- reports from the transport ----------------------------------------------------------------------------------------
 
 
 def report_unreachable(raft: Raft, node_id: str) -> None:
-    """Messages to the node are being lost: probe its log again, one message at a time."""
+    """Go back to probing the node, one message at a time, because messages to it are being lost."""
     progress = raft.tracker.progress.get(node_id)
     if progress is not None and progress.state is ProgressState.REPLICATE:
         progress.become_probe()
 
 
 def report_snapshot(raft: Raft, node_id: str, *, failed: bool) -> None:
-    """The node has received the snapshot, or ``failed`` to. The next heartbeat triggers a probe."""
+    """Record the outcome of sending a snapshot to the node. The next heartbeat triggers a probe."""
     progress = raft.tracker.progress.get(node_id)
     if progress is None or progress.state is not ProgressState.SNAPSHOT:
         return

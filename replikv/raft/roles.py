@@ -1,21 +1,20 @@
-"""The roles of a node, and the only transitions between them.
+"""The roles of a node, and the allowed transitions between them.
 
 1.  A node starts as a follower.
-2.  A follower that receives no message of a leader for an election timeout asks for pre-votes (pre-candidate). Without
-    pre-vote it campaigns at once (candidate).
-3.  A pre-candidate with the pre-votes of a majority becomes a candidate. Only then does it raise its term (thesis 9.6).
-4.  A candidate with the votes of a majority becomes leader. If no candidate is elected, it campaigns again in a new
-    term. A single voter takes the same steps with its own votes.
-5.  A node that receives a newer term becomes a follower, and so does a candidate that receives a message of the leader
-    of its term.
-6.  A leader always becomes a follower first, never a candidate. It steps down when it receives a newer term, when it
-    receives nothing from a majority for an election timeout (thesis 6.2), or when it is no voter any more (4.2.2).
-7.  During a leadership transfer the old leader leads until it receives the newer term of its successor (thesis 3.10).
-    The successor, a follower, becomes a candidate at once.
-8.  Learners and removed nodes stay followers.
+2.  A follower that does not hear from a leader for an election timeout becomes a pre-candidate and requests pre-votes.
+    If pre-vote is disabled, it becomes a candidate directly.
+3.  A pre-candidate that wins the pre-vote becomes a candidate. Only then does it increment its term (thesis 9.6).
+4.  A candidate that receives votes from a majority becomes leader. If no candidate is elected, it campaigns again in a
+    new term. A sole voter goes through the same steps, using only its own votes.
+5.  A node that sees a newer term becomes a follower, and so does a candidate that hears from the current term's leader.
+6.  A leader always steps down to follower, never directly to candidate. It does so when it sees a newer term, has not
+    heard from a majority for an election timeout (thesis 6.2), or is no longer a voter (4.2.2).
+7.  During a leadership transfer, the old leader remains leader until it sees its successor's newer term (thesis 3.10).
+    The successor goes straight from follower to candidate.
+8.  Learners and removed nodes remain followers.
 
-Two transitions happen only in tests that set the role by hand: from leader to leader, as in etcd, and from
-pre-candidate to leader.
+Two transitions occur only in tests that set the role by hand: leader to leader (as in etcd), and pre-candidate to
+leader.
 """
 
 from __future__ import annotations
@@ -64,7 +63,7 @@ TRANSITIONS: Final[Mapping[Role, Mapping[Role, str]]] = MappingProxyType(
         },
     }
 )
-"""Role -> next role -> condition. A test draws the diagram in ``docs/architecture.md`` from this table."""
+"""The condition for each transition, keyed by old and then new role. A test renders it in ``docs/architecture.md``."""
 
 
 def check_transition(before: Role, after: Role) -> None:

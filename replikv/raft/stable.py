@@ -1,7 +1,8 @@
-"""The durable part of the log as the core reads it: a protocol, and its implementation in memory.
+"""The core's view of the durable part of the log: a protocol, and an in-memory implementation.
 
-Reads never block: all durable entries that are not compacted are in memory. The disk storage keeps a
-``MemoryStorage`` for this, its image. The core hands out what must become durable as ``Write``, in order.
+Reads never block, because all durable entries that have not been compacted are kept in memory. The disk storage
+maintains a ``MemoryStorage`` as its in-memory image for this purpose. The core emits the data to persist as an ordered
+sequence of ``Write`` objects.
 """
 
 from __future__ import annotations
@@ -27,11 +28,11 @@ class UnavailableIndexError(Exception):
 
 @dataclasses.dataclass(slots=True)
 class Write:
-    """Data that must become durable together, and the messages that wait for it.
+    """Data that must be persisted together, and the messages that are waiting for it.
 
-    A storage makes ``snapshot``, ``entries`` and ``hard_state`` durable in this order: the snapshot replaces the whole
-    log before its index, entries replace everything from the first one's index on. Writes complete in the order in
-    which they were handed out. ``RawNode.persisted`` returns ``responses``; storage ignores them.
+    Storage persists ``snapshot``, ``entries`` and ``hard_state``, in that order. The snapshot replaces the whole log up
+    to its index, and the entries replace everything at or after the first new index. Writes complete in the order they
+    were issued. Storage ignores ``responses``, which are returned by ``RawNode.persisted``.
     """
 
     hard_state: HardState | None = None
@@ -41,64 +42,64 @@ class Write:
 
     @property
     def must_sync(self) -> bool:
-        """Whether there is data to make durable. Otherwise the write only keeps its place in the order."""
+        """Whether there is any data to persist. If not, the write serves only to preserve ordering."""
         return bool(self.entries) or self.hard_state is not None or self.snapshot is not None
 
 
 class StableStorage(Protocol):
-    """The durable state as the core reads it. Access to an element is O(1); nothing blocks.
+    """The core's read-only view of the durable state. Element access is O(1), and no method blocks.
 
     Invariant: ``snapshot().index == first_index() - 1`` or lower, ``last_index() >= first_index() - 1``, and the term
     at ``first_index() - 1`` is known.
     """
 
     def initial_state(self) -> tuple[HardState, Membership]:
-        """The hard state, and the membership of the newest snapshot."""
+        """Return the hard state and the latest snapshot's membership."""
         ...
 
     def entries(self, low: int, high: int, bytes_max: int | None = None) -> list[Entry]:
-        """The entries of [low, high): at least one, then as many as fit ``bytes_max`` (their ``size`` added up).
+        """Return the entries in [low, high), limited to a total ``size`` of ``bytes_max`` but always at least one.
 
         Raises CompactedIndexError for ``low < first_index()``, UnavailableIndexError for ``high > last_index() + 1``.
         """
         ...
 
     def term(self, index: int) -> int:
-        """The term at the index, known for [first_index() - 1, last_index()].
+        """Return the term at the index, which must be in [first_index() - 1, last_index()].
 
         Raises CompactedIndexError below that range and UnavailableIndexError above it.
         """
         ...
 
     def first_index(self) -> int:
-        """The first index that ``entries`` can return; last_index() + 1 when there is none."""
+        """Return the first index available from ``entries``, or last_index() + 1 if there is none."""
         ...
 
     def last_index(self) -> int:
-        """The last index in the log; first_index() - 1 when it is empty."""
+        """Return the last index in the log, or first_index() - 1 if the log is empty."""
         ...
 
     def snapshot(self) -> SnapshotMetadata:
-        """The newest durable snapshot. Before the first one: index 0 and the first membership."""
+        """Return the latest durable snapshot or, if there is none yet, index 0 with the initial membership."""
         ...
 
 
 class MemoryStorage:
-    """A ``StableStorage`` in memory: the whole storage of a peer without a disk, the image of one with a disk."""
+    """An in-memory ``StableStorage``. It is a diskless peer's only storage, and otherwise mirrors the disk."""
 
     def __init__(self, membership: Membership | None = None) -> None:
         self.hard_state = HardState()
         self._snapshot = SnapshotMetadata(0, 0, membership or Membership())
-        # (index, term) of the entry before the first: the last compacted one, or the snapshot.
+        # The (index, term) just before the first entry, taken from the last compacted entry or the snapshot.
         self._base_index = 0
         self._base_term = 0
         # _entries[i] has index _base_index + 1 + i.
         self._entries: list[Entry] = []
-        # The sum of the sizes of _entries.
+        # The total size of _entries.
         self._bytes = 0
 
     def copy(self) -> MemoryStorage:
-        """A storage with the same state, which changes on its own."""
+        """Return an independent copy of this storage."""
         other = MemoryStorage()
         other.hard_state, other._snapshot = self.hard_state, self._snapshot
         other._base_index, other._base_term = self._base_index, self._base_term
@@ -108,19 +109,19 @@ class MemoryStorage:
     # -- reading -------------------------------------------------------------------------------------------------------
 
     def initial_state(self) -> tuple[HardState, Membership]:
-        """As :meth:`StableStorage.initial_state`."""
+        """Implement :meth:`StableStorage.initial_state`."""
         return self.hard_state, self._snapshot.membership
 
     def first_index(self) -> int:
-        """As :meth:`StableStorage.first_index`."""
+        """Implement :meth:`StableStorage.first_index`."""
         return self._base_index + 1
 
     def last_index(self) -> int:
-        """As :meth:`StableStorage.last_index`."""
+        """Implement :meth:`StableStorage.last_index`."""
         return self._base_index + len(self._entries)
 
     def term(self, index: int) -> int:
-        """As :meth:`StableStorage.term`."""
+        """Implement :meth:`StableStorage.term`."""
         offset = index - self._base_index
         if offset < 0:
             raise CompactedIndexError(index)
@@ -131,14 +132,14 @@ class MemoryStorage:
         return self._entries[offset - 1].term
 
     def entries(self, low: int, high: int, bytes_max: int | None = None) -> list[Entry]:
-        """As :meth:`StableStorage.entries`. O(entries returned)."""
+        """Implement :meth:`StableStorage.entries`. O(entries returned)."""
         if low <= self._base_index:
             raise CompactedIndexError(low)
         if high > self.last_index() + 1:
             raise UnavailableIndexError(high)
         start, stop = low - self._base_index - 1, high - self._base_index - 1
         if bytes_max is not None:
-            # Not limit_size: that would copy all entries that a slow follower lacks for each page.
+            # Avoid limit_size, which would mean copying a slow follower's entire backlog for every page.
             total = 0
             for position in range(start, stop):
                 total += self._entries[position].size
@@ -148,18 +149,18 @@ class MemoryStorage:
         return self._entries[start:stop]
 
     def snapshot(self) -> SnapshotMetadata:
-        """As :meth:`StableStorage.snapshot`."""
+        """Implement :meth:`StableStorage.snapshot`."""
         return self._snapshot
 
     @property
     def log_bytes(self) -> int:
-        """The sum of the sizes of all entries."""
+        """The total size of all entries."""
         return self._bytes
 
     # -- writing -------------------------------------------------------------------------------------------------------
 
     def apply(self, write: Write) -> None:
-        """Apply a write that is durable now."""
+        """Apply a write that has become durable."""
         if write.snapshot is not None:
             self.install(write.snapshot)
         if write.entries:
@@ -168,7 +169,7 @@ class MemoryStorage:
             self.hard_state = write.hard_state
 
     def append(self, entries: tuple[Entry, ...] | list[Entry]) -> None:
-        """Replace all entries from the first one's index on. Compacted entries are ignored.
+        """Append the entries, replacing any at or after the first new index. Already compacted entries are ignored.
 
         Raises InternalError if there would be a gap.
         """
@@ -185,7 +186,7 @@ class MemoryStorage:
     def compact(self, index: int) -> None:
         """Remove the entries up to and including ``index``.
 
-        Raises CompactedIndexError if they are compacted already, UnavailableIndexError beyond the last index.
+        Raises CompactedIndexError if they are already compacted, and UnavailableIndexError if the index is too high.
         """
         if index <= self._base_index:
             raise CompactedIndexError(index)
@@ -198,9 +199,9 @@ class MemoryStorage:
         self._base_index, self._base_term = index, term
 
     def record_snapshot(self, snapshot: SnapshotMetadata) -> None:
-        """A snapshot that this node has taken is durable. The entries stay until :meth:`compact`.
+        """Record that a snapshot taken by this node is durable. The entries are kept until :meth:`compact` is called.
 
-        Raises InternalError if it is older than the newest one, or beyond the log.
+        Raises InternalError if the snapshot is older than the latest one, or does not match the log.
         """
         if snapshot.index < self._snapshot.index:
             raise InternalError(f"snapshot at {snapshot.index} is older than the newest, at {self._snapshot.index}")
@@ -211,9 +212,9 @@ class MemoryStorage:
         self._snapshot = snapshot
 
     def install(self, snapshot: SnapshotMetadata) -> None:
-        """A received snapshot replaces the whole log.
+        """Replace the whole log with a received snapshot.
 
-        Raises InternalError if it is older than the newest one.
+        Raises InternalError if the snapshot is older than the latest one.
         """
         if snapshot.index < self._snapshot.index:
             raise InternalError(f"snapshot at {snapshot.index} is older than the newest, at {self._snapshot.index}")
@@ -223,7 +224,7 @@ class MemoryStorage:
 
 
 def limit_size(entries: list[Entry], bytes_max: int) -> list[Entry]:
-    """At least one entry, then as many as fit."""
+    """Return as many leading entries as fit in ``bytes_max``, but always at least one."""
     total = 0
     for count, entry in enumerate(entries):
         total += entry.size

@@ -1,9 +1,9 @@
 """Leadership transfer (thesis 3.10): bring the successor up to date, then send it TimeoutNow, so that it campaigns.
 
-Meanwhile the leader rejects proposals, so that the successor can catch up. A transfer that takes longer than an
-election timeout is cancelled, and the leader continues.
+The leader rejects proposals during the transfer, so that the successor can catch up. A transfer that takes longer than
+an election timeout is cancelled, and the leader resumes normal operation.
 
-Functions on a ``Raft`` whose role is leader.
+These functions operate on a ``Raft`` instance in the leader role.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ __all__: list[str] = []
 
 
 def begin(raft: Raft, to: str) -> bool:
-    """Begin a transfer to the node, in place of any other; whether a transfer is under way now.
+    """Start a transfer to the node, replacing any other transfer. Return whether a transfer is now in progress.
 
-    Does nothing if the node is no voter. The leader's own id only cancels a transfer. A second call for the same node
-    does not extend the time.
+    Does nothing if the node is not a voter. Passing the leader's own id just cancels the current transfer. Calling this
+    again for the same node does not extend the timeout.
     """
     if to not in raft.tracker.membership.voters:
         return False
@@ -42,27 +42,27 @@ def begin(raft: Raft, to: str) -> bool:
 
 
 def send_timeout_now(raft: Raft) -> bool:
-    """Ask the successor to campaign, if it has the whole log; whether the message was sent."""
+    """Tell the successor to campaign, if it has the whole log. Return whether the message was sent."""
     progress = raft.tracker.progress.get(raft.transferee)
     if progress is None or progress.match != raft.log.last_index():
         return False
-    # The votes for the successor break the promises behind the lease, as soon as this message arrives.
+    # As soon as this message arrives, votes for the successor can break the promises that the lease relies on.
     raft.lease.disable()
     raft.send(TimeoutNow(to=raft.transferee))
     return True
 
 
 def abort_unless_voter(raft: Raft) -> None:
-    """Cancel the transfer if the successor is no voter in the new configuration."""
+    """Cancel the transfer if the successor is not a voter in the new configuration."""
     if raft.transferee not in raft.tracker.membership.voters:
         raft.transferee = NO_NODE
 
 
 def successor(raft: Raft, unreachable: Collection[str] = ()) -> str:
-    """The best voter to transfer leadership to; NO_NODE when there is no other voter.
+    """Return the best voter to transfer leadership to, or NO_NODE if there is no other voter.
 
-    First come voters that have sent a message since the last check of the quorum (right after the check there are
-    none), then those that lack the fewest entries.
+    Voters that have sent a message since the last quorum check are preferred (right after a check, there are none).
+    Ties go to the voter that is missing the fewest entries.
     """
     candidates = [
         (progress.recent_active, progress.match, node_id)

@@ -1,7 +1,7 @@
-"""The entries at the end of the log, and the received snapshot, that are not durable yet.
+"""The part of the log that is not yet durable: the most recent entries, and any received snapshot.
 
-They wait for the writer, or their write is under way. A new leader may still replace them. The log
-(:mod:`replikv.raft.log`) reads this part first, and stable storage second.
+This data is either waiting for the writer or being written, and a new leader may still replace it. The log
+(:mod:`replikv.raft.log`) looks here first, and then in stable storage.
 """
 
 from __future__ import annotations
@@ -17,27 +17,27 @@ __all__ = ["Unstable"]
 class Unstable:
     """Entries and a snapshot that are not durable yet. ``offset`` is the first index that is not durable.
 
-    All results are copies: a later append or truncation does not change them.
+    All methods return copies, which are unaffected by later appends or truncations.
     """
 
     def __init__(self, offset: int) -> None:
-        # A received snapshot that storage does not have yet. It replaces the log before it, so the entries in storage
-        # do not count any more.
+        # A received snapshot that is not in storage yet. It replaces the log up to its index, so the entries in storage
+        # are obsolete.
         self.snapshot: SnapshotMetadata | None = None
-        # Whether the writer has received the snapshot. False while there is none.
+        # Whether the snapshot has been passed to the writer. False if there is no snapshot.
         self.snapshot_in_progress = False
         # entries[i] has index offset + i.
         self.entries: list[Entry] = []
-        # The index after the last durable entry, or after the snapshot while there is one. It may be at or below the
-        # last index in storage: then the entries here replace those in storage from offset on.
+        # The index after the last durable entry, or after the snapshot if there is one. If it is at or below the last
+        # index in storage, these entries replace the stored ones from offset on.
         self.offset = offset
-        # The first index that the writer has not received: offset <= offset_in_progress <= offset + len(entries).
+        # The first index not yet passed to the writer: offset <= offset_in_progress <= offset + len(entries).
         self.offset_in_progress = offset
 
     # -- reading -------------------------------------------------------------------------------------------------------
 
     def term(self, index: int) -> int | None:
-        """The term at the index, if it is known here."""
+        """Return the term at the index, or None if the unstable part of the log does not cover it."""
         position = index - self.offset
         if 0 <= position < len(self.entries):
             return self.entries[position].term
@@ -46,22 +46,22 @@ class Unstable:
         return None
 
     def slice(self, low: int, high: int) -> list[Entry]:
-        """The entries of [low, high). Raises InternalError when they are not all here. O(entries returned)."""
+        """Return the entries in [low, high). Raises InternalError if any is out of range. O(entries returned)."""
         if not self.offset <= low <= high <= self.offset + len(self.entries):
             end = self.offset + len(self.entries)
             raise InternalError(f"unstable entries [{low}, {high}) are not within [{self.offset}, {end})")
         return self.entries[low - self.offset : high - self.offset]
 
-    # -- the way to the disk -------------------------------------------------------------------------------------------
+    # -- persisting ----------------------------------------------------------------------------------------------------
 
     def has_next(self) -> bool:
-        """Whether there are entries or a snapshot that the writer has not received."""
+        """Return whether any entries or a snapshot have yet to be passed to the writer."""
         return self.offset_in_progress < self.offset + len(self.entries) or (
             self.snapshot is not None and not self.snapshot_in_progress
         )
 
     def take_next(self) -> tuple[tuple[Entry, ...], SnapshotMetadata | None]:
-        """Hand the writer the entries and the snapshot that it has not received."""
+        """Return the entries and snapshot that have yet to be passed to the writer, and mark them as in progress."""
         entries = tuple(self.entries[self.offset_in_progress - self.offset :])
         snapshot = None if self.snapshot_in_progress else self.snapshot
         self.offset_in_progress = self.offset + len(self.entries)
@@ -69,10 +69,10 @@ class Unstable:
         return entries, snapshot
 
     def stable_to(self, index: int, term: int) -> None:
-        """The entries up to (index, term) are durable: storage has them now.
+        """Record that the entries up to (index, term) are durable and in storage.
 
-        Ignored if the log has another entry at the index by now: the write of replaced entries does not make the new
-        ones durable (ABA).
+        Does nothing if the log now has a different entry at that index, because writing the replaced entries does not
+        make the new ones durable (the ABA problem).
         """
         if index < self.offset or self.term(index) != term:
             return
@@ -81,7 +81,7 @@ class Unstable:
         self.offset_in_progress = max(self.offset_in_progress, self.offset)
 
     def stable_snapshot_to(self, index: int) -> None:
-        """The snapshot at the index is durable. Ignored if a newer one has replaced it."""
+        """Record that the snapshot at the index is durable. Does nothing if a newer snapshot has replaced it."""
         if self.snapshot is not None and self.snapshot.index == index:
             self.snapshot = None
             self.snapshot_in_progress = False
@@ -89,17 +89,17 @@ class Unstable:
     # -- changing ------------------------------------------------------------------------------------------------------
 
     def restore(self, snapshot: SnapshotMetadata) -> None:
-        """A received snapshot replaces all entries."""
+        """Replace all entries with a received snapshot."""
         self.offset = self.offset_in_progress = snapshot.index + 1
         self.entries = []
         self.snapshot = snapshot
         self.snapshot_in_progress = False
 
     def truncate_and_append(self, entries: Sequence[Entry]) -> None:
-        """Replace all entries from the first one's index on; at least one entry is given.
+        """Append one or more entries, replacing any existing entries at or after the first new index.
 
-        ``offset_in_progress`` moves back, so that the writer receives the new entries as well. Raises InternalError if
-        there would be a gap. O(entries given and removed).
+        ``offset_in_progress`` is rewound so that the new entries are also passed to the writer. Raises InternalError if
+        there would be a gap. O(entries added and removed).
         """
         start = entries[0].index
         if start > self.offset + len(self.entries):
