@@ -1,1 +1,4 @@
-"""Benchmarks of replikv, run from the root of a checkout: ``python -m benchmarks puts``. Not part of the package."""
+"""Benchmarks for replikv, which are not shipped with the package.
+
+Run them from the root of a checkout: ``python -m benchmarks puts``.
+"""

@@ -1,5 +1,6 @@
-"""Measures replikv on this machine, beside other systems if they are installed. Without a name, runs all that is
-marked with *, which takes about 10 minutes, or 2 with --quick.
+"""Benchmark replikv on this host, alongside other systems if they are installed.
+
+If no benchmark is named, all benchmarks marked with * are run. This takes about 10 minutes, or 2 with --quick.
 """
 
 from __future__ import annotations
@@ -34,11 +35,11 @@ from benchmarks.tails import measure_tails
 from replikv.version import COMPILED
 
 Measure: TypeAlias = Callable[[Path, argparse.Namespace], Sequence[Section]]
-"""Runs a benchmark in an empty directory."""
+"""A function that runs a benchmark in an empty directory."""
 
 
 class Benchmark(NamedTuple):
-    """What a name on the command line stands for."""
+    """A benchmark that can be selected by name on the command line."""
 
     about: str
     measure: Measure
@@ -188,7 +189,7 @@ def _sections(given: argparse.Namespace, directory: Path) -> Iterator[Section]:
 
 def main() -> None:
     given = _parse()
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that all processes end, and all files are deleted
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # unwind, to stop child processes and delete their files
     version = replikv.__version__ + (" (compiled)" if COMPILED else "")
     began = time.monotonic()
     out = sys.stderr if given.json == "-" else sys.stdout

@@ -1,4 +1,4 @@
-"""The processes of ``embedded.py``: applications on threads, with a peer inside or a member of etcd beside them."""
+"""Child processes for ``embedded.py``: threaded applications that embed a peer or run next to an etcd member."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ __all__ = ["serve_beside_etcd", "serve_with_peer"]
 
 
 class Application:
-    """Each public method is a command of the parent."""
+    """A sample application whose public methods are commands that the parent process can call."""
 
     def __init__(self, pid: int) -> None:
         self._pid = pid
@@ -34,11 +34,11 @@ class Application:
         self._putter: threading.Thread | None = None
 
     def put(self) -> None:
-        """Put the time, by a clock that all processes share."""
+        """Write the current time to the store, using a clock that all processes share."""
         raise NotImplementedError
 
     def begin_puts(self, pause_s: float = 0.0) -> None:
-        """Put in a thread, until :meth:`end_puts`."""
+        """Start a thread that issues puts until :meth:`end_puts` is called."""
 
         def put() -> None:
             while self._putter is not None:
@@ -52,18 +52,18 @@ class Application:
         self._putter.start()
 
     def end_puts(self) -> list[float]:
-        """The time of each put."""
+        """Stop issuing puts and return the latency of each one, in seconds."""
         putter, self._putter = self._putter, None
         assert putter is not None
         putter.join()
         return self._waits_s
 
     def delays(self) -> list[float]:
-        """For each change since ``listen``, the time from the call of its put."""
+        """Return the delay from put to notification for each change received since ``listen`` was called."""
         return self._delays_s
 
     def compute(self, threads: int) -> None:
-        """Compute in so many threads, until the process ends."""
+        """Start the given number of CPU-bound threads, which run until the process exits."""
 
         def compute() -> None:
             while True:
@@ -73,11 +73,11 @@ class Application:
             threading.Thread(target=compute, daemon=True).start()
 
     def cpu(self) -> float:
-        """The processor time of the peer's process, in seconds."""
-        return time.clock_gettime(~self._pid << 3 | 2)  # Linux's clock of a process, as by clock_getcpuclockid
+        """Return the CPU time used by the process that runs the peer or the etcd server, in seconds."""
+        return time.clock_gettime(~self._pid << 3 | 2)  # the clock ID that clock_getcpuclockid() returns on Linux
 
     def kill(self) -> None:
-        """End with ``kill -9``, together with the server."""
+        """Kill this process and its server, if any, with SIGKILL."""
         os.killpg(0, signal.SIGKILL)
 
     def serve(self, pipe: Pipe) -> None:
@@ -105,7 +105,7 @@ class _WithPeer(Application):
 
 
 def serve_with_peer(pipe: Pipe, name: str, members: Mapping[str, str], directory: Path, **more: Any) -> None:
-    """The main function of a process with a peer. One that is not among the members joins them."""
+    """Run a child process with an embedded peer, which joins the cluster if it is not listed in ``members``."""
     data_dir = None if more.get("learner") else directory
     cluster = Cluster(name, members=members, join=True, data_dir=data_dir, **more)
     with contextlib.suppress(RemovedError), cluster:
@@ -113,7 +113,10 @@ def serve_with_peer(pipe: Pipe, name: str, members: Mapping[str, str], directory
 
 
 class _BesideEtcd(Application):
-    """Uses etcd's JSON API. etcd loses a put when its leader dies, so the client repeats it every 50 ms."""
+    """An application that uses etcd's JSON API.
+
+    etcd drops a put when its leader dies, so the client retries every 50 ms.
+    """
 
     def __init__(self, pid: int, address: str) -> None:
         super().__init__(pid)
@@ -153,7 +156,7 @@ class _BesideEtcd(Application):
 
 
 def serve_beside_etcd(pipe: Pipe, name: str, members: Mapping[str, str], directory: Path) -> None:
-    """The main function of a process with a member of etcd."""
+    """Run a child process that starts an etcd member and acts as its client."""
     address = free_addresses([name])[name]
     member = Member(name, directory, addresses=members, client_addresses={name: address})
     with subprocess.Popen(etcd_command(member), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as server:

@@ -1,5 +1,6 @@
-"""The child processes of a benchmark. Each runs the commands of its parent, which come over a pipe, and ends with the
-pipe.
+"""Child processes for benchmarks.
+
+Each child runs the commands that its parent sends over a pipe, and exits when the pipe is closed.
 """
 
 from __future__ import annotations
@@ -36,30 +37,32 @@ __all__ = [
 ]
 
 ANSWER_TIMEOUT_S: Final = 300.0
-"""No command takes that long, so a process that has not answered by then never will."""
+"""How long to wait for a child's reply. No command takes this long, so a child that exceeds it is stuck."""
 
 END_TIMEOUT_S: Final = 5.0
-"""How long a child may take to close its cluster. After this time it is killed."""
+"""How long a child may take to close its cluster before it is killed."""
 
 Commands: TypeAlias = Mapping[str, Callable[..., Awaitable[Any]]]
-"""The commands of a child: name -> async function. Arguments and results are pickled."""
+"""Maps a child's command names to async functions. Arguments and results are pickled."""
 Pipe: TypeAlias = "Connection[Any, Any]"
 
 
 class ChildFailedError(Exception):
-    """A process of the benchmark failed. The message says which one and why, in one line."""
+    """A benchmark process failed. The one-line message names the process and the cause."""
 
 
 class _Failure(NamedTuple):
-    """What a child sends last, if an exception ends it."""
+    """The last message that a child sends when it exits with an exception."""
 
     reason: str
     traceback: str
 
 
 class Child:
-    """A child process, for its parent. A server forks it that has imported replikv already, which takes half a second.
-    A fork of the parent itself would hold the pipes of other children open.
+    """The parent's handle to a child process.
+
+    Children are forked from a fork server that has already imported replikv, because the import takes half a second.
+    A child forked directly from the parent would keep the other children's pipes open.
     """
 
     def __init__(self, name: str, target: Callable[..., None], *arguments: object) -> None:
@@ -83,9 +86,9 @@ class Child:
             _kill(self._process)
 
     def call(self, command: str, *arguments: object, within_s: float = ANSWER_TIMEOUT_S) -> Any:
-        """Run a command in the child, and return its result. Raises ChildFailedError."""
+        """Run a command in the child and return its result. Raise ChildFailedError if the child fails or times out."""
         try:
-            with contextlib.suppress(BrokenPipeError):  # a child that has failed has left its reason in the pipe
+            with contextlib.suppress(BrokenPipeError):  # if the child failed, its error can still be read from the pipe
                 self._pipe.send((command, arguments))
             if not self._pipe.poll(within_s):
                 raise ChildFailedError(f"{self.name} did not answer {command!r} within {within_s:.0f} s")
@@ -100,25 +103,26 @@ class Child:
 
 
 def kill_children() -> None:
-    """Kill the children that an interrupt has left, so that their directories can be deleted."""
+    """Kill any children still running after an interrupt, so that their directories can be deleted."""
     for process in multiprocessing.active_children():
         _kill(process)
 
 
 def _kill(process: BaseProcess) -> None:
-    """Kill a child and the servers that it has started."""
+    """Kill a child process and any servers it started."""
     if process.pid is not None:
-        with contextlib.suppress(ProcessLookupError):  # it has no group yet, and no servers
+        with contextlib.suppress(ProcessLookupError):  # the child has no process group yet, and hence no servers
             os.killpg(process.pid, signal.SIGKILL)
     process.kill()
     process.join()
 
 
 def _main(pipe: Pipe, target: Callable[..., None], arguments: tuple[object, ...]) -> None:
-    """The main function of every child process. Logs only errors."""
-    os.setpgid(0, 0)  # a group with the servers that it starts. Ctrl-C reaches only the parent, which closes the pipe
+    """Set up a child process to log only errors, then run ``target`` in it."""
+    # Create a process group for this child and its servers. Ctrl-C then reaches only the parent, which closes the pipe.
+    os.setpgid(0, 0)
     threading.Thread(target=_end_with_parent, daemon=True).start()
-    logging.disable()  # other systems report their failures by exceptions, too
+    logging.disable()  # the other systems also raise exceptions when they fail, so their logs are not needed
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR))
     try:
         target(pipe, *arguments)
@@ -131,7 +135,10 @@ def _main(pipe: Pipe, target: Callable[..., None], arguments: tuple[object, ...]
 
 
 def _end_with_parent() -> None:
-    """Without its parent, a child ends by itself, unless it waits for another one that has ended before."""
+    """Kill this process group shortly after the parent exits.
+
+    An orphaned child normally exits on its own, but it can hang waiting for another child that has already exited.
+    """
     parent = multiprocessing.parent_process()
     assert parent is not None
     parent.join()
@@ -145,10 +152,10 @@ def run_child(main: Callable[..., Awaitable[None]], *arguments: object) -> None:
 
 
 def run_asyncio(main: Callable[..., Any], *arguments: object) -> None:
-    """Run ``main(*arguments)`` in asyncio, on the faster loop of uvloop if it is installed."""
+    """Run ``main(*arguments)`` in asyncio, using uvloop's faster event loop if it is installed."""
     factory = None
     if importlib.util.find_spec("uvloop"):
-        import uvloop  # noqa: PLC0415 - it is optional
+        import uvloop  # noqa: PLC0415 - optional dependency
 
         factory = uvloop.new_event_loop
     with asyncio.Runner(loop_factory=factory) as runner:
@@ -156,9 +163,9 @@ def run_asyncio(main: Callable[..., Any], *arguments: object) -> None:
 
 
 async def answer(pipe: Pipe, commands: Commands) -> None:
-    """Run the commands of the parent one by one, in trio. Returns when the parent closes the pipe or dies.
+    """Run the parent's commands one at a time under trio, until the parent closes the pipe or dies.
 
-    Every child also has the command ``cpu``, which returns its processor time in seconds.
+    Every child also supports the ``cpu`` command, which returns its CPU time in seconds.
     """
 
     async def receive() -> Any:
@@ -168,7 +175,7 @@ async def answer(pipe: Pipe, commands: Commands) -> None:
 
 
 async def answer_asyncio(pipe: Pipe, commands: Commands) -> None:
-    """The same in asyncio."""
+    """Run the parent's commands under asyncio. See :func:`answer`."""
     await _answer(pipe, commands, lambda: asyncio.to_thread(pipe.recv))
 
 

@@ -1,7 +1,7 @@
-"""Compares systems: puts, linearizable gets and local reads, by 1 to 512 tasks at a time.
+"""Compare systems on puts, linearizable gets and local reads, with 1 to 512 concurrent tasks.
 
-The processes of all systems run all the time, but only one system has load at a time. Their windows alternate, so that
-other load on the machine affects all of them equally. So the ratios mean more than the absolute numbers.
+All systems keep running throughout, but only one is under load at a time. Their measurement windows are interleaved so
+that background load on the host affects them equally. The ratios are therefore more reliable than the absolute numbers.
 """
 
 from __future__ import annotations
@@ -24,21 +24,24 @@ __all__ = ["IN_FLIGHT", "Comparison", "Workload", "compare"]
 IN_FLIGHT: Final = (1, 64, 512)
 
 LATE_S: Final = 30.0
-"""How long after the end of a window its last operation may end. PySyncObj sometimes never answers one of 512 puts."""
+"""How long to wait for outstanding operations after a window closes.
+
+With 512 puts in flight, PySyncObj sometimes never completes one of them.
+"""
 
 
 class Workload(NamedTuple):
-    """What a window measures."""
+    """The parameters of a measurement window."""
 
     operation: str
     in_flight: int
     system: str
     role: str
-    """The member that the operations are called on: "leader" or "follower"."""
+    """The role of the member that issues the operations: "leader" or "follower"."""
 
 
 class Measurement(NamedTuple):
-    """One window, with the processor time of all processes of the system."""
+    """The results of one measurement window, and the CPU time used by all of the system's processes."""
 
     window: Window
     cpu_s: float | None
@@ -46,27 +49,27 @@ class Measurement(NamedTuple):
 
 @dataclasses.dataclass(slots=True)
 class Comparison:
-    """The windows of all systems. Those of a kind are in the order of the rounds."""
+    """The measurements for all systems, grouped by workload and ordered by round."""
 
     seconds: float
     rounds: int
     found: dict[Workload, list[Measurement]] = dataclasses.field(default_factory=dict)
     notes: list[str] = dataclasses.field(default_factory=list)
-    """The systems that are not in the comparison, and why."""
+    """Notes on which systems were excluded from the comparison, and why."""
 
     def per_s(self, workload: Workload) -> float | None:
-        """Operations per second. The median of the rounds, as all other values."""
+        """Return the throughput in operations per second. Like all reported values, it is the median across rounds."""
         return self._median(workload, lambda one: one.window.per_s)
 
     def ratio(self, workload: Workload, other: Workload) -> float | None:
-        """The rate of one kind relative to another one in the same round."""
+        """Return the median ratio between the throughput of ``workload`` and that of ``other`` in the same round."""
         if not (workload in self.found and other in self.found):
             return None
         pairs = zip(self.found[workload], self.found[other], strict=True)
         return statistics.median(one.window.per_s / two.window.per_s for one, two in pairs)
 
     def to_pipeline(self, workload: Workload) -> float | None:
-        """The rate of a kind relative to that of the bare pipeline."""
+        """Return the workload's throughput relative to the bare pipeline."""
         return self.ratio(workload, workload._replace(system="pipeline", role="leader"))
 
     def _median(self, workload: Workload, value: Callable[[Measurement], float | None]) -> float | None:
@@ -74,12 +77,12 @@ class Comparison:
         return statistics.median(values) if values else None
 
     def leave_out(self, system: str, reason: str) -> None:
-        """Forget all windows of a system that failed."""
+        """Discard all measurements for a system that failed."""
         self.found = {workload: windows for workload, windows in self.found.items() if workload.system != system}
         self.notes.append(f"{system} is left out, because it failed. {reason}")
 
     def sections(self) -> list[Section]:
-        """Tables of the same form: a row for each system and role, and a column for each operation."""
+        """Return the result tables, each with one row per system and role and one column per operation."""
         first = next(iter(self.found)).system
 
         def relative(workload: Workload) -> float | None:
@@ -120,7 +123,7 @@ class Comparison:
         return Section(title, method, ("system", "called on", *names), rows)
 
     def _bars(self) -> list[Bars]:
-        """Puts per second on the leader, for each number of them in flight."""
+        """Return a bar chart of put throughput on the leader for each concurrency level."""
         puts = [workload for workload in self.found if workload.operation == "put" and workload.role == "leader"]
         return [
             Bars(
@@ -157,9 +160,9 @@ def compare(
     rounds: int,
     in_flight: Sequence[int] = IN_FLIGHT,
 ) -> Comparison:
-    """Measure these systems in an empty directory. The first one is compared with each of the others.
+    """Measure the named systems in an empty directory, and compare the first with each of the others.
 
-    A system that is not installed or fails is left out, and noted.
+    A system that is not installed or that fails is skipped, with a note in the results.
     """
     comparison = Comparison(seconds, rounds)
     with contextlib.ExitStack() as stack:
@@ -171,7 +174,7 @@ def compare(
                 comparison.notes.append(f"{name} is not installed. To compare it: {SYSTEMS[name].install}")
 
         def attempt(system: RunningSystem, function: Callable[..., None], *arguments: object) -> None:
-            """Call a function with a system. Leave the system out if it fails."""
+            """Call ``function`` on a system, and drop the system from the comparison if it fails."""
             try:
                 function(system, *arguments)
             except ChildFailedError as error:
@@ -183,8 +186,8 @@ def compare(
         for number in range(rounds):
             for operation, count in itertools.product(operations, in_flight):
                 if operation == "read" and count != in_flight[0]:
-                    continue  # a local read never waits, so there is one at a time
-                # Every second round in reverse: what a system leaves to the disk must not always hit the same one.
+                    continue  # local reads never block, so concurrency makes no difference
+                # Reverse the order every other round, so leftover disk writes do not always slow the same system.
                 for system in tuple(running)[:: -1 if number % 2 else 1]:
                     if operation in system.system.operations:
                         attempt(system, _measure, comparison, operation, count)
@@ -198,7 +201,7 @@ def _fill(system: RunningSystem) -> None:
 def _measure(system: RunningSystem, comparison: Comparison, operation: str, in_flight: int) -> None:
     for role, member in system.roles().items():
         if operation == "read" and role != "leader":
-            continue  # all members read alike
+            continue  # local reads work the same way on every member
         before = system.cpu_s()
         window = member.call(operation, in_flight, comparison.seconds, within_s=comparison.seconds + LATE_S)
         after = system.cpu_s()

@@ -1,4 +1,4 @@
-"""What an application feels of its peer: when the leader ends, when a process computes, and when nothing happens."""
+"""Measure how an embedded peer affects its application during failover, under CPU load and when idle."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ __all__ = ["measure_embedded", "measure_failover"]
 
 
 class Processes(contextlib.ExitStack):
-    """Three members of one system, and those that join them."""
+    """The processes of a three-member cluster, plus any members that join later."""
 
     def __init__(self, directory: Path, serve: Callable[..., None] = serve_with_peer) -> None:
         super().__init__()
@@ -36,13 +36,13 @@ class Processes(contextlib.ExitStack):
         return self
 
     def start(self, name: str, **more: object) -> Child:
-        """Start a process, or start it again."""
+        """Start or restart the named process."""
         serve = functools.partial(self._serve, **more)
         self.children[name] = self.enter_context(Child(name, serve, name, self.members, self._directory / name))
         return self.children[name]
 
     def roles(self) -> list[Child]:
-        """Wait until all are ready. The leader comes first."""
+        """Wait until all processes are ready, and return them with the leader first."""
         for child in self.children.values():
             child.call("ready")
         return sorted(self.children.values(), key=lambda child: not child.call("leads"))
@@ -59,7 +59,11 @@ def _puts(child: Child, seconds: float, pause_s: float = 0.0) -> list[float]:
 
 
 def measure_failover(directory: Path, *, kills: int = 50, stops: int = 20) -> Section:
-    """Kill the leader so often, stop it so often, and replace all members. Raises ChildFailedError."""
+    """Measure how long puts stall when the leader is killed, shut down gracefully or replaced.
+
+    The leader is killed ``kills`` times, then shut down and replaced ``stops`` times each. Raise ChildFailedError if
+    a child process fails.
+    """
     rows = []
     for system, serve in _systems().items():
         with Processes(directory / system, serve) as processes:
@@ -112,7 +116,10 @@ def _replacements(processes: Processes, times: int) -> list[float]:
 
 
 def measure_embedded(directory: Path, *, seconds: float = 5.0, learners: int = 24) -> Section:
-    """Quiet clusters, callbacks, and a leader whose application computes. Raises ChildFailedError."""
+    """Measure idle CPU usage, callback latency, and put latency while the leader's application is CPU-bound.
+
+    Raise ChildFailedError if a child process fails.
+    """
     rows: list[tuple[Cell, ...]] = []
     for system, serve in _systems().items():
         with Processes(directory / system, serve) as processes:
@@ -143,7 +150,7 @@ def measure_embedded(directory: Path, *, seconds: float = 5.0, learners: int = 2
 
 
 def _idle(processes: Processes, seconds: float) -> float:
-    time.sleep(2 * seconds)  # new processes collect garbage and end threads at first
+    time.sleep(2 * seconds)  # let new processes settle: at first they collect garbage and stop threads
     before_s = sum(child.call("cpu") for child in processes.children.values())
     time.sleep(2 * seconds)
     return float(100 * (sum(child.call("cpu") for child in processes.children.values()) - before_s) / (2 * seconds))

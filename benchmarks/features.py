@@ -1,4 +1,4 @@
-"""The processor time that each feature of replikv costs per put."""
+"""Measure the CPU time that each replikv feature adds to a put."""
 
 from __future__ import annotations
 
@@ -33,18 +33,21 @@ from replikv.version import COMPILED
 __all__ = ["Cost", "measure_features"]
 
 IN_FLIGHT: Final = 64
-"""The leader packs as many puts into one entry, because all callers have their results in the same turn."""
+"""The number of concurrent puts.
+
+The leader packs this many puts into each entry, because all callers get their results in the same driver iteration.
+"""
 
 CLUSTER_WINDOW_S: Final = 0.05
 
 PUTS: Final = 20 * IN_FLIGHT
-"""Puts in a window of a replica, and in one of two transports: some 10 ms."""
+"""The number of puts per measurement window for a replica or a pair of transports. They take about 10 ms."""
 
 WARM_UP: Final = 4 * IN_FLIGHT
-"""Puts before each window of a replica: its process has not run for a while."""
+"""The number of warm-up puts before each replica measurement, needed because the process has been idle."""
 
 ACKNOWLEDGEMENT_BYTES: Final = 32
-"""The frame with which a follower acknowledges an entry."""
+"""The size of the frame that a follower sends to acknowledge an entry."""
 
 HISTORY: Final = Settings().history_revisions
 
@@ -60,7 +63,7 @@ _METHOD: Final = (
 
 
 class Cost(NamedTuple):
-    """The median of differences, and its confidence interval of 95 %."""
+    """The median of paired differences, with its 95% confidence interval."""
 
     median: float
     low: float
@@ -68,7 +71,7 @@ class Cost(NamedTuple):
 
     @classmethod
     def of(cls, with_feature: Sequence[float], without: Sequence[float]) -> Cost:
-        """The cost of a feature. Values at the same index were measured one after the other."""
+        """Compute a feature's cost from paired samples. Values at the same index were measured back to back."""
         differences = sorted(one - other for one, other in zip(with_feature, without, strict=True))
         # The rank of the median is binomial, with a standard deviation of sqrt(n) / 2.
         middle, margin = (len(differences) - 1) / 2, math.sqrt(len(differences))
@@ -77,18 +80,18 @@ class Cost(NamedTuple):
         return cls(statistics.median(differences), low, high)
 
     def scaled(self, factor: float) -> Cost:
-        """The cost in another unit."""
+        """Return the cost multiplied by ``factor``, to convert it to another unit."""
         return Cost(*(value * factor for value in self))
 
     def cell(self) -> Cell:
-        """The median, or an upper bound if it is within the noise or below 0.1."""
+        """Return the median, or an upper bound if the median is within the noise or below 0.1."""
         if self.low > 0 and self.median >= 0.1:
             return self.median
         return f"under {max(1, math.ceil(self.high * 10)) / 10}"
 
 
 def measure_features(directory: Path, *, rounds: int) -> Section:
-    """A row for each feature, first for the leader, then for a follower."""
+    """Return a table with the cost of each feature, first on the leader and then on a follower."""
     left_out = [feature for feature, edits in PARTS.items() if not (COMPILED and edits)]
     secured = ["secret", "TLS"] if shutil.which("openssl") else ["secret"]
     notes = []
@@ -122,7 +125,7 @@ def _cells(with_feature: float, without: float, cost: Cost) -> list[Cell]:
 
 
 def _measure(directory: Path, left_out: Sequence[str], secured: Sequence[str], rounds: int) -> dict[str, list[float]]:
-    """Processor times per put in µs: of a leader and a follower, of replicas, and of pairs of transports."""
+    """Return samples of CPU time per put in µs for the leader, a follower, each replica and each transport pair."""
     taken = collections.defaultdict[str, list[float]](list)
     with contextlib.ExitStack() as stack:
         system = stack.enter_context(SYSTEMS["replikv"].run("replikv", directory / "cluster"))
@@ -132,7 +135,7 @@ def _measure(directory: Path, left_out: Sequence[str], secured: Sequence[str], r
             for name in ("all features", *left_out)
         }
         for replica in replicas.values():
-            replica.call("apply", HISTORY)  # the history is full from here on
+            replica.call("apply", HISTORY)  # fill the history before measuring
         transports = stack.enter_context(Child("transports", _serve_transports, directory))
         for number in range(rounds):
             roles = system.roles()
@@ -148,7 +151,7 @@ def _measure(directory: Path, left_out: Sequence[str], secured: Sequence[str], r
 
 
 def _rotated(names: Sequence[str], number: int) -> Sequence[str]:
-    """Another name comes first in each round, because the first window finds the caches of the processor cold."""
+    """Rotate the names so that a different one goes first each round, since the first runs with cold CPU caches."""
     first = number % len(names)
     return [*names[first:], *names[:first]]
 
@@ -157,12 +160,12 @@ def _rotated(names: Sequence[str], number: int) -> Sequence[str]:
 
 
 class Edit(NamedTuple):
-    """Leaves a feature out of a method."""
+    """A source patch that removes a feature from a method."""
 
     owner: type
     method: str
     lines: Mapping[str, str]
-    """The beginning of each line that the feature needs -> the line without the feature."""
+    """Maps the prefix of each source line that implements the feature to the line that replaces it."""
 
 
 PARTS: Final[Mapping[str, Sequence[Edit]]] = {
@@ -179,7 +182,7 @@ PARTS: Final[Mapping[str, Sequence[Edit]]] = {
             },
         ),
     ],
-    "sessions": [],  # commands without a session take another path
+    "sessions": [],  # no patch is needed, because commands without a session take a different code path
     "history": [
         Edit(
             Keyspace,
@@ -199,11 +202,11 @@ PARTS: Final[Mapping[str, Sequence[Edit]]] = {
         Edit(Keyspace, "put", {"self.state_bytes += ": ""}),
     ],
 }
-"""Feature -> how to apply a put without it."""
+"""Maps each feature to the source patches that remove it from the code that applies a put."""
 
 
 def _apply(edit: Edit) -> None:
-    """Replace the method in this process, which must do nothing else."""
+    """Monkey-patch the method. This affects the whole process, which must not be used for anything else."""
     function = getattr(edit.owner, edit.method)
     source = textwrap.dedent(inspect.getsource(function)).splitlines()
     for beginning, replacement in edit.lines.items():
@@ -221,7 +224,7 @@ def _apply(edit: Edit) -> None:
 
 
 def _serve_replica(pipe: Pipe, without: str) -> None:
-    """The main function of a process with a replica that lacks a feature, or none."""
+    """Run a child process with a replica that has the feature named by ``without`` removed, if there is one."""
     for edit in PARTS.get(without, ()):
         _apply(edit)
     run_child(_answer_replica, pipe, without)
@@ -236,7 +239,7 @@ async def _answer_replica(pipe: Pipe, without: str) -> None:
     puts = _puts(session)
 
     def commands(count: int) -> list[list[bytes]]:
-        """So many puts, in batches. As many revisions leave the history."""
+        """Return ``count`` puts in batches, preceded by a command that compacts the same number of revisions."""
         taken = list(itertools.islice(puts, count))
         if without != "history":
             compact = encode_compact(replica.keyspace.floor + count)
@@ -244,7 +247,7 @@ async def _answer_replica(pipe: Pipe, without: str) -> None:
         return [taken[start : start + IN_FLIGHT] for start in range(0, len(taken), IN_FLIGHT)]
 
     async def apply(count: int) -> float:
-        """Apply so many puts, and return the processor time of one in seconds."""
+        """Apply ``count`` puts and return the CPU time per put, in seconds."""
         for batch in commands(WARM_UP):
             replica.apply_many(batch)
         batches = commands(count)
@@ -261,7 +264,7 @@ async def _answer_replica(pipe: Pipe, without: str) -> None:
 
 
 def _puts(session: int) -> Iterator[bytes]:
-    """The commands of a peer that always has ``IN_FLIGHT`` puts in flight."""
+    """Yield the commands that a peer would send with ``IN_FLIGHT`` puts in flight at all times."""
     value = encode_value(VALUE, 2 * len(VALUE))
     for sequence, key in enumerate(itertools.cycle(KEYS), 1):
         payload = encode_put(key.encode(), value)
@@ -272,7 +275,7 @@ def _puts(session: int) -> Iterator[bytes]:
 
 
 def _serve_transports(pipe: Pipe, directory: Path) -> None:
-    """The main function of a process with both transports."""
+    """Run a child process that contains both the sending and the receiving transport."""
     run_child(_answer_transports, pipe, directory)
 
 
@@ -280,7 +283,7 @@ async def _answer_transports(pipe: Pipe, directory: Path) -> None:
     entry_bytes = len(pack_commands(itertools.islice(_puts(1), IN_FLIGHT)))
 
     async def exchange(kind: str) -> float:
-        """The processor time per put in seconds."""
+        """Exchange entries and acknowledgements, and return the CPU time per put in seconds."""
         credentials: dict[str, Any] = {"secret": SECRET} if kind == "secret" else {}
         if kind == "TLS":
             credentials["tls"] = tls_contexts(directory)

@@ -1,4 +1,4 @@
-"""The cost of a secret and of TLS: frames between two transports of one process, over loopback."""
+"""Measure the overhead of a shared secret and TLS by sending frames over loopback between two in-process transports."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ SECRET: Final = "a secret for a benchmark only"
 
 
 def measure_frames(directory: Path, *, rounds: int, frames: int) -> Section:
-    """The processor time for a frame."""
+    """Measure the CPU time per frame for each frame size and security mode."""
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING))
     kinds = KINDS if shutil.which("openssl") else KINDS[:2]
     tls = None
@@ -59,7 +59,10 @@ def measure_frames(directory: Path, *, rounds: int, frames: int) -> Section:
 
 
 async def run_frames(credentials: Mapping[str, Any], size: int, count: int, answer_size: int | None) -> float:
-    """The processor time of both sides for a frame, in seconds: with an answer of this size, or for many at once."""
+    """Return the CPU time per frame in seconds, summed over sender and receiver.
+
+    Each frame waits for a reply of ``answer_size`` bytes. If that is None, frames are streamed without replies.
+    """
     names = ("a", "b")
     transports = {name: TcpTransport(**credentials) for name in names}
     receivers = {name: RecordingReceiver(name) for name in names}
@@ -106,7 +109,7 @@ async def run_frames(credentials: Mapping[str, Any], size: int, count: int, answ
 
 
 def make_certificate(directory: Path) -> None:
-    """Write a certificate and its key for :func:`tls_contexts`. Needs the program openssl."""
+    """Write a certificate and private key for :func:`tls_contexts`. Requires the ``openssl`` command."""
     certificate, key = directory / "cert.pem", directory / "key.pem"
     subprocess.run(
         [
@@ -120,7 +123,7 @@ def make_certificate(directory: Path) -> None:
 
 
 def tls_contexts(directory: Path) -> tuple[ssl.SSLContext, ssl.SSLContext]:
-    """The contexts of both sides, which use and trust the same certificate."""
+    """Return server and client TLS contexts that both present and trust the same certificate."""
     certificate, key = directory / "cert.pem", directory / "key.pem"
     pair = (ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
     for context in pair:

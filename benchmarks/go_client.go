@@ -1,4 +1,5 @@
-// One window of load by etcd's client for Go: LOAD SECONDS ENDPOINT... It prints the rate and the leader's term.
+// This program generates load with etcd's Go client for one measurement window, then prints the throughput and
+// the leader's term. Its arguments are LOAD SECONDS ENDPOINT...
 package main
 
 import (
@@ -46,7 +47,7 @@ func findLeader(endpoints []string) string {
 
 func key(number int64) string { return fmt.Sprintf("keys/%05d", number%keys) }
 
-// repeat keeps so many calls in flight for a time, and returns how many were made.
+// repeat keeps inFlight calls running for the duration of the window and returns the number of calls made.
 func repeat(inFlight int, window time.Duration, call func(int64)) int64 {
 	var count int64
 	var callers sync.WaitGroup
@@ -64,7 +65,7 @@ func repeat(inFlight int, window time.Duration, call func(int64)) int64 {
 	return count
 }
 
-// watch counts the events of all keys, and ends the program at a gap.
+// watch counts the events for all keys and exits the program if a revision is skipped.
 func watch(client *clientv3.Client, events *int64) {
 	responses := client.Watch(ctx, "keys/", clientv3.WithPrefix(), clientv3.WithCreatedNotify())
 	revision := (<-responses).Header.Revision

@@ -1,6 +1,7 @@
-"""Measures three gateways beside three members of etcd, in turns, with etcd's client for Go. Takes about a minute.
+"""Compare three replikv gateways with a three-member etcd cluster, using etcd's Go client.
 
-Needs Debian's packages etcd-server, golang-go and golang-etcd-server-dev.
+Measurements alternate between the two systems and take about a minute in total. Requires the Debian packages
+etcd-server, golang-go and golang-etcd-server-dev.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ PACKAGES: Final = Path("/usr/share/gocode")
 
 @contextlib.contextmanager
 def running_cluster(system: str, directory: Path) -> Iterator[dict[str, subprocess.Popen[bytes]]]:
-    """Run three members, and return their processes by their addresses for clients."""
+    """Run a three-member cluster and yield its processes, keyed by client address."""
     addresses = [f"{HOST}:{port}" for port in free_ports(6)]
     peers, clients = dict(zip("abc", addresses[:3], strict=True)), addresses[3:]
     processes = {}

@@ -1,7 +1,7 @@
-"""Measures how the cost of puts and other operations grows: with the size of values, keys, members and watchers.
+"""Measure how the cost of puts and other operations scales with value size and the number of keys, members or watchers.
 
-Each curve says in words which growth is expected, and has the values that follow from its first points. So a reader
-sees where a cost grows faster than it should.
+Each curve describes the expected growth in words and includes values extrapolated from its first points, which shows
+where a cost grows faster than it should.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from replikv import Change, Cluster, Subscription
 __all__ = ["constant", "linear", "measure_growth"]
 
 VALUE_BYTES: Final = (16, 256, 4096, 65_536, 262_144, 1_048_576 - 16)
-"""The last value has the greatest length that ``Settings.value_bytes_max`` allows, with its encoding."""
+"""The value sizes to measure. Once encoded, the last is the largest that ``Settings.value_bytes_max`` allows."""
 KEYS: Final = (1, 1000, 10_000, 100_000, 1_000_000)
 MEMBERS: Final = (1, 3, 5, 7)
 LEARNERS: Final = (0, 2, 5, 10)
@@ -42,15 +42,16 @@ _READS_PER_PAUSE: Final = 1000
 
 
 def constant(measured: Sequence[tuple[float, float]], known: int) -> list[Point]:
-    """Points with the mean of the first ``known`` values as the expected one of the others."""
+    """Return the points of a curve whose later values are expected to equal the mean of the first ``known`` values."""
     mean = sum(value for _, value in measured[:known]) / known
     return _points(measured, known, lambda _: mean)
 
 
 def linear(measured: Sequence[tuple[float, float]], known: int) -> list[Point]:
-    """Points that are expected on the line through the first one and the last one of the first ``known``.
+    """Return the points of a curve whose later values are extrapolated linearly from the first ``known`` points.
 
-    The line does not fall: a cost that seems to, because of other load on the machine, is expected to stay.
+    The line passes through the first and last known points. A negative slope is attributed to background load on the
+    host and clamped to zero.
     """
     (x, value), (last_x, last) = measured[0], measured[known - 1]
     slope = max(0.0, last - value) / (last_x - x)
@@ -65,12 +66,12 @@ def _points(measured: Sequence[tuple[float, float]], known: int, expected: Calla
 
 
 class Puts(NamedTuple):
-    """Puts one after the other."""
+    """The average cost of sequential puts."""
 
     ms: float
-    """The time of one, on average."""
+    """The mean latency of a put, in milliseconds."""
     leader_us: float
-    """The processor time that the leader needs for one."""
+    """The leader's CPU time per put, in microseconds."""
 
 
 def measure_growth(
@@ -82,9 +83,10 @@ def measure_growth(
     learners: Sequence[int] = LEARNERS,
     watchers: Sequence[int] = WATCHERS,
 ) -> Section:
-    """Measure each point of the curves of puts for so long. Runs in an empty directory. Raises ChildFailedError.
+    """Measure the scaling curves in an empty directory, issuing puts for ``seconds`` at each point.
 
-    The other arguments are the points of the curves: at least two for members and learners, and three for the others.
+    The remaining arguments give the x values of the curves. ``members`` and ``learners`` need at least two values, and
+    the others at least three. Raise ChildFailedError if a child process fails.
     """
     with _cluster(directory / "sizes", 3) as (leader, *_):
         curves = [_by_value_size(leader, seconds), *_by_watchers(leader, watchers, seconds)]
@@ -131,7 +133,7 @@ def _by_keys(peers: Sequence[Child], keys: Sequence[int], seconds: float) -> lis
     for count in keys:
         leader.call("fill", count)
         for follower in followers:
-            follower.call("snapshot")  # so that none is due, or under way, while the leader is measured
+            follower.call("snapshot")  # ensure that no snapshot is due or in progress while the leader is measured
         snapshots.append((count, leader.call("snapshot")))
         puts.append((count, leader.call("put", seconds, len(VALUE), count).ms))
         reads.append((count, leader.call("read", count)))
@@ -183,7 +185,7 @@ def _by_learners(directory: Path, learners: Sequence[int], seconds: float) -> Cu
 
 @contextlib.contextmanager
 def _cluster(directory: Path, voters: int) -> Iterator[list[Child]]:
-    """A new cluster of so many processes, the leader first."""
+    """Start a cluster of ``voters`` processes and yield them with the leader first."""
     members = free_addresses(f"peer-{number}" for number in range(voters))
     with contextlib.ExitStack() as stack:
         children = {
@@ -191,7 +193,7 @@ def _cluster(directory: Path, voters: int) -> Iterator[list[Child]]:
             for node_id in members
         }
         leader = children.pop(children["peer-0"].call("leader"))
-        leader.call("put", 0.2, len(VALUE), 100)  # not counted, because connections may still be made
+        leader.call("put", 0.2, len(VALUE), 100)  # warm up, because the peers may still be connecting
         yield [leader, *children.values()]
 
 
@@ -213,7 +215,7 @@ async def _run_peer(pipe: Pipe, node_id: str, members: Mapping[str, str], direct
 
 
 class _Load:
-    """The commands of a peer's process."""
+    """The commands that the parent can run in a peer's process."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -224,7 +226,7 @@ class _Load:
         self._all_seen = trio.Event()
 
     async def fill(self, keys: int) -> None:
-        """Add keys until there are so many."""
+        """Add keys until the store contains the given number."""
         numbers = iter(range(0, keys, _KEYS_PER_UPDATE))
 
         async def client() -> None:
@@ -249,7 +251,7 @@ class _Load:
         return Puts(1e3 / found.per_s, (time.process_time() - cpu_s) / found.operations * 1e6)
 
     async def read(self, keys: int) -> float:
-        """Read random keys of the replica. Returns the microseconds for one."""
+        """Read random keys from the local replica and return the time per read, in microseconds."""
         names = [_key(self._random.randrange(keys)) for _ in range(_READS)]
         elapsed_s = 0.0
         for first in range(0, _READS, _READS_PER_PAUSE):
@@ -261,7 +263,7 @@ class _Load:
         return elapsed_s / _READS * 1e6
 
     async def watch(self, count: int, prefix: str) -> None:
-        """Have so many subscriptions to a prefix, and no others."""
+        """Replace all existing subscriptions with ``count`` subscriptions to ``prefix``."""
         while self._subscriptions:
             self._subscriptions.pop().cancel()
             await trio.lowlevel.checkpoint()
@@ -276,7 +278,7 @@ class _Load:
             self._all_seen.set()
 
     async def notify(self, seconds: float) -> float:
-        """Put, and wait until each subscription has the change. Returns the milliseconds for both."""
+        """Return the mean time from starting a put until every subscriber has received it, in milliseconds."""
 
         async def put_one(_: str) -> None:
             self._seen, self._all_seen = 0, trio.Event()
@@ -287,15 +289,15 @@ class _Load:
         return 1e3 / (await window(put_one, 1, seconds)).per_s
 
     async def snapshot(self) -> float:
-        """Take a snapshot. Returns its seconds."""
-        await self._cluster.snapshot()  # one may be under way already, because the log has grown
+        """Take a snapshot and return how long it took, in seconds."""
+        await self._cluster.snapshot()  # log growth may already have triggered a snapshot, so let that finish first
         await self._store.put(_key(0), VALUE)
         began = time.perf_counter()
         await self._cluster.snapshot()
         return time.perf_counter() - began
 
     async def memory(self) -> float:
-        """The greatest memory that this process has had, in MB."""
+        """Return the peak memory usage of this process, in MB."""
         unit = 1 if sys.platform == "darwin" else 1024
         return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit / 1e6
 
@@ -309,7 +311,7 @@ def _serve_learners(pipe: Pipe) -> None:
 
 
 async def _run_learners(pipe: Pipe) -> None:
-    """Many learners in one process, in memory."""
+    """Run multiple in-memory learners in a single process."""
     async with trio.open_nursery() as nursery:
         running = 0
 

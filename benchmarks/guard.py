@@ -1,4 +1,4 @@
-"""Ends the program with status 1 if puts have become much slower than the bare pipeline allows. CI runs it."""
+"""A performance regression check for CI that exits with status 1 if puts are far slower than the bare pipeline."""
 
 from __future__ import annotations
 
@@ -14,17 +14,20 @@ from benchmarks.results import Section
 __all__ = ["ATTEMPTS", "RATIO_MIN", "best_ratio", "guard"]
 
 RATIO_MIN: Final = 0.2
-"""In pure Python, on two cores that have other load, the ratio is 0.35 to 0.5. Below this bound a put costs about twice
-as much as it did, which no other load explains."""
+"""The lowest acceptable put throughput, relative to the bare pipeline.
+
+The pure Python build reaches 0.35 to 0.5 on two busy cores. Below this threshold, a put costs about twice as much as
+usual, which background load cannot explain.
+"""
 
 ATTEMPTS: Final = 3
-"""The guard fails only if each attempt stays below the bound. One takes 5 seconds."""
+"""The number of attempts, of 5 seconds each. The check fails only if all of them fall below the threshold."""
 
 _PUT: Final = Workload("put", 64, "replikv", "leader")
 
 
 def guard(directory: Path, *, seconds: float, rounds: int, ratio_min: float = RATIO_MIN) -> Section:
-    """Compare puts with those of the pipeline. Raises SystemExit with the reason if they are too slow."""
+    """Compare put throughput with the bare pipeline. Raise SystemExit with an explanation if it is too low."""
     numbers = itertools.count(1)
 
     def measure() -> float:
@@ -52,7 +55,7 @@ def guard(directory: Path, *, seconds: float, rounds: int, ratio_min: float = RA
 
 
 def best_ratio(measure: Callable[[], float], ratio_min: float) -> float:
-    """The first ratio that reaches the bound. If there is none, the best one of all attempts."""
+    """Return the first measured ratio that reaches ``ratio_min``, or the best ratio if no attempt does."""
     best = 0.0
     for _ in range(ATTEMPTS):
         best = max(best, measure())

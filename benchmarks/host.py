@@ -1,4 +1,4 @@
-"""The machine that a benchmark ran on. Its results are meaningless without it."""
+"""Describe the host that a benchmark runs on, since results are meaningless without that context."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _SYNC_BYTES: Final = 4096
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Host:
-    """The properties of a machine that limit the speed of a durable put."""
+    """The host properties that limit the speed of a durable put."""
 
     cpu: str
     cores: int
@@ -26,12 +26,12 @@ class Host:
     python: str
     directory: str
     fdatasync_p50_ms: float
-    """The latency of a write of 4 KiB to a preallocated file in the directory, with its sync."""
+    """The median latency of writing and syncing 4 KiB to a preallocated file in the directory."""
     fdatasync_p99_ms: float
 
     @classmethod
     def probe(cls, directory: Path) -> Host:
-        """Measure this machine, and the disk of the directory."""
+        """Inspect this host and measure the sync latency of the disk that holds ``directory``."""
         latencies_ms = _sync_latencies_ms(directory)
         return cls(
             cpu=_cpu(),

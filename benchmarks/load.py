@@ -1,4 +1,4 @@
-"""Load on one process during a time window, and its measurements: by tasks of trio or asyncio, or by threads."""
+"""Generate and measure load in one process for a fixed time window, using trio tasks, asyncio tasks or threads."""
 
 from __future__ import annotations
 
@@ -26,20 +26,23 @@ __all__ = [
 ]
 
 KEYS: Final = tuple(f"benchmark/{number:06d}" for number in range(4096))
-"""16 bytes each. They are written in turns, so that the state keeps its size, as with configuration and locks."""
+"""The benchmark keys, 16 bytes each.
+
+They are written round-robin so that the state stays the same size, as it does for configuration data and locks.
+"""
 
 VALUE: Final = bytes(range(256))
 
 UPDATES: Final = tuple(dict.fromkeys(KEYS[start : start + 1024], VALUE) for start in range(0, len(KEYS), 1024))
-"""All keys, as many at a time as one update of replikv may set by default."""
+"""All keys, split into the largest batches that a single replikv update allows by default."""
 
 READS_PER_CHECKPOINT: Final = 1000
-"""Local reads take about a millisecond between two checkpoints, so that the peer still sends its heartbeats."""
+"""The number of local reads between checkpoints. They take about 1 ms, so the peer can still send heartbeats."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Window:
-    """The measurements of one window. Latencies are None if operations are too short to time each of them."""
+    """The results of one measurement window. Latencies are None if operations are too fast to time individually."""
 
     operations: int
     elapsed_s: float
@@ -48,12 +51,12 @@ class Window:
 
     @property
     def per_s(self) -> float:
-        """Operations per second."""
+        """The throughput in operations per second."""
         return self.operations / self.elapsed_s
 
 
 class Load:
-    """What the tasks or threads of a window share: the keys to use in turns, and the latencies."""
+    """State shared by the tasks or threads in a measurement window: the key sequence and the recorded latencies."""
 
     def __init__(self, seconds: float, keys: Iterable[str] | None = None) -> None:
         self._keys = iter(itertools.cycle(KEYS) if keys is None else keys)
@@ -63,7 +66,7 @@ class Load:
         self._end = self._begun + seconds
 
     def client(self) -> Iterator[str]:
-        """The keys for one task or thread. It asks for the next one when it has finished an operation."""
+        """Yield keys for one task or thread, recording the time until it requests the next key as the latency."""
         clock = time.perf_counter
         begun = clock()
         for key in self._keys:
@@ -75,7 +78,7 @@ class Load:
             begun = now
 
     def read(self, read: Callable[[str], object]) -> Iterator[None]:
-        """Call ``read(key)`` repeatedly, with a pause after each millisecond or so."""
+        """Call ``read(key)`` repeatedly, yielding about once per millisecond."""
         while time.perf_counter() < self._end:
             for key in itertools.islice(self._keys, READS_PER_CHECKPOINT):
                 read(key)
@@ -83,7 +86,7 @@ class Load:
             yield
 
     def window(self) -> Window:
-        """The measurements. Call it as soon as all tasks or threads have ended."""
+        """Return the results. Call this as soon as all tasks or threads have finished."""
         elapsed_s = time.perf_counter() - self._begun
         if self._reads:
             return Window(self._reads, elapsed_s)
@@ -92,18 +95,18 @@ class Load:
 
 
 Gather: TypeAlias = Callable[[Callable[[], Awaitable[None]], int], Awaitable[None]]
-"""Runs an async function in this number of tasks."""
+"""A function that runs an async function in the given number of concurrent tasks."""
 
 
 async def in_trio(client: Callable[[], Awaitable[None]], count: int) -> None:
-    """Run a function in this number of trio's tasks."""
+    """Run ``client`` in ``count`` concurrent trio tasks."""
     async with trio.open_nursery() as nursery:
         for _ in range(count):
             nursery.start_soon(client)
 
 
 async def in_asyncio(client: Callable[[], Awaitable[None]], count: int) -> None:
-    """Run a function in this number of asyncio's tasks."""
+    """Run ``client`` in ``count`` concurrent asyncio tasks."""
     await asyncio.gather(*(client() for _ in range(count)))
 
 
@@ -115,7 +118,7 @@ async def window(
     keys: Iterable[str] | None = None,
     gather: Gather = in_trio,
 ) -> Window:
-    """Run ``operation(key)`` repeatedly in ``concurrency`` tasks. Returns when the last operation has ended."""
+    """Run ``operation(key)`` repeatedly in ``concurrency`` tasks, and return once the last operation completes."""
     load = Load(seconds, keys)
 
     async def client() -> None:
@@ -127,7 +130,7 @@ async def window(
 
 
 def thread_window(operation: Callable[[str], object], concurrency: int, seconds: float) -> Window:
-    """The same in threads. The window begins when all are started."""
+    """Run ``operation(key)`` repeatedly in ``concurrency`` threads. Timing starts once all threads are running."""
     started = threading.Event()
 
     def client() -> None:

@@ -1,4 +1,4 @@
-"""One of the three members of a system that is measured."""
+"""Configuration for the three members of a system under test."""
 
 from __future__ import annotations
 
@@ -15,37 +15,37 @@ NAMES: Final = ("a", "b", "c")
 
 
 def free_addresses(names: Iterable[str]) -> dict[str, str]:
-    """An address on loopback with a free port for each name."""
+    """Return a loopback address with a free port for each name."""
     names = tuple(names)
     return {name: f"{HOST}:{port}" for name, port in zip(names, free_ports(len(names)), strict=True)}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Member:
-    """What the process of a member must know."""
+    """The configuration passed to a member's process."""
 
     name: str
     directory: Path
-    """Where it may write. It does not exist yet."""
+    """The path where the member may store its data. It does not exist yet."""
     addresses: Mapping[str, str]
-    """Where the members listen for each other: name -> address."""
+    """Maps each member's name to the address where it listens for other members."""
     client_addresses: Mapping[str, str]
-    """Where they listen for clients, if they are servers."""
+    """Maps each member's name to the address where it listens for clients, if the system runs as a server."""
 
     @classmethod
     def three(cls, directory: Path) -> list[Member]:
-        """Three members on free ports of loopback."""
+        """Return three members that use free loopback ports."""
         addresses, client_addresses = free_addresses(NAMES), free_addresses(NAMES)
         return [cls(name, directory / name, addresses, client_addresses) for name in NAMES]
 
     @property
     def address(self) -> str:
-        """Where this member listens for the others."""
+        """The address where this member listens for other members."""
         return self.addresses[self.name]
 
     @property
     def client_address(self) -> str:
-        """Where it listens for clients."""
+        """The address where this member listens for clients."""
         return self.client_addresses[self.name]
 
     @property

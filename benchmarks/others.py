@@ -1,5 +1,6 @@
-"""The child processes with a member of another system: etcd, Redis or PySyncObj. A server runs as a process of its own,
-and the child is its client.
+"""Child processes for the systems that replikv is compared with: etcd, Redis and PySyncObj.
+
+Servers run in separate processes, with the child acting as the client.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ START_TIMEOUT_S: Final = 20.0
 
 @contextlib.contextmanager
 def _running(command: Sequence[str]) -> Iterator[int]:
-    """Run a server during the block, and return its process id."""
+    """Run a server for the duration of the ``with`` block and yield its process ID."""
     with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
         try:
             yield process.pid
@@ -37,7 +38,7 @@ def _running(command: Sequence[str]) -> Iterator[int]:
 
 
 def _cpu_s(pid: int) -> float | None:
-    """The processor time of this process and of another one. None if the operating system does not tell."""
+    """Return the combined CPU time of this process and process ``pid``, or None if the OS does not report it."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8").rpartition(")")[2].split()
     except OSError:
@@ -49,7 +50,7 @@ def _cpu_s(pid: int) -> float | None:
 
 
 def etcd_command(member: Member) -> list[str]:
-    """The command that runs a member of etcd."""
+    """Return the command line that starts an etcd member."""
     peer, client = f"http://{member.address}", f"http://{member.client_address}"
     cluster = ",".join(f"{name}=http://{address}" for name, address in member.addresses.items())
     command = ["etcd", "--name", member.name, "--data-dir", str(member.directory), "--initial-cluster", cluster]
@@ -59,13 +60,13 @@ def etcd_command(member: Member) -> list[str]:
 
 
 def serve_etcd(pipe: Pipe, member: Member) -> None:
-    """A member of etcd, and its client."""
+    """Run an etcd member and act as its client."""
     with _running(etcd_command(member)) as pid:
         run_asyncio(_call_etcd, pipe, member.client_address, pid)
 
 
 def serve_gateway(pipe: Pipe, member: Member) -> None:
-    """A peer of replikv with a gateway for clients of etcd, and such a client."""
+    """Run a replikv peer with an etcd gateway and act as its etcd client."""
     members = [f"{name}={address}" for name, address in member.addresses.items()]
     command = [sys.executable, "-m", "replikv", "run", "--node-id", member.name, "--data-dir", str(member.directory)]
     with _running([*command, "--members", *members, "--etcd", member.client_address]) as pid:
@@ -73,7 +74,7 @@ def serve_gateway(pipe: Pipe, member: Member) -> None:
 
 
 async def _call_etcd(pipe: Pipe, address: str, pid: int) -> None:
-    """The fastest client in Python: grpcio's for asyncio, one channel, and requests that are encoded in advance."""
+    """Run the fastest available Python etcd client: grpcio on asyncio, with one channel and pre-encoded requests."""
     import grpc.aio  # noqa: PLC0415 - only etcd and the gateway need it
 
     puts = {key: PutRequest(key=key.encode(), value=VALUE).SerializeToString() for key in KEYS}
@@ -81,7 +82,7 @@ async def _call_etcd(pipe: Pipe, address: str, pid: int) -> None:
     async with grpc.aio.insecure_channel(address) as channel:
         put, get = (channel.unary_unary(f"/etcdserverpb.KV/{method}") for method in ("Put", "Range"))
         status = channel.unary_unary("/etcdserverpb.Maintenance/Status")
-        # The servers begin to listen at different times, and the first put waits for a leader.
+        # The servers start listening at different times, and the first put has to wait for a leader to be elected.
         try:
             await put(puts[KEYS[0]], wait_for_ready=True, timeout=START_TIMEOUT_S)
         except grpc.RpcError as error:
@@ -117,7 +118,7 @@ async def _call_etcd(pipe: Pipe, address: str, pid: int) -> None:
 
 
 def serve_redis(pipe: Pipe, member: Member) -> None:
-    """A server that syncs each write to its disk. The first one has the other two as replicas."""
+    """Run a Redis server that fsyncs every write. The first member is the primary and the other two are replicas."""
     member.directory.mkdir(parents=True)
     host, _, port = member.client_address.rpartition(":")
     command = ["redis-server", "--bind", host, "--port", port, "--dir", str(member.directory)]
@@ -135,7 +136,7 @@ async def _call_redis(pipe: Pipe, host: str, port: int, pid: int, is_primary: bo
 
     async def put_one(key: str) -> None:
         stream = idle.pop() if idle else await trio.open_tcp_stream(host, port)
-        # WAIT returns when one replica has received the put. Then two of three servers have it.
+        # WAIT returns once one replica has received the write, at which point two of the three servers have it.
         await stream.send_all(
             b"*3\r\n$3\r\nSET\r\n$%d\r\n%b\r\n$%d\r\n%b\r\n" % (len(key), key.encode(), len(VALUE), VALUE)
             + b"*3\r\n$4\r\nWAIT\r\n$1\r\n1\r\n$1\r\n0\r\n"
@@ -158,7 +159,7 @@ async def _call_redis(pipe: Pipe, host: str, port: int, pid: int, is_primary: bo
             while True:
                 try:
                     await put_one(KEYS[0])
-                except OSError:  # the server does not listen yet
+                except OSError:  # the server is not listening yet
                     await trio.sleep(0.05)
                 else:
                     return await window(put_one, 512, 60.0, keys=KEYS)
@@ -170,7 +171,7 @@ async def _call_redis(pipe: Pipe, host: str, port: int, pid: int, is_primary: bo
 
 
 def serve_pysyncobj(pipe: Pipe, member: Member, *, batches: bool) -> None:
-    """A process with a replicated dict and a journal, which PySyncObj does not sync."""
+    """Run a PySyncObj node with a replicated dict and a journal. PySyncObj does not fsync the journal."""
     run_child(_serve_pysyncobj, pipe, member, batches)
 
 
@@ -187,7 +188,7 @@ async def _serve_pysyncobj(pipe: Pipe, member: Member, batches: bool) -> None:
         answered = trio.Event()
         errors = []
 
-        def on_answer(_result: object, error: int) -> None:  # runs in the thread of PySyncObj
+        def on_answer(_result: object, error: int) -> None:  # runs in PySyncObj's thread
             errors.append(error)
             token.run_sync_soon(answered.set)
 

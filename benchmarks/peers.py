@@ -1,4 +1,4 @@
-"""The child processes with a peer of replikv: for a program on trio, on asyncio and on threads."""
+"""Child processes that run a replikv peer through the trio, asyncio or threads API."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def check(value: object) -> None:
 
 
 def serve_trio(pipe: Pipe, member: Member) -> None:
-    """The main function of a peer's process, for tasks of trio."""
+    """Run a child process with a peer that uses the trio API."""
     run_child(_serve_trio, pipe, member)
 
 
@@ -34,7 +34,7 @@ async def _serve_trio(pipe: Pipe, member: Member) -> None:
 
 
 def serve_asyncio(pipe: Pipe, member: Member) -> None:
-    """The main function of a peer's process, for tasks of asyncio."""
+    """Run a child process with a peer that uses the asyncio API."""
     run_asyncio(_serve_asyncio, pipe, member)
 
 
@@ -80,7 +80,7 @@ def _commands(cluster: Cluster | aio.Cluster, gather: Gather, checkpoint: Callab
 
 
 def serve_threads(pipe: Pipe, member: Member) -> None:
-    """The main function of a peer's process, for threads."""
+    """Run a child process with a peer that uses the threads API."""
     with blocking.Cluster(**_arguments(member)) as cluster:
         store = cluster.store
 

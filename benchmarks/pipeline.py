@@ -1,15 +1,15 @@
-"""The bare pipeline: a durable put on a majority of three processes, and nothing else. It is the upper limit of speed.
+"""The bare pipeline, a baseline that does nothing but make a put durable on a majority of three processes.
 
-One process always leads. There are no terms, elections, sessions or history, and the log cannot be read again. Only the
-steps remain that every implementation with the same tools needs:
+It gives an upper bound on throughput. The leader is fixed, there are no terms, elections, sessions or history, and the
+log cannot be read back. What remains are the steps that any implementation built on the same libraries must perform:
 
-1. The leader combines all waiting puts into one batch. Each command is encoded and has a checksum.
-2. The leader and both followers write the batch to a preallocated file, and a thread syncs it.
-3. The followers get it over TCP, decode it, store it in a dict, and acknowledge it after the sync.
-4. A put returns when two of three disks have its batch, and it is in the dict of the leader.
+1. The leader combines all pending puts into one batch. Each command is encoded and checksummed.
+2. The leader and both followers write the batch to a preallocated file, which a thread syncs to disk.
+3. The followers receive the batch over TCP, decode it, store it in a dict, and acknowledge it after the sync.
+4. A put returns once its batch is on two of the three disks and has been applied to the leader's dict.
 
-A put that is called on a follower needs two more messages: the follower sends the command to the leader, and the leader
-tells it when two disks have the batch.
+A put issued on a follower needs two more messages: the follower forwards the command to the leader, and the leader
+notifies the follower once the batch is on two disks.
 """
 
 from __future__ import annotations
@@ -36,24 +36,27 @@ from benchmarks.member import Member
 __all__ = ["serve"]
 
 FILE_BYTES: Final = 16 * 1024 * 1024
-"""The file is overwritten in turns. It is as long as a segment of replikv's write-ahead log."""
+"""The size of the log file, which is used as a ring buffer. It matches a segment of replikv's write-ahead log."""
 
 START_TIMEOUT_S: Final = 20.0
 
 _BATCH: Final = struct.Struct(">IQQ")
-"""The length of the body, and the number of the batch. Numbers begin at 1 and have no gaps. Or two zeros, and how many
-commands of the follower are committed."""
+"""The header of a message from the leader: body length, batch number and commit count.
+
+Batches are numbered consecutively from 1. In a commit notification, the first two fields are zero and the third is the
+number of the follower's commands that have been committed.
+"""
 _COMMAND: Final = struct.Struct(">II")
-"""The length of the command, and its checksum."""
+"""The header of a command: its length and checksum."""
 _ANSWER: Final = struct.Struct(">QI")
-"""The number of the last batch that the follower has synced, and the length of the put that it sends along, or 0."""
+"""The header of a follower's message: its last synced batch number and the length of the forwarded put (0 if none)."""
 _PUT: Final = 1
 
 T = TypeVar("T")
 
 
 class Mailbox(Generic[T]):
-    """Collects items for one task, which takes all of them together."""
+    """A queue with a single consumer task, which takes all pending items in one batch."""
 
     def __init__(self) -> None:
         self._items: list[T] = []
@@ -65,7 +68,7 @@ class Mailbox(Generic[T]):
         self._filled.set()
 
     async def take(self) -> list[T]:
-        """Wait until there is an item, then take all of them."""
+        """Wait until at least one item is available, then remove and return all items."""
         await self._filled.wait()
         self._filled = trio.Event()
         items, self._items = self._items, []
@@ -73,7 +76,7 @@ class Mailbox(Generic[T]):
 
 
 class Disk:
-    """A file, and the thread that writes to it. Data that is queued during one sync shares the next one."""
+    """A file and its writer thread. All data queued during one sync is written together and shares the next sync."""
 
     def __init__(self, path: Path) -> None:
         self._file = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
@@ -84,7 +87,7 @@ class Disk:
         threading.Thread(target=self._write, daemon=True).start()
 
     def submit(self, data: bytes, done: Callable[[], None]) -> None:
-        """Queue data. ``done()`` is called in the event loop after its sync."""
+        """Queue data for writing. ``done()`` is called in the event loop once the data has been synced."""
         self._queue.put((data, done))
 
     def _write(self) -> None:
@@ -108,12 +111,12 @@ def _call_all(callbacks: list[Callable[[], None]]) -> None:
 
 
 class Proposal(NamedTuple):
-    """A put, and who waits for its end."""
+    """A pending put and the caller that is waiting for it to commit."""
 
     key: str
     value: bytes
     caller: trio.lowlevel.Task | int
-    """A task of this process, or the number of a follower."""
+    """The waiting task in this process, or the index of the follower that forwarded the put."""
 
 
 class Leader:
@@ -125,21 +128,21 @@ class Leader:
         self._replica: dict[str, bytes] = {}
         self._proposed = Mailbox[Proposal]()
         self._outboxes = [Mailbox[bytes]() for _ in followers]
-        # The newest synced batch of each follower, and last that of the leader.
+        # The latest batch number synced by each follower, followed by the leader's own.
         self._synced = [0] * (len(followers) + 1)
-        # The newest batch that a majority has synced, and the proposals of the batches after it.
+        # The latest batch number synced by a majority, and the proposals in all later batches.
         self._committed = 0
         self._uncommitted: deque[list[Proposal]] = deque()
-        # How many commands of each follower are committed.
+        # The number of committed commands forwarded by each follower.
         self._answered = [0] * len(followers)
 
     async def put(self, key: str) -> None:
-        """Set a key. Returns when a majority has synced it and it is in the dict. Must not be cancelled."""
+        """Set a key and wait until the write is synced on a majority and applied. Must not be cancelled."""
         self._proposed.put(Proposal(key, VALUE, trio.lowlevel.current_task()))
         await trio.lowlevel.wait_task_rescheduled(lambda _: trio.lowlevel.Abort.FAILED)
 
     async def run(self) -> None:
-        """Batch, send and count acknowledgements until cancelled."""
+        """Batch proposals, send them to the followers and count acknowledgements until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._batch)
             for number, stream in enumerate(self._followers):
@@ -197,26 +200,26 @@ class Leader:
 
 
 class Follower:
-    """A follower, which has a copy, and sends its own puts to the leader."""
+    """A follower, which keeps a replica and forwards its own puts to the leader."""
 
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
         self._replica: dict[str, bytes] = {}
         self._outbox = Mailbox[bytes]()
         self._synced = 0
-        # The tasks whose puts are not committed, in the order of their calls.
+        # The tasks waiting for their puts to commit, in call order.
         self._waiting: deque[trio.lowlevel.Task] = deque()
         self._committed = 0
 
     async def put(self, key: str) -> None:
-        """As :meth:`Leader.put`, by way of the leader."""
+        """Forward a put to the leader and wait until it commits. See :meth:`Leader.put`."""
         command = cbor2.dumps((key, VALUE))
         self._outbox.put(_ANSWER.pack(self._synced, len(command)) + command)
         self._waiting.append(trio.lowlevel.current_task())
         await trio.lowlevel.wait_task_rescheduled(lambda _: trio.lowlevel.Abort.FAILED)
 
     async def run(self, listener: trio.SocketListener) -> None:
-        """Write, apply and acknowledge batches until the leader ends the connection."""
+        """Write, apply and acknowledge batches until the leader closes the connection."""
         async with await listener.accept() as stream, trio.open_nursery() as nursery:
             stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             nursery.start_soon(_send, stream, self._outbox)
@@ -262,7 +265,7 @@ def _apply(replica: dict[str, bytes], body: bytes) -> None:
 
 
 def serve(pipe: Pipe, member: Member) -> None:
-    """The main function of a process. The first member always leads."""
+    """Run one pipeline member in a child process. The first member is always the leader."""
     run_child(_follow if member.name != min(member.addresses) else _lead, pipe, member)
 
 
@@ -285,7 +288,7 @@ async def _connect(address: str) -> trio.SocketStream:
         while True:
             try:
                 stream = await trio.open_tcp_stream(host, int(port))
-            except OSError:  # the follower does not listen yet
+            except OSError:  # the follower is not listening yet
                 await trio.sleep(0.05)
             else:
                 stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

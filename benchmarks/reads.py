@@ -1,4 +1,4 @@
-"""Reads of the local replica, compared in one run with ``__getitem__`` of a class that wraps a dict."""
+"""Compare reads from the local replica with ``__getitem__`` on a thin dict wrapper, measured in the same run."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ ROUNDS: Final = 20
 
 
 class Wrapped:
-    """The cheapest map that is written in Python."""
+    """A thin dict wrapper, the fastest mapping that can be written in Python."""
 
     def __init__(self, data: Mapping[str, Any]) -> None:
         self._data = data
@@ -36,9 +36,9 @@ class Wrapped:
 
 
 def measure_reads() -> list[tuple[str, float, float]]:
-    """(What is read, reads per second, how many times the time of the wrapped dict), for each kind of value.
+    """Return a row for each kind of read: its name, reads per second, and time relative to the dict wrapper.
 
-    Takes about two seconds. The windows are interleaved, and the best one of each kind counts.
+    This takes about two seconds. The measurements are interleaved, and the best result for each kind is reported.
     """
     return trio.run(_measure)
 

@@ -1,4 +1,4 @@
-"""Measures how long a peer needs to start again, by the length of the log that it has to apply."""
+"""Measure a peer's restart time as a function of the length of the log it has to replay."""
 
 from __future__ import annotations
 
@@ -18,13 +18,16 @@ from replikv import Cluster
 __all__ = ["measure_restart"]
 
 PUTS: Final = (1000, 10_000, 50_000, 100_000, 150_000)
-"""A longer log would be replaced by a snapshot, with the default settings and values of 256 bytes."""
+"""The log lengths to measure. With default settings and 256-byte values, a longer log would trigger a snapshot."""
 
 _IN_FLIGHT: Final = 512
 
 
 def measure_restart(directory: Path, *, puts: Sequence[int] = PUTS) -> Curve:
-    """Start a cluster of one after so many puts. Runs in an empty directory. Raises ChildFailedError."""
+    """Measure how long a single-member cluster takes to restart after each of the given numbers of puts.
+
+    ``directory`` must be empty. Raise ChildFailedError if a child process fails.
+    """
     found = []
     for count in puts:
         with Child(f"peer with {count} puts", _serve, directory / str(count)) as child:
@@ -46,7 +49,7 @@ def _serve(pipe: Pipe, directory: Path) -> None:
 
 async def _run_peer(pipe: Pipe, directory: Path) -> None:
     async def fill(puts: int) -> None:
-        """Put so often, and stop."""
+        """Start the peer, issue the given number of puts, and shut it down."""
         numbers = iter(range(puts))
 
         async def client() -> None:
@@ -58,7 +61,7 @@ async def _run_peer(pipe: Pipe, directory: Path) -> None:
                 clients.start_soon(client)
 
     async def start() -> float:
-        """The seconds from the start until the store has answered a linearizable read."""
+        """Start the peer and return the time until it serves a linearizable read, in seconds."""
         began = time.perf_counter()
         async with Cluster("a", data_dir=directory) as cluster:
             value = await cluster.store.get(KEYS[0])

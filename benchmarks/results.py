@@ -1,4 +1,4 @@
-"""The results of benchmarks: sections with a table, with curves, or with both."""
+"""Benchmark results, organized into sections that contain a table, curves or both."""
 
 from __future__ import annotations
 
@@ -10,34 +10,34 @@ from typing import Any, Final, NamedTuple, TypeAlias
 __all__ = ["Bars", "Cell", "Curve", "Point", "Section", "table", "text_of"]
 
 Cell: TypeAlias = str | int | float | None
-"""None if there is no measurement."""
+"""A table cell. None means that there is no measurement."""
 
 WIDTH: Final = 120
-"""The width of the text around tables."""
+"""The column at which the text around tables is wrapped."""
 
 _INDENT: Final = "  "
 
 
 class Point(NamedTuple):
-    """One measurement of a curve."""
+    """A single data point on a curve."""
 
     x: float
     value: float
     expected: float | None = None
-    """The value that the first points and the expected growth lead to. None for the points that it is computed from."""
+    """The value extrapolated from the curve's first points, or None if this is one of those points."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Curve:
-    """How a value grows: "puts by value size", say."""
+    """A series that shows how a measurement scales, such as "puts by value size"."""
 
     title: str
     x: str
-    """What the x axis shows, with its unit: "bytes of a value"."""
+    """The x-axis label, including its unit, such as "bytes"."""
     unit: str
-    """The unit of the values: "puts/s"."""
+    """The unit of the measured values, such as "puts/s"."""
     expected: str
-    """The growth that the value should have, in words: "constant", "as the number of bytes"."""
+    """A description of the expected growth, such as "constant" or "linear in the number of bytes"."""
     points: Sequence[Point]
 
     def __str__(self) -> str:
@@ -48,12 +48,12 @@ class Curve:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Bars:
-    """Values to be drawn side by side. They are also in the table of their section."""
+    """The data for a bar chart. The same values also appear in the section's table."""
 
     title: str
     unit: str
     values: Sequence[tuple[str, float]]
-    """The name and the value of each bar."""
+    """The label and value of each bar."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -62,14 +62,14 @@ class Section:
 
     title: str
     method: str
-    """What was measured, and how, in a few sentences."""
+    """A few sentences that describe what was measured and how."""
     columns: Sequence[str] = ()
-    """The names of the columns, with their units: "p50 ms"."""
+    """The column headings, including units, such as "p50 ms"."""
     rows: Sequence[Sequence[Cell]] = ()
     curves: Sequence[Curve] = ()
     bars: Sequence[Bars] = ()
     notes: Sequence[str] = ()
-    """What a reader must know about this run: a system that was not there, say. One line each."""
+    """One-line caveats about this run, for example that a system was not installed."""
 
     def __str__(self) -> str:
         parts = [f"{self.title}\n{'=' * len(self.title)}\n{_wrap(self.method)}".rstrip()]
@@ -81,7 +81,7 @@ class Section:
         return "\n\n".join(parts)
 
     def json(self) -> dict[str, Any]:
-        """The section as plain data. Each row is an object with the names of the columns."""
+        """Return the section as JSON-serializable data. Each row is an object keyed by column name."""
         return {
             "title": self.title,
             "method": self.method,
@@ -101,7 +101,7 @@ def _wrap(text: str) -> str:
 
 
 def table(columns: Sequence[str], rows: Sequence[Sequence[Cell]]) -> str:
-    """A table of text. Columns of numbers are aligned to the right."""
+    """Format a plain-text table, with numeric columns right-aligned."""
     cells = [tuple(columns), *(tuple(text_of(cell) for cell in row) for row in rows)]
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
     left = [any(isinstance(row[number], str) for row in rows) for number in range(len(columns))]
@@ -115,7 +115,7 @@ def table(columns: Sequence[str], rows: Sequence[Sequence[Cell]]) -> str:
 
 
 def text_of(cell: Cell) -> str:
-    """Three significant digits, or all digits of a whole number."""
+    """Format a cell. Numbers get three significant digits, but the integer part is always shown in full."""
     if cell is None:
         return "-"
     if isinstance(cell, str):

@@ -1,6 +1,7 @@
-"""Measures the processor time of a simulated minute: for the cores alone, and for whole clusters in chaos.
+"""Measure the CPU time per simulated minute, for bare Raft cores and for full clusters under fault injection.
 
-With chaos, every invariant is checked. Elapsed time would mean less, because seeds run in parallel on all cores.
+The fault injection (chaos) runs check every invariant. CPU time is more meaningful than wall-clock time here, because
+the simulator normally runs seeds in parallel on all CPUs.
 """
 
 from __future__ import annotations
@@ -25,12 +26,12 @@ __all__ = ["measure_simulator"]
 
 TICK_S: Final = 0.1
 TICKS_PER_ENTRY: Final = 2
-"""A light load of five entries a second."""
+"""The number of ticks between proposals, which gives a light load of five entries per second."""
 NODE_IDS: Final = ("1", "2", "3")
 
 
 def measure_simulator(seeds: Sequence[int], *, core_s: float = 600.0) -> Section:
-    """Measure the cores alone, and chaos with these seeds. Raises AssertionError if a seed fails."""
+    """Measure bare Raft cores, then chaos runs with the given seeds. Raise AssertionError if a seed fails."""
     committed, core_cpu_s = _run_cores(core_s)
     gc.freeze()
     simulated_s = 0.0
@@ -52,7 +53,7 @@ def measure_simulator(seeds: Sequence[int], *, core_s: float = 600.0) -> Section
 
 
 def _run_cores(seconds: float) -> tuple[int, float]:
-    """The number of committed entries, and the processor time."""
+    """Simulate three Raft cores for ``seconds``, and return the number of committed entries and the CPU time used."""
     membership = Membership.of_voters(dict.fromkeys(NODE_IDS, ""))
     storages = {node_id: MemoryStorage(membership) for node_id in NODE_IDS}
     nodes = {
@@ -83,7 +84,7 @@ def _run_cores(seconds: float) -> tuple[int, float]:
 
 
 def _work(node: RawNode, storage: MemoryStorage, messages: collections.deque[Message]) -> None:
-    """Process the output of the core: send its messages, and make its writes durable and applied at once."""
+    """Process a Raft core's output: queue its messages, and immediately persist and apply its entries."""
     while node.has_ready():
         ready = node.ready()
         messages += ready.messages

@@ -1,4 +1,4 @@
-"""Draws bars and curves as SVG, for the docs. It is readable in light and dark mode, with the fonts of any system."""
+"""Draw bar charts and curves as an SVG image for the docs, legible in light and dark mode with any system font."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ __all__ = ["draw"]
 WIDTH: Final = 800
 MARGIN: Final = 16
 LINE: Final = 18
-"""The height of a line of text, and the distance between bars."""
+"""The height of a line of text, which is also the spacing between bars."""
 CHARACTER: Final = 6.4
-"""The width of a character of 12 pixels, on average."""
+"""The average width of a character at a font size of 12 pixels."""
 
 CURVES_PER_ROW: Final = 3
 PLOT_HEIGHT: Final = 90
 LOG_FROM: Final = 30
-"""Values that differ by more than this factor get a logarithmic axis."""
+"""A plot uses a logarithmic axis if its values differ by more than this factor."""
 
-# An image has a background of its own: the page around it may be in another mode than the operating system.
+# The image paints its own background, because the surrounding page may use a different color scheme from the OS.
 STYLE: Final = """
 text { font: 12px system-ui, "Segoe UI", Roboto, "Noto Sans", Helvetica, Arial, sans-serif; fill: #1f2328 }
 .page { fill: #ffffff }
@@ -55,7 +55,7 @@ text { font: 12px system-ui, "Segoe UI", Roboto, "Noto Sans", Helvetica, Arial, 
 
 
 def draw(title: str, bars: Sequence[Bars], curves: Sequence[Curve]) -> str:
-    """An image with the bars side by side, and the curves below them."""
+    """Return an SVG image with the bar charts side by side and the curves below them."""
     parts = [_text(MARGIN, MARGIN + LINE / 2, title, "title")]
     y = MARGIN + 2 * LINE
     if bars:
@@ -85,7 +85,7 @@ def draw(title: str, bars: Sequence[Bars], curves: Sequence[Curve]) -> str:
 
 
 def _draw_bars(panels: Sequence[Bars], top: float) -> Iterator[str]:
-    """A row for each name, and a column with a scale of its own for each panel."""
+    """Draw one row per name and one independently scaled column per panel."""
     names = [name for name, _ in panels[0].values]
     left = MARGIN + (max(map(len, names)) + 1) * CHARACTER
     width = (WIDTH - left) / len(panels)
@@ -105,7 +105,7 @@ def _draw_bars(panels: Sequence[Bars], top: float) -> Iterator[str]:
 
 
 def _heading(curve: Curve, width: float) -> list[tuple[str, str]]:
-    """The lines above a curve, each with its class."""
+    """Return the heading lines for a curve, each with its CSS class."""
     characters = int(width / CHARACTER)
     note = f"{curve.unit}; expected (dashed): {curve.expected}"
     return [
@@ -115,7 +115,7 @@ def _heading(curve: Curve, width: float) -> list[tuple[str, str]]:
 
 
 def _draw_curve(curve: Curve, x: float, top: float, width: float) -> Iterator[str]:
-    """The points are at equal distances, because their x often begins at 0 and then grows by factors."""
+    """Draw a curve with evenly spaced points, because x values often start at 0 and then grow geometrically."""
     values = [point.value for point in curve.points]
     expected = [point.value if point.expected is None else point.expected for point in curve.points]
     height = _scale([*values, *expected])
@@ -132,7 +132,7 @@ def _draw_curve(curve: Curve, x: float, top: float, width: float) -> Iterator[st
 
 
 def _scale(values: Sequence[float]) -> Callable[[float], float]:
-    """From a value to its height in the plot."""
+    """Return a function that maps a value to its height in the plot."""
     low, high = min(values), max(values) or 1.0
     if low > 0 and high / low > LOG_FROM:
         return lambda value: PLOT_HEIGHT * (0.05 + 0.95 * math.log(value / low) / math.log(high / low))

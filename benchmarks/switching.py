@@ -1,4 +1,7 @@
-"""What a shorter switch interval costs an application that computes: ``python -m benchmarks.switching``."""
+"""Measure how much a shorter GIL switch interval slows down a CPU-bound application.
+
+Run with ``python -m benchmarks.switching``.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ def add(count: int) -> None:
 
 
 def seconds(threads: int, *, lease: bool, shorten: bool) -> float:
-    """The time of a fixed amount of Python, spread over some threads, beside a peer."""
+    """Return how long a fixed pure Python workload takes when split across ``threads`` threads while a peer runs."""
     with Cluster("a", settings=Settings(shorten_switch_interval=shorten)) as cluster:
         held = cluster.store.lease(60) if lease else contextlib.nullcontext()
         with held, ThreadPoolExecutor(threads) as pool:

@@ -24,27 +24,27 @@ LEADER_TIMEOUT_S: Final = 20.0
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class System:
-    """How to run one member of a system, and what it can do."""
+    """A system under test: how to run one of its members, and which operations it supports."""
 
     serve: Callable[..., None]
-    """The main function of a child process. It runs ``serve(pipe, member)``."""
+    """The entry point of a child process, called as ``serve(pipe, member)``."""
     operations: Sequence[str] = ("put", "get", "read")
     followers: bool = True
-    """Whether the operations can be called on followers, too."""
+    """Whether followers also accept the operations."""
     programs: Sequence[str] = ()
-    """What must be on the PATH."""
+    """The executables that must be on the PATH."""
     packages: Sequence[str] = ()
-    """The packages of Python that it needs, by their names for import."""
+    """The import names of the required Python packages."""
     install: str = ""
-    """How to install what it needs."""
+    """Instructions for installing the system's dependencies."""
 
     def is_installed(self) -> bool:
-        """Whether all programs and packages are there."""
+        """Return whether all required programs and packages are installed."""
         return all(map(shutil.which, self.programs)) and all(map(importlib.util.find_spec, self.packages))
 
     @contextlib.contextmanager
     def run(self, name: str, directory: Path) -> Iterator[RunningSystem]:
-        """Run three members. Their processes end with the block."""
+        """Run three members for the duration of the ``with`` block."""
         directory.mkdir()
         with contextlib.ExitStack() as stack:
             members = Member.three(directory)
@@ -55,14 +55,17 @@ class System:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class RunningSystem:
-    """Three processes, which are members or their clients."""
+    """A running system under test, with three child processes that each run a member or a member's client."""
 
     name: str
     system: System
     members: Sequence[Child]
 
     def roles(self) -> Mapping[str, Child]:
-        """The current leader, and a follower if it can be called. Waits for a leader. Raises ChildFailedError."""
+        """Wait for a leader and return it, along with a follower if followers accept operations.
+
+        Raise ChildFailedError if no leader is elected in time or a child process fails.
+        """
         deadline = time.monotonic() + LEADER_TIMEOUT_S
         while time.monotonic() < deadline:
             leading = [member.call("leads") for member in self.members]
@@ -75,7 +78,7 @@ class RunningSystem:
         raise ChildFailedError(f"{self.name} has had no leader for {LEADER_TIMEOUT_S:.0f} s")
 
     def cpu_s(self) -> float | None:
-        """The processor time of all processes. None if the operating system does not tell."""
+        """Return the total CPU time of all processes, or None if the OS does not report it."""
         times: list[float | None] = [member.call("cpu") for member in self.members]
         known = [one for one in times if one is not None]
         return sum(known) if len(known) == len(times) else None

@@ -1,9 +1,9 @@
-"""Measures the slowest puts under a steady load, and the longest turns of the event loop.
+"""Measure the tail latency of puts under steady load, and the longest event loop iterations.
 
-Three processes run on loopback. A client on the leader begins puts at a steady rate, whether or not earlier ones have
-returned. So a pause delays all puts that are due meanwhile, as it does in an application. The settings make the peers
-take snapshots and begin segments of the log within the run. One more snapshot and a full collection of Python's garbage
-collector are forced.
+Three processes communicate over loopback. A client on the leader starts puts at a fixed rate, whether or not earlier
+ones have returned, so a stall delays every put that falls due during it, as it would in a real application. The
+settings make the peers take snapshots and start new log segments during the run. The benchmark also forces one extra
+snapshot and one full garbage collection.
 """
 
 from __future__ import annotations
@@ -30,32 +30,35 @@ __all__ = ["measure_tails"]
 _NODE_IDS: Final = ("a", "b", "c")
 _KEYS_PER_UPDATE: Final = 1000
 _PUT_BYTES: Final = 350
-"""A put with its share of the entry and of the frame, roughly."""
+"""The approximate size of a put, including its share of the entry and frame overhead."""
 _POLL_INTERVAL_S: Final = 0.1
 _SYNC_EVERY_S: Final = 0.1
 _TIMER_S: Final = 0.002
-"""The timers of trio are up to a millisecond late. Only longer delays count as part of a put."""
+"""The allowance for trio's timers, which fire up to 1 ms late. Only longer delays count toward a put's latency."""
 
 
 class Tails(NamedTuple):
-    """What the leader has measured."""
+    """The measurements collected on the leader."""
 
     puts_s: Sequence[float]
-    """The time of each put, from when it was due."""
+    """The latency of each put, measured from its scheduled start time."""
     time_slices_s: Sequence[float]
-    """The length of each turn of the event loop. During a turn it takes no notice of messages and timers."""
+    """The duration of each event loop iteration, during which the loop cannot react to messages or timers."""
     collections_s: Sequence[float]
-    """The length of each full garbage collection."""
+    """The duration of each full garbage collection."""
     snapshots: int
     segments: int
 
 
 def measure_tails(directory: Path, *, seconds: float = 60.0, rate: int = 500, keys: int = 100_000) -> Section:
-    """Put ``rate`` times a second to a map of so many keys. Runs in an empty directory. Raises ChildFailedError."""
+    """Measure tail latency at ``rate`` puts per second, on a map with the given number of keys.
+
+    ``directory`` must be empty. Raise ChildFailedError if a child process fails.
+    """
     members = free_addresses(_NODE_IDS)
     puts = seconds * rate
     settings = Settings(
-        snapshot_log_entries=max(1, int(puts / 4)),  # a turn with two puts makes one entry
+        snapshot_log_entries=max(1, int(puts / 4)),  # puts in the same driver iteration share one entry
         wal_segment_bytes=int(puts * _PUT_BYTES / 4),
     )
     with contextlib.ExitStack() as stack:
@@ -93,7 +96,10 @@ def measure_tails(directory: Path, *, seconds: float = 60.0, rate: int = 500, ke
 
 
 def _sync_until(done: Callable[[], bool], path: Path) -> list[float]:
-    """The time of each sync. Slow puts at the time of slow syncs are due to the disk."""
+    """Sync a file periodically until ``done()`` is true, and return the latency of each sync.
+
+    Slow puts that coincide with slow syncs are caused by the disk.
+    """
     syncs_s = []
     with path.open("wb", buffering=0) as file:
         file.write(bytes(4096))
@@ -180,12 +186,12 @@ async def _load(cluster: Cluster, directory: Path, seconds: float, rate: int, ke
 
 
 def _files(directory: Path) -> set[str]:
-    """The names of the snapshots and segments. A new one has a new name."""
+    """Return the file names of all snapshots and log segments. Names are never reused."""
     return {path.name for pattern in ("snapshots/*.snap", "wal/*.wal") for path in directory.glob(pattern)}
 
 
 class _TimeSlices(trio.abc.Instrument):
-    """Measures how long the event loop runs tasks between two looks at its sockets and timers."""
+    """An instrument that measures how long the event loop runs tasks between polls of its sockets and timers."""
 
     def __init__(self) -> None:
         self.lengths_s: list[float] = []
@@ -200,7 +206,7 @@ class _TimeSlices(trio.abc.Instrument):
 
 
 class _Collections:
-    """Measures full collections, as a callback of Python's garbage collector."""
+    """A garbage collector callback that times full collections."""
 
     def __init__(self) -> None:
         self.lengths_s: list[float] = []

@@ -1,4 +1,4 @@
-"""Compiles the modules that pyproject.toml lists with mypyc, for the compiled wheel (CONTRIBUTING.md)."""
+"""Compile the modules listed in pyproject.toml with mypyc to build the compiled wheel (see CONTRIBUTING.md)."""
 
 from __future__ import annotations
 
@@ -11,23 +11,23 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 
 class CompiledModules(BuildHookInterface):
-    """Adds an extension for each compiled module to the wheel, beside its source.
+    """A build hook that adds each compiled extension module to the wheel, next to its source file.
 
-    Everything is built in a temporary directory, because an extension in the tree would shadow the source beside it.
+    The build runs in a temporary directory, because an extension left in the source tree would shadow its source file.
     """
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         if version == "editable":
             return
-        # Only the build environment of the compiled wheel has these.
+        # These packages are installed only in the build environment for the compiled wheel.
         from mypyc.build import mypycify  # noqa: PLC0415
         from setuptools import Distribution  # noqa: PLC0415
 
         self._directory = tempfile.TemporaryDirectory()
         built = Path(self._directory.name)
-        os.chdir(self.root)  # mypy derives the names of modules from relative paths
+        os.chdir(self.root)  # mypy derives module names from relative paths
         extensions = mypycify(
-            # Modules that are not compiled may import extras, which the build environment lacks.
+            # Uncompiled modules may import optional dependencies that are missing from the build environment.
             ["--config-file=", "--follow-imports=silent", f"--cache-dir={built / 'cache'}", *self._modules()],
             target_dir=str(built / "source"),
             group_name="replikv",

@@ -2,10 +2,10 @@
 
     python tools/bugs/measure.py tools/bugs/training.json [NAME ...]
 
-A file lists bugs as objects with ``name``, ``path``, the ``old`` source text, its ``new`` replacement, and what that
-``breaks``. Each bug is put into a temporary copy of the package, which runs seeds until one fails. A bug that no seed
-detects costs some six minutes of one core. Run ``simulate --seeds 1..200`` first: the result means nothing unless the
-seeds pass without a bug.
+The file lists each bug as an object with a ``name``, a ``path``, the ``old`` source text, its ``new`` replacement, and
+a description of what it ``breaks``. Each bug is planted in a temporary copy of the package, and seeds are run against
+that copy until one fails. An undetected bug takes about six minutes on one core. Run ``simulate --seeds 1..200`` first,
+because the result is meaningless unless all seeds pass on the unmodified code.
 """
 
 from __future__ import annotations
@@ -35,11 +35,11 @@ for options in sorted(map(Options.draw, range(1, {SEEDS + 1})), key=lambda optio
 else:
     print("missed")
 """
-"""Focused seeds come first, because they find more in less time."""
+"""The script that runs seeds until one fails. Focused seeds run first, because they find bugs faster."""
 
 
 def search(bug: dict[str, str]) -> str:
-    """Return the verdict on one bug."""
+    """Plant one bug in a copy of the package and return a verdict that says whether any seed detects it."""
     with tempfile.TemporaryDirectory() as directory:
         shutil.copytree(PACKAGE, Path(directory, "replikv"))
         path = Path(directory, bug["path"])
@@ -47,13 +47,13 @@ def search(bug: dict[str, str]) -> str:
         if source.count(bug["old"]) != 1:
             return "does not apply"
         path.write_text(source.replace(bug["old"], bug["new"]), "utf-8")
-        # With -c, the working directory comes first on the path.
+        # With -c, the working directory is first on sys.path, so the modified copy is imported.
         done = subprocess.run([sys.executable, "-c", SEARCH], cwd=directory, capture_output=True, text=True, check=True)
         return done.stdout.strip()
 
 
 def main() -> None:
-    """Print a verdict for each bug, and the rate."""
+    """Print the verdict for each bug, followed by the detection rate."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("file", type=Path)
     parser.add_argument("names", nargs="*", help="only these bugs")
