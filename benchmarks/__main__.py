@@ -77,8 +77,8 @@ def _reads(_directory: Path, _given: argparse.Namespace) -> Sequence[Section]:
     return [
         Section(
             "Local reads",
-            "In one process. A dict in a class with a __getitem__ of its own is what a read costs in Python at least.",
-            ("read", "per second", "times the time of the dict"),
+            "Measured in one process. The baseline is a dict wrapped in a class, the cheapest read in Python.",
+            ("read", "per second", "time relative to baseline"),
             measure_reads(),
         )
     ]
@@ -117,29 +117,31 @@ BENCHMARKS: Final[Mapping[str, Benchmark]] = {
         functools.partial(_compare, (*_APIS, "pipeline", "etcd", *_PYSYNCOBJ), _ALL),
         by_default=True,
     ),
-    "reads": Benchmark("local reads, beside a dict", _reads, by_default=True),
-    "growth": Benchmark("puts by size, keys, members, learners and watchers; starts", _growth, by_default=True),
-    "failover": Benchmark("the time without puts when the leader is killed or stops", _failover, by_default=True),
-    "embedded": Benchmark("quiet clusters, callbacks, and a leader that computes", _embedded, by_default=True),
-    "tails": Benchmark("the slowest puts in a minute of steady load", _tails, by_default=True),
+    "reads": Benchmark("local reads compared with a dict", _reads, by_default=True),
+    "growth": Benchmark(
+        "scaling with value size, keys, members, learners and watchers; restart time", _growth, by_default=True
+    ),
+    "failover": Benchmark("how long puts stall when the leader is killed or stopped", _failover, by_default=True),
+    "embedded": Benchmark("idle CPU usage, callback latency, and a CPU-bound leader", _embedded, by_default=True),
+    "tails": Benchmark("tail latency of puts over one minute of steady load", _tails, by_default=True),
     "features": Benchmark("what each feature costs per put", _features, by_default=True),
     "puts": Benchmark(
-        "as compare, for replikv and the pipeline", functools.partial(_compare, ("replikv", "pipeline"), _ALL)
+        "like compare, but only replikv and the pipeline", functools.partial(_compare, ("replikv", "pipeline"), _ALL)
     ),
     "faces": Benchmark(
-        "as compare, for replikv on trio, asyncio and threads", functools.partial(_compare, _APIS, _ALL)
+        "like compare, but only replikv on trio, asyncio and threads", functools.partial(_compare, _APIS, _ALL)
     ),
     "others": Benchmark(
         "puts to replikv, etcd, Redis and PySyncObj",
         functools.partial(_compare, ("replikv", "etcd", "Redis", *_PYSYNCOBJ), ["put"]),
     ),
     "gateways": Benchmark(
-        "puts and gets of a client of etcd, to gateways and to etcd",
+        "puts and gets from an etcd client, against replikv gateways and etcd",
         functools.partial(_compare, ("gateway", "etcd"), ["put", "get"]),
     ),
     "frames": Benchmark("frames between two transports: plain, with a secret, with TLS", _frames),
-    "guard": Benchmark("fails if puts are much slower than the pipeline allows; for CI", _guard),
-    "simulator": Benchmark("processor time of a simulated minute: cores alone, and chaos", _simulator),
+    "guard": Benchmark("CI check that fails if puts are far slower than the bare pipeline", _guard),
+    "simulator": Benchmark("CPU time per simulated minute, for bare Raft cores and chaos runs", _simulator),
 }
 
 
@@ -152,14 +154,14 @@ def _parse() -> argparse.Namespace:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("benchmarks", nargs="*", choices=[[], *BENCHMARKS], metavar="BENCHMARK", help="see below")
-    parser.add_argument("--quick", action="store_true", help="a rough result in two minutes")
+    parser.add_argument("--quick", action="store_true", help="get rough results in about two minutes")
     parser.add_argument(
-        "--json", nargs="?", const="-", metavar="FILE", help="write the results; without FILE, print them"
+        "--json", nargs="?", const="-", metavar="FILE", help="write the results as JSON to FILE or stdout"
     )
-    parser.add_argument("--svg", metavar="FILE", help="draw the results")
-    parser.add_argument("--directory", type=Path, help="where to write data (default: that for temporary files)")
-    parser.add_argument("--seconds", type=float, help="length of a window")
-    parser.add_argument("--rounds", type=int, help="windows of each kind")
+    parser.add_argument("--svg", metavar="FILE", help="plot the results as an SVG image")
+    parser.add_argument("--directory", type=Path, help="where to write data (default: the system temp directory)")
+    parser.add_argument("--seconds", type=float, help="length of each measurement window")
+    parser.add_argument("--rounds", type=int, help="number of measurement windows per workload")
     parser.add_argument(
         "--concurrency",
         type=int,
@@ -168,8 +170,8 @@ def _parse() -> argparse.Namespace:
         metavar="N",
         help="operations in flight (default: 1 64 512)",
     )
-    parser.add_argument("--frames", type=int, help="most frames in a round of frames")
-    parser.add_argument("--seeds", type=int, help="seeds of the simulator")
+    parser.add_argument("--frames", type=int, help="maximum frames per round in the frames benchmark")
+    parser.add_argument("--seeds", type=int, help="number of seeds for the simulator benchmark")
     given = parser.parse_args()
     if not given.benchmarks:
         given.benchmarks = [name for name, one in BENCHMARKS.items() if one.by_default]

@@ -91,10 +91,10 @@ class Child:
             with contextlib.suppress(BrokenPipeError):  # if the child failed, its error can still be read from the pipe
                 self._pipe.send((command, arguments))
             if not self._pipe.poll(within_s):
-                raise ChildFailedError(f"{self.name} did not answer {command!r} within {within_s:.0f} s")
+                raise ChildFailedError(f"{self.name} did not reply to {command!r} within {within_s:.0f} s")
             result = self._pipe.recv()
         except (EOFError, OSError) as exc:
-            raise ChildFailedError(f"{self.name} ended during the command {command!r}") from exc
+            raise ChildFailedError(f"{self.name} exited while running the command {command!r}") from exc
         if isinstance(result, _Failure):
             failed = ChildFailedError(f"{self.name}: {result.reason}")
             failed.add_note(result.traceback)

@@ -79,7 +79,7 @@ class Comparison:
     def leave_out(self, system: str, reason: str) -> None:
         """Discard all measurements for a system that failed."""
         self.found = {workload: windows for workload, windows in self.found.items() if workload.system != system}
-        self.notes.append(f"{system} is left out, because it failed. {reason}")
+        self.notes.append(f"{system} was excluded because it failed. {reason}")
 
     def sections(self) -> list[Section]:
         """Return the result tables, each with one row per system and role and one column per operation."""
@@ -89,23 +89,27 @@ class Comparison:
             mine = workload._replace(system=first)
             return None if workload.system == first else self.ratio(mine, workload)
 
-        keys = f"{len(KEYS)} keys of {len(KEYS[0])} bytes, values of {len(VALUE)} bytes"
+        keys = f"{len(KEYS)} keys of {len(KEYS[0])} bytes and values of {len(VALUE)} bytes"
         method = (
-            f"Three processes on this machine for each system; {keys}.\n"
-            f"Medians of {self.rounds} windows of {self.seconds} s, interleaved."
-            " The numbers after the operations: how many are in flight."
+            f"Each system runs as three processes on this host, with {keys}.\n"
+            f"Results are medians of {self.rounds} interleaved windows of {self.seconds} s."
+            " The number after each operation is how many are in flight."
         )
         sections = [
             self._section("Operations per second", method, self.per_s),
             self._section(
-                "Relative to the bare pipeline", "Operations per second; 1 is the speed limit.", self.to_pipeline
+                "Relative to the bare pipeline", "Throughput ratio, where 1 is the upper bound.", self.to_pipeline
             ),
-            self._section(f"{first}, relative to each other system", f"2 means: {first} is twice as fast.", relative),
-            self._section("Median latency in ms", "", lambda workload: self._median(workload, _p50_ms)),
-            self._section("99th percentile of the latency in ms", "", lambda workload: self._median(workload, _p99_ms)),
             self._section(
-                "Processor time in µs",
-                "Of all processes of the system, for each operation.",
+                f"{first}, relative to each other system",
+                f"A value of 2 means that {first} is twice as fast.",
+                relative,
+            ),
+            self._section("Median latency in ms", "", lambda workload: self._median(workload, _p50_ms)),
+            self._section("p99 latency in ms", "", lambda workload: self._median(workload, _p99_ms)),
+            self._section(
+                "CPU time in µs",
+                "Per operation, summed over all of the system's processes.",
                 lambda workload: self._median(workload, _cpu_us),
             ),
         ]
@@ -171,7 +175,7 @@ def compare(
             if SYSTEMS[name].is_installed():
                 running.append(stack.enter_context(SYSTEMS[name].run(name, directory / name.replace(" ", "-"))))
             else:
-                comparison.notes.append(f"{name} is not installed. To compare it: {SYSTEMS[name].install}")
+                comparison.notes.append(f"{name} is not installed. To include it: {SYSTEMS[name].install}")
 
         def attempt(system: RunningSystem, function: Callable[..., None], *arguments: object) -> None:
             """Call ``function`` on a system, and drop the system from the comparison if it fails."""

@@ -74,9 +74,9 @@ def measure_failover(directory: Path, *, kills: int = 50, stops: int = 20) -> Se
                 rows.append(_row(system, "replaced", _replacements(processes, stops)))
     return Section(
         "Failover",
-        "The longest put of another process while the leader of three ends. To replace it, a new member joins, and then"
-        " the leader is removed.",
-        ("system", "end of the leader", "times", "p50 ms", "p95 ms", "max ms"),
+        "The slowest put seen by a follower while a three-member cluster loses its leader. In a replacement, a new"
+        " member joins before the leader is removed.",
+        ("system", "scenario", "runs", "p50 ms", "p95 ms", "max ms"),
         rows,
     )
 
@@ -126,12 +126,12 @@ def measure_embedded(directory: Path, *, seconds: float = 5.0, learners: int = 2
             _, putting, listening = processes.roles()
             listening.call("listen")
             _puts(putting, seconds / 2, 0.01)
-            rows.append((system, "from a put to the callback, ms", 1e3 * statistics.median(listening.call("delays"))))
-            rows.append((system, "3 quiet processes, % of a core", _idle(processes, seconds)))
+            rows.append((system, "put-to-callback latency, ms", 1e3 * statistics.median(listening.call("delays"))))
+            rows.append((system, "3 idle processes, % of a core", _idle(processes, seconds)))
             if system == "replikv":
                 for name, address in free_addresses(f"learner-{number}" for number in range(learners)).items():
                     processes.start(name, address=address, learner=True).call("ready")
-                rows.append((system, f"{3 + learners} quiet processes, % of a core", _idle(processes, seconds)))
+                rows.append((system, f"{3 + learners} idle processes, % of a core", _idle(processes, seconds)))
     for threads in (1, 4):
         with Processes(directory / f"busy-{threads}") as processes:
             leader, client, _ = processes.roles()
@@ -139,12 +139,12 @@ def measure_embedded(directory: Path, *, seconds: float = 5.0, learners: int = 2
             leader.call("compute", threads)
             _puts(client, 5.0)
             slowdown = statistics.mean(_puts(client, seconds / 2)) / quiet_s
-            rows.append(("replikv", f"a put while {threads} threads compute, times as slow", slowdown))
+            rows.append(("replikv", f"put slowdown factor with {threads} CPU-bound threads", slowdown))
     return Section(
         "Inside an application",
-        "Processes on threads. One follower puts, and the other has the callback. Processor time is the sum of all"
-        " processes. The threads have computed in the process of the leader for 5 s.",
-        ("system", "what", "value"),
+        "All processes use the threads API. One follower issues puts and the other runs the callback. CPU time is"
+        " summed over all processes. The CPU-bound threads start in the leader's process 5 s before the measurement.",
+        ("system", "metric", "value"),
         rows,
     )
 

@@ -52,13 +52,13 @@ ACKNOWLEDGEMENT_BYTES: Final = 32
 HISTORY: Final = Settings().history_revisions
 
 _METHOD: Final = (
-    "Processor time in µs per put, with {in_flight} puts in flight on the leader. Medians of {rounds} windows,"
-    " interleaved. A member is one of three, and the leader has the clients in its process.\n"
-    "Divergence alarm, sessions, history, limits: a replica applies the same puts with and without the code of the"
-    " feature, each in a process of its own. Commands without a session keep their numbers, by which a peer finds the"
-    " caller. Pins of readers add nothing to a put.\n"
-    "Secret, TLS: two transports exchange an entry of {in_flight} puts and its acknowledgement. Each side is taken to"
-    " do half of the work, and the leader does it for two followers."
+    "CPU time in µs per put, with {in_flight} puts in flight on the leader. Results are medians of {rounds}"
+    " interleaved windows. The cluster has three members, and the clients run in the leader's process.\n"
+    "Divergence alarm, sessions, history, limits: replicas in separate processes apply the same puts with and without"
+    " the feature's code. Commands without a session keep their sequence numbers, which a peer uses to find the"
+    " caller. Revisions pinned by readers add no cost to a put.\n"
+    "Secret, TLS: two transports exchange an entry of {in_flight} puts and its acknowledgement. Each side is assumed to"
+    " do half of the work, and the leader does its half once for each of two followers."
 )
 
 
@@ -100,7 +100,7 @@ def measure_features(directory: Path, *, rounds: int) -> Section:
     if "TLS" in secured:
         make_certificate(directory)
     else:
-        notes.append("TLS is not measured, because the program openssl is not installed.")
+        notes.append("TLS was not measured because the openssl command is not installed.")
     taken = _measure(directory, left_out, secured, rounds)
     rows: list[list[Cell]] = []
     for role, connections in (("leader", 2), ("follower", 1)):
@@ -213,8 +213,8 @@ def _apply(edit: Edit) -> None:
         found = [number for number, line in enumerate(source) if line.lstrip().startswith(beginning)]
         if len(found) != 1:
             raise RuntimeError(
-                f"{edit.owner.__name__}.{edit.method} has {len(found)} lines that begin with {beginning!r}:"
-                " adapt PARTS in benchmarks/features.py"
+                f"{edit.owner.__name__}.{edit.method} has {len(found)} lines that start with {beginning!r};"
+                " update PARTS in benchmarks/features.py"
             )
         line = source[found[0]]
         source[found[0]] = line[: len(line) - len(line.lstrip())] + replacement
@@ -257,7 +257,7 @@ async def _answer_replica(pipe: Pipe, without: str) -> None:
             replica.apply_many(batch)
         taken = time.thread_time() - began
         if replica.keyspace.revision != revision:
-            raise RuntimeError(f"puts fail without {without!r}: adapt PARTS in benchmarks/features.py")
+            raise RuntimeError(f"puts fail with {without!r} removed; update PARTS in benchmarks/features.py")
         return taken / count
 
     await answer(pipe, {"apply": apply})

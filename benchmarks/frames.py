@@ -37,7 +37,7 @@ def measure_frames(directory: Path, *, rounds: int, frames: int) -> Section:
     rows: list[list[Cell]] = []
     for size in SIZES:
         count = max(20, min(frames, 50_000_000 // size))
-        for words, one_by_one in (("in turn", True), ("at once", False)):
+        for words, one_by_one in (("ping-pong", True), ("streamed", False)):
             taken: dict[str, list[float]] = {kind: [] for kind in kinds}
             for _ in range(rounds):
                 for kind in kinds:
@@ -51,8 +51,8 @@ def measure_frames(directory: Path, *, rounds: int, frames: int) -> Section:
             rows.append([size, words, *(medians[kind] * 1e6 for kind in kinds)])
             rows[-1] += [medians[kind] / medians["plain"] for kind in kinds[1:]]
     return Section(
-        "Processor time of a frame between two peers, in µs",
-        'Of both sides. "in turn": one frame at a time, there and back. "at once": many frames in one direction.',
+        "CPU time per frame between two peers, in µs",
+        'Summed over both peers. "ping-pong" is one round trip at a time; "streamed" is many frames in one direction.',
         ("bytes", "frames", *kinds, *(f"{kind} / plain" for kind in kinds[1:])),
         rows,
     )

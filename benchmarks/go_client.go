@@ -73,12 +73,12 @@ func watch(client *clientv3.Client, events *int64) {
 		for response := range responses {
 			for _, event := range response.Events {
 				if revision++; event.Kv.ModRevision != revision {
-					log.Fatalf("revision %d instead of %d", event.Kv.ModRevision, revision)
+					log.Fatalf("got revision %d, expected %d", event.Kv.ModRevision, revision)
 				}
 			}
 			atomic.AddInt64(events, int64(len(response.Events)))
 		}
-		log.Fatal("a watch has ended")
+		log.Fatal("a watch was closed unexpectedly")
 	}()
 }
 

@@ -95,8 +95,8 @@ def measure_growth(
     curves += [_by_members(directory, members, seconds), _by_learners(directory, learners, seconds)]
     return Section(
         "Growth",
-        f"Puts are durable, one after the other, on the leader of three processes, with values of {len(VALUE)} bytes"
-        " unless the curve says otherwise. The expected values follow from the first points of each curve.",
+        f"Durable puts are issued sequentially on the leader of a three-process cluster, with {len(VALUE)}-byte values,"
+        " unless the curve says otherwise. Expected values are extrapolated from the first points of each curve.",
         curves=curves,
     )
 
@@ -104,7 +104,7 @@ def measure_growth(
 def _by_value_size(leader: Child, seconds: float) -> Curve:
     found = [(size, leader.call("put", seconds, size, 100).ms) for size in VALUE_BYTES]
     return Curve(
-        "Put by value size", "bytes", "ms", "a constant, plus a time for each byte", linear(found, len(found) - 1)
+        "Put by value size", "bytes", "ms", "a constant, plus a fixed time per byte", linear(found, len(found) - 1)
     )
 
 
@@ -118,10 +118,10 @@ def _by_watchers(leader: Child, watchers: Sequence[int], seconds: float) -> Iter
         leader.call("watch", count, "watched/")
         matching.append((count, leader.call("notify", seconds)))
     yield Curve(
-        "Put until all watchers have it",
+        "Time to notify all watchers of a put",
         "watchers",
         "ms",
-        "a constant, plus a time for each watcher",
+        "a constant, plus a fixed time per watcher",
         linear(matching, len(watchers) - 1),
     )
     leader.call("watch", 0, "")
@@ -141,16 +141,20 @@ def _by_keys(peers: Sequence[Child], keys: Sequence[int], seconds: float) -> lis
     known = len(keys) - 1
     return [
         Curve("Put by keys in the map", "keys", "ms", "constant", constant(puts, 2)),
-        Curve("store[key] by keys in the map", "keys", "µs", "constant, but for caches", constant(reads, 2)),
+        Curve("store[key] by keys in the map", "keys", "µs", "constant, apart from cache effects", constant(reads, 2)),
         Curve(
-            "Greatest memory of the leader",
+            "Peak memory of the leader",
             "keys",
             "MB",
-            "a constant, plus the same for each key",
+            "a constant, plus a fixed amount per key",
             linear(memory, known),
         ),
         Curve(
-            "Snapshot by keys in the map", "keys", "s", "a constant, plus a time for each key", linear(snapshots, known)
+            "Snapshot by keys in the map",
+            "keys",
+            "s",
+            "a constant, plus a fixed time per key",
+            linear(snapshots, known),
         ),
     ]
 
@@ -161,7 +165,7 @@ def _by_members(directory: Path, members: Sequence[int], seconds: float) -> Curv
         with _cluster(directory / f"members-{count}", count) as (leader, *_):
             found.append((count, leader.call("put", seconds, len(VALUE), 100).leader_us))
     return Curve(
-        "Processor time of the leader for a put", "voters", "µs", "at most the same for each follower", linear(found, 2)
+        "Leader CPU time per put", "voters", "µs", "at most linear in the number of followers", linear(found, 2)
     )
 
 
@@ -172,10 +176,10 @@ def _by_learners(directory: Path, learners: Sequence[int], seconds: float) -> Cu
             host.call("join", leader.call("address"), count)
             found.append((count, leader.call("put", seconds, len(VALUE), 100).leader_us))
     return Curve(
-        "Processor time of the leader for a put",
+        "Leader CPU time per put",
         "learners",
         "µs",
-        "at most the same for each learner",
+        "at most linear in the number of learners",
         linear(found, 2),
     )
 

@@ -43,13 +43,13 @@ def guard(directory: Path, *, seconds: float, rounds: int, ratio_min: float = RA
     ratio = best_ratio(measure, ratio_min)
     if ratio < ratio_min:
         sys.exit(
-            f"Puts are too slow: with {_PUT.in_flight} in flight, replikv reaches {ratio:.2f} of the rate of the bare"
-            f" pipeline, and must reach {ratio_min}. To see more: python -m benchmarks puts"
+            f"Puts are too slow: with {_PUT.in_flight} in flight, replikv reaches {ratio:.2f} of the bare pipeline's"
+            f" throughput and must reach {ratio_min}. For details, run: python -m benchmarks puts"
         )
     return Section(
         "Puts per second, relative to the bare pipeline",
-        f"{_PUT.in_flight} in flight, called on the leader. Median of {rounds} windows of {seconds} s, interleaved.",
-        ("ratio", "must reach"),
+        f"{_PUT.in_flight} in flight, issued on the leader. Median of {rounds} interleaved windows of {seconds} s.",
+        ("ratio", "minimum"),
         [(ratio, ratio_min)],
     )
 

@@ -86,7 +86,7 @@ async def _call_etcd(pipe: Pipe, address: str, pid: int) -> None:
         try:
             await put(puts[KEYS[0]], wait_for_ready=True, timeout=START_TIMEOUT_S)
         except grpc.RpcError as error:
-            raise TimeoutError(f"the server has not accepted a put within {START_TIMEOUT_S:.0f} s") from error
+            raise TimeoutError(f"the server did not accept a put within {START_TIMEOUT_S:.0f} s") from error
         found = RangeResponse.FromString(await get(gets[KEYS[0]]))
         assert found.kvs[0].value == VALUE
 
@@ -145,7 +145,7 @@ async def _call_redis(pipe: Pipe, host: str, port: int, pid: int, is_primary: bo
         while answers.count(b"\r\n") < 2:
             answers += await stream.receive_some()
         if not answers.startswith(b"+OK\r\n:"):
-            raise AssertionError(f"Redis answered {answers!r}")
+            raise AssertionError(f"unexpected reply from Redis: {answers!r}")
         idle.append(stream)
 
     async def leads() -> bool:
@@ -195,7 +195,7 @@ async def _serve_pysyncobj(pipe: Pipe, member: Member, batches: bool) -> None:
         method(*arguments, callback=on_answer)
         await answered.wait()
         if errors != [0]:
-            raise AssertionError(f"PySyncObj answered {errors}")
+            raise AssertionError(f"PySyncObj returned the error codes {errors}")
 
     async def put_one(key: str) -> None:
         await call(values.set, key, VALUE)

@@ -35,10 +35,10 @@ def measure_restart(directory: Path, *, puts: Sequence[int] = PUTS) -> Curve:
         with Child(f"peer after {count} puts", _serve, directory / str(count)) as child:
             found.append((count, child.call("open")))
     return Curve(
-        "Start of a peer by the length of its log",
+        "Time to restart a peer, by the length of its log",
         "puts in the log",
         "s",
-        "a constant, plus a time for each put, until a snapshot replaces the log",
+        "a constant, plus a fixed time per put, until a snapshot replaces the log",
         linear(found, len(found) - 1),
     )
 
@@ -67,7 +67,7 @@ async def _run_peer(pipe: Pipe, directory: Path) -> None:
             value = await cluster.store.get(KEYS[0])
             elapsed_s = time.perf_counter() - began
         if value != VALUE:
-            raise AssertionError("the restarted peer has lost a put")
+            raise AssertionError("the restarted peer lost a put")
         return elapsed_s
 
     await answer(pipe, {"fill": fill, "open": start})

@@ -42,9 +42,9 @@ def measure_simulator(seeds: Sequence[int], *, core_s: float = 600.0) -> Section
         simulated_s += report.simulated_s
     cpu_s = time.process_time() - began
     return Section(
-        "Processor time of a simulated minute",
-        f"Three cores alone, with ticks of {TICK_S} s; and whole clusters in chaos, with {len(seeds)} seeds.",
-        ("simulated", "seconds", "entries", "times real time", "processor time per minute in s"),
+        "CPU time per simulated minute",
+        f"Three bare Raft cores with {TICK_S} s ticks, and full clusters under fault injection ({len(seeds)} seeds).",
+        ("simulated", "seconds", "entries", "times real time", "CPU seconds per minute"),
         [
             ("cores", core_s, committed, core_s / core_cpu_s, 60 * core_cpu_s / core_s),
             ("chaos", simulated_s, None, simulated_s / cpu_s, 60 * cpu_s / simulated_s),
@@ -79,7 +79,7 @@ def _run_cores(seconds: float) -> tuple[int, float]:
             _work(node, storages[message.to], messages)
     cpu_s = time.process_time() - began
     applied = {node.raft.log.applied for node in nodes.values()}
-    assert max(applied) - min(applied) <= 1, f"the nodes differ: {applied}"
+    assert max(applied) - min(applied) <= 1, f"the nodes' applied indexes differ: {applied}"
     return max(applied), cpu_s
 
 

@@ -33,7 +33,7 @@ def seconds(threads: int, *, lease: bool, shorten: bool) -> float:
 
 
 def main() -> None:
-    print("time of the computation, relative to shorten_switch_interval=False; median of", ROUNDS)
+    print("computation time relative to shorten_switch_interval=False; median of", ROUNDS)
     for threads in (1, 2, 4):
         for lease in (False, True):
             ratios = [

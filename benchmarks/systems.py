@@ -75,7 +75,7 @@ class RunningSystem:
                     roles["follower"] = self.members[leading.index(False)]
                 return roles
             time.sleep(0.1)
-        raise ChildFailedError(f"{self.name} has had no leader for {LEADER_TIMEOUT_S:.0f} s")
+        raise ChildFailedError(f"{self.name} did not elect a leader within {LEADER_TIMEOUT_S:.0f} s")
 
     def cpu_s(self) -> float | None:
         """Return the total CPU time of all processes, or None if the OS does not report it."""
@@ -84,7 +84,7 @@ class RunningSystem:
         return sum(known) if len(known) == len(times) else None
 
 
-_ETCD_INSTALL: Final = "install etcd (https://etcd.io/docs/latest/install/) and: pip install grpcio"
+_ETCD_INSTALL: Final = "install etcd (https://etcd.io/docs/latest/install/) and run: pip install grpcio"
 
 SYSTEMS: Final[Mapping[str, System]] = {
     "replikv": System(peers.serve_trio),

@@ -75,20 +75,20 @@ def measure_tails(directory: Path, *, seconds: float = 60.0, rate: int = 500, ke
             syncs_s = _sync_until(load.done, directory / "another file")
             found: Tails = load.result()
     return Section(
-        "Tails",
-        f"{len(found.puts_s):,} durable puts of {len(VALUE)} bytes in {seconds:g} s, begun at a steady rate on the"
-        f" leader of three processes with {keys:,} keys. During a turn, the event loop looks at no socket and no timer."
-        " The last row is a process that writes 4 KiB to a file on the same disk, with a sync, ten times a second.",
+        "Tail latency",
+        f"{len(found.puts_s):,} durable puts of {len(VALUE)} bytes in {seconds:g} s, issued at a fixed rate on the"
+        f" leader of three processes with {keys:,} keys. The event loop polls no sockets or timers during an iteration."
+        " The last row shows a separate process that writes and syncs 4 KiB on the same disk ten times per second.",
         ("", "p50 ms", "p99 ms", "p99.9 ms", "max ms"),
         [
             ("puts", *_percentiles_ms(found.puts_s)),
-            ("turns of the event loop", *_percentiles_ms(found.time_slices_s)),
+            ("event loop iterations", *_percentiles_ms(found.time_slices_s)),
             ("syncs of another file", *_percentiles_ms(syncs_s)),
         ],
         notes=[
             (
-                f"Meanwhile the leader took {found.snapshots} snapshots and began {found.segments} segments of its log."
-                f" Python's garbage collector ran {len(found.collections_s)} full collections, the longest for"
+                f"In this run, the leader took {found.snapshots} snapshots and started {found.segments} log segments."
+                f" Python's garbage collector ran {len(found.collections_s)} full collections; the longest took"
                 f" {max(found.collections_s) * 1e3:.0f} ms."
             )
         ],

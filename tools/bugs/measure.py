@@ -56,7 +56,7 @@ def main() -> None:
     """Print the verdict for each bug, followed by the detection rate."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("file", type=Path)
-    parser.add_argument("names", nargs="*", help="only these bugs")
+    parser.add_argument("names", nargs="*", help="measure only the named bugs")
     parser.add_argument("--jobs", type=int, default=os.cpu_count())
     arguments = parser.parse_args()
     bugs = [bug for bug in json.loads(arguments.file.read_bytes()) if bug["name"] in (arguments.names or [bug["name"]])]
