@@ -347,8 +347,8 @@ class Store(LocalReads):
         ``settings.operations_per_command_max``. A transaction can read at most 2 MiB, unless it reads only a single
         record. Transactions can be nested up to 16 levels deep.
 
-        In addition to the errors listed under :class:`Store`, this can raise the following, none of which changes any
-        replica.
+        Like any write, a transaction can raise the errors listed under :class:`Store`. A transaction that is rejected
+        as invalid, too large or over quota, or because of a missing lease, changes nothing on any replica.
 
         Raises:
             DuplicateKeyError: A key would be written twice.

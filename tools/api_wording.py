@@ -1,0 +1,254 @@
+"""The differences between the trio docstrings and those of the asyncio and threads APIs, as data.
+
+Prefer wording a trio docstring so that it is true for every API. Add a replacement here only where the APIs behave
+differently. api_docstrings.py matches the replacements against text in which each paragraph is a single line.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import re
+from collections.abc import Mapping
+from typing import Final
+
+
+@dataclasses.dataclass(frozen=True)
+class Wording:
+    """The rules for adapting trio docstrings to one API."""
+
+    name: str
+    passages: Mapping[str, Mapping[str, str]]
+    """Maps a class or member to its replacements. Each old text must occur exactly once in that docstring."""
+    phrases: Mapping[str, str]
+    """Whole-word replacements for the prose of every docstring, applied in order. Each must match somewhere."""
+    syntax: Mapping[str, str]
+    """Regular expression replacements for the lines of examples."""
+    forbidden: str
+    """A case-insensitive regular expression for words that must not remain."""
+
+    def foreign_words(self, text: str) -> list[str]:
+        """Return the words in a docstring that belong to another API."""
+        return sorted({found[0] for found in re.finditer(self.forbidden, text, re.IGNORECASE)})
+
+
+TIMEOUTS: Final = {
+    "call": "The maximum number of seconds to wait before raising TimeoutError.",
+    "block": (
+        "The maximum number of seconds to wait when entering the ``with`` block before raising TimeoutError. It does"
+        " not limit how long the body runs."
+    ),
+    "iterator": (
+        "The maximum number of seconds to wait for each item before raising TimeoutError. You can keep iterating after"
+        " a timeout."
+    ),
+}
+"""The description of ``timeout_s`` in the threads API, for each kind of callable."""
+
+TIMEOUT_SIDE_EFFECTS: Final = "If the call times out or is interrupted, it may still take effect."
+"""Added to the description of ``timeout_s`` unless the docstring says what a cancelled call leaves behind."""
+
+# Every API raises trio.WouldBlock, so that name is allowed.
+_TRIO_WORDS: Final = r"\btrio\b(?!\.WouldBlock)|\bnurser(?:y|ies)\b|\bcancel scope\b"
+
+# The ``cancel()`` method of a subscription exists in every API, and a text may explain that threads are different.
+_ASYNC_WORDS: Final = r"\bawait\w*|\basync\b|\btasks?\b|(?<!cannot be )\bcancel\w*\b(?!\(\))"
+
+_PEER_THREAD: Final = (
+    "The peer runs in a background thread, so it keeps its vote and its leases while your application is busy."
+)
+
+_BRIDGED_PASSAGES: Final = {
+    "Store.transact": {
+        "The function must be synchronous.": (
+            "The function must be synchronous. It runs in the peer's thread, so it must be fast and must not call the"
+            " cluster."
+        ),
+    },
+    "Balancer": {", as measured by trio's clock": ""},
+}
+"""Replacements that apply to both the asyncio and the threads API."""
+
+_STATE_MACHINE: Final = {
+    "replicated alongside the map.": (
+        "replicated alongside the map. It runs in the peer's thread, so it must be fast and must not call the cluster."
+    ),
+}
+
+ASYNCIO: Final = Wording(
+    name="asyncio",
+    passages={
+        **_BRIDGED_PASSAGES,
+        "Cluster": {
+            "Use it as a context manager, or start :meth:`run` in your own nursery": (
+                f"{_PEER_THREAD} Use the cluster as a context manager, or call :meth:`start` and :meth:`shutdown`"
+            ),
+            "await nursery.start(cluster.run)": "await cluster.start()",
+            **_STATE_MACHINE,
+        },
+        "Store.watch": {
+            "The watch starts when the block is entered.": (
+                "The watch starts when the block is entered. If you iterate without ``async with``, it starts when you"
+                " request the first change, and closes when it is garbage collected."
+            ),
+        },
+        "Store.subscribe": {"in the subscription's own task": "in your event loop"},
+    },
+    phrases={},
+    syntax={r"\bwith trio\.fail_after\(": "async with asyncio.timeout("},
+    forbidden=_TRIO_WORDS,
+)
+
+_RAISES_ON_EXIT: Final = "the block raises LeaseExpiredError on exit"
+_NOT_INTERRUPTED: Final = "The body is not interrupted, so check ``lost`` regularly during long-running work."
+
+_VIEW: Final = {"Return an iterator over": "Return a view of"}
+_KEYS_VIEW: Final = {
+    **_VIEW,
+    "The iterator reads the map as of this call, so later changes do not affect it.": (
+        "Each iteration over the view starts a new scan of a single revision, which later changes do not affect."
+        " Errors are raised when the view is used."
+    ),
+}
+_VIEWS: Final = {
+    f"{store}.{method}": _KEYS_VIEW if method == "keys" else _VIEW
+    for store in ("Store", "TypedStore")
+    for method in ("keys", "items", "values")
+}
+
+_LIKE_A_LOCK: Final = {"Leases, cancellation": "Leases, timeouts"}
+
+THREADS: Final = Wording(
+    name="threads",
+    passages={
+        **_BRIDGED_PASSAGES,
+        **_VIEWS,
+        "Cluster": {
+            "Use it as a context manager, or start :meth:`run` in your own nursery": (
+                f"{_PEER_THREAD} Any number of threads can share one cluster. Use it as a context manager, or call"
+                " :meth:`start` and :meth:`close`"
+            ),
+            "await nursery.start(cluster.run)": "cluster.start()",
+            "await cluster.shutdown()": "cluster.close()",
+            "the body is cancelled and the block raises the peer's error.": (
+                ":attr:`lost` is set, further calls raise ClusterClosedError, and the block raises the peer's error on"
+                " exit."
+            ),
+            **_STATE_MACHINE,
+        },
+        "Cluster.from_env": {
+            "See docs/environment.md.": (
+                "See docs/environment.md.\n\nUnless you start it explicitly, the cluster starts on the first use of the"
+                " map, a lock or a leadership. It restarts automatically in a forked child process."
+            ),
+        },
+        "Cluster.leading": {
+            "the body is cancelled before another process can take over, and the block raises LeaseExpiredError.": (
+                f"``leadership.lost`` is set before another process can take over, and {_RAISES_ON_EXIT}."
+                f" {_NOT_INTERRUPTED}"
+            ),
+        },
+        "Store": {
+            "Local reads, such as": (
+                "The store is a ``MutableMapping``, so ``store[key] = value`` and ``del store[key]`` work as for a"
+                " dict. Local reads, such as"
+            ),
+            "If a write is cancelled,": (
+                "Methods that wait for the cluster accept ``timeout_s``, and raise TimeoutError when it elapses. If a"
+                " write times out or is interrupted (by KeyboardInterrupt, for example),"
+            ),
+        },
+        "Store.watch": {
+            "The watch starts when the block is entered.": (
+                "The watch starts when the block is entered. If you iterate without ``with``, it starts when you"
+                " request the first change, and closes when it is garbage collected."
+            ),
+        },
+        "Store.subscribe": {
+            "may be regular or async functions. They run in the subscription's own task": (
+                "must be regular functions. They run in a separate thread"
+            ),
+        },
+        "Store.lease": {
+            "the body is cancelled *before* the cluster deletes the keys, and the block raises LeaseExpiredError.": (
+                f"``lease.lost`` is set *before* the cluster deletes the keys, and {_RAISES_ON_EXIT}."
+                f" {_NOT_INTERRUPTED}"
+            ),
+            "the body is cancelled, the lease is revoked": "``lease.lost`` is set, the lease is revoked",
+        },
+        "Lease.revoke": {"the body has been cancelled and": "``lost`` stays set and"},
+        "Contenders.join": {
+            "the body is cancelled *before*": "the claim's ``lost`` event is set *before*",
+            "the body is cancelled as soon as": "the event is set as soon as",
+            "the block raises LeaseExpiredError.": f"{_RAISES_ON_EXIT}. {_NOT_INTERRUPTED}",
+        },
+        "Contenders.guard": {
+            "the body is cancelled and the block raises LeaseExpiredError": (
+                f"the body keeps running, and {_RAISES_ON_EXIT}"
+            ),
+        },
+        "Lock": {
+            "the body is cancelled before anyone else can acquire the lock, and the block raises LeaseExpiredError.": (
+                f"``held.lost`` is set before anyone else can acquire the lock, and {_RAISES_ON_EXIT}."
+                f" {_NOT_INTERRUPTED}"
+            ),
+            "This guarantee depends on": "Stopping in time also depends on",
+        },
+        "Semaphore": _LIKE_A_LOCK,
+        "ReadWriteLock": _LIKE_A_LOCK,
+        "Barrier": {
+            "raises an exception or is cancelled": "raises an exception or is interrupted",
+            "while waiting or inside the block.": (
+                "while waiting or inside the block. The body is not interrupted; the error is raised on exit."
+            ),
+        },
+        "Election": {
+            "the body is cancelled and the block raises LeaseExpiredError.": (
+                f"``elected.lost`` is set, and {_RAISES_ON_EXIT}. {_NOT_INTERRUPTED}"
+            ),
+        },
+        "Elected.resign": {
+            "The body of the ``campaign`` block is cancelled, and the block exits without an error.": (
+                "This sets ``lost`` to tell the body of the ``campaign`` block to finish. The leadership is released"
+                " when the block exits, which it does without an error."
+            ),
+            "therefore does not return": "returns immediately",
+        },
+        "Queue.take": {
+            "If the body is cancelled, the item": (
+                "If the body is interrupted (by KeyboardInterrupt or SystemExit, for example), the item"
+            ),
+            "the body is cancelled before another consumer can receive the item, and the block raises"
+            " LeaseExpiredError.": (
+                f"the item may go to another consumer while the body is still running, and {_RAISES_ON_EXIT}."
+            ),
+            "if the claim's key is deleted.": (
+                "if the claim's key is deleted. To notice the loss in time, use :meth:`receive` and check the"
+                " delivery's ``lost`` event, which is set before another consumer can receive the item."
+            ),
+        },
+        "Balancer.endpoint": {
+            "For a timeout to count, set it inside the block": "That includes a timeout that your own call raises",
+            "        with trio.fail_after(1.0):\n            await call(endpoint.address)": (
+                "        call(endpoint.address, timeout=1.0)"
+            ),
+            "Cancellation from outside the block does not count": "KeyboardInterrupt and SystemExit do not count",
+        },
+        "Schedule": {
+            "Async functions run in the application's event loop, and regular functions run in a separate thread.": (
+                "Each run takes place in a separate thread, where a coroutine function gets its own asyncio event loop."
+            ),
+        },
+    },
+    phrases={
+        "If the call is cancelled": "If the call times out or is interrupted",
+        "A cancelled call": "A call that times out or is interrupted",
+        "even on cancellation": "even if the body is interrupted",
+        "``async with``": "``with``",
+        "async iterator": "iterator",
+        "task": "thread",
+        "tasks": "threads",
+        "Tasks": "Threads",
+    },
+    syntax={r"\bawait ": "", r"\basync (?=with |for |def )": ""},
+    forbidden=f"{_TRIO_WORDS}|{_ASYNC_WORDS}",
+)
