@@ -97,7 +97,7 @@ class Limits:
 
     def __post_init__(self) -> None:
         if min(dataclasses.astuple(self)) < 1:
-            raise InternalError(f"limits below 1: {self}")
+            raise InternalError(f"all limits must be at least 1: {self}")
 
 
 class ReplicatedSettings:
@@ -122,7 +122,7 @@ class ReplicatedSettings:
     def decode(cls, data: bytes) -> ReplicatedSettings:
         """Decode the output of :meth:`encode`. Raises InternalError if the format is not recognized."""
         if len(data) != STATE.size or data[0] != _FORMAT:
-            raise InternalError("versions and limits of a format that this replikv does not read: upgrade it")
+            raise InternalError("the snapshot's cluster settings are in an unsupported format; upgrade replikv")
         _, commands, machine, checksum, *limits = STATE.unpack(data)
         return cls(Versions(commands, machine), Limits(*limits), checksum)
 

@@ -114,20 +114,22 @@ _PUT: Final = int(Operation.PUT)  # avoids an IntEnum attribute lookup for every
 def encode_key(key: object, bytes_max: int) -> bytes:
     """Encode a key as UTF-8. Raises EncodingError if it is not a valid str, and ValueTooLargeError if too long."""
     if not isinstance(key, str):
-        raise EncodingError(f"keys are str, not {type(key).__qualname__}: {key!r}")
+        raise EncodingError(f"keys must be str, not {type(key).__qualname__}: {key!r}")
     if len(key) > bytes_max:
         raise _key_too_long(key, len(key), bytes_max)
     try:
         data = key.encode()
     except UnicodeEncodeError as exc:
-        raise EncodingError(f"the key {key!r} has a lone surrogate and no UTF-8: use another encoding of it") from exc
+        raise EncodingError(f"the key {key!r} has a lone surrogate, which is not valid UTF-8; escape it first") from exc
     if len(data) > bytes_max:
         raise _key_too_long(key, len(data), bytes_max)
     return data
 
 
 def _key_too_long(key: str, size: int, bytes_max: int) -> ValueTooLargeError:
-    return ValueTooLargeError(f"the key {key[:40]!r}… takes {size} bytes or more: at most {bytes_max} (key_bytes_max)")
+    return ValueTooLargeError(
+        f"the key {key[:40]!r}… is at least {size} bytes long; the limit is {bytes_max} (key_bytes_max)"
+    )
 
 
 def encode_put(key: bytes, value: bytes, lease: int = 0) -> bytes:

@@ -103,7 +103,7 @@ class Envelope(NamedTuple):
             raise InternalError(f"a command of {len(data)} bytes is shorter than its header ({HEADER_BYTES})")
         version, kind, _flags, session, sequence, below = HEADER.unpack_from(data)
         if version != VERSION:
-            raise InternalError(f"a command of version {version}: this replikv reads version {VERSION}; upgrade it")
+            raise InternalError(f"unsupported command version {version} (expected {VERSION}); upgrade replikv")
         return cls(kind, session, sequence, below, data[HEADER_BYTES:])
 
 
@@ -130,10 +130,10 @@ def unpack_commands(data: bytes) -> list[bytes]:
     while position < end:
         start = position + item_bytes
         if start > end:
-            raise InternalError(f"the entry ends inside the head of a command, at byte {position}")
+            raise InternalError(f"the entry ends inside a command header, at byte {position}")
         initial, length = unpack(data, position)
         if initial != _BYTE_STRING_32 or length > end - start:
-            raise InternalError(f"no command at byte {position} of the entry")
+            raise InternalError(f"expected a command at byte {position} of the entry")
         position = start + length
         commands.append(data[start:position])
     return commands

@@ -82,12 +82,12 @@ class KeyspaceRestorer:
             if self._keyspace is None:
                 version, self._revision, floor = _HEADER.unpack(chunk)
                 if version != _VERSION:
-                    raise InternalError(f"a map of format {version} in the snapshot: upgrade this replikv")
+                    raise InternalError(f"the snapshot's map is in unsupported format {version}; upgrade replikv")
                 self._keyspace = Keyspace(revision=floor, pinned_bytes_max=self._pinned_bytes_max)
             else:
                 self._read(self._keyspace, chunk)
         except (struct.error, UnicodeDecodeError) as exc:
-            raise InternalError(f"a chunk of the map that no version of replikv writes: {exc}") from exc
+            raise InternalError(f"malformed map chunk in the snapshot: {exc}") from exc
 
     def finish(self) -> Keyspace:
         """Return the finished keyspace. Raises InternalError if chunks are missing."""
@@ -111,7 +111,7 @@ class KeyspaceRestorer:
             middle = start + key_size
             position = middle + value_size
             if position > end:
-                raise InternalError("a record of the snapshot is longer than its chunk")
+                raise InternalError("a record in the snapshot is longer than its chunk")
             key = chunk[start:middle].decode()
             value = chunk[middle:position]
             if mod <= floor:
@@ -119,7 +119,7 @@ class KeyspaceRestorer:
                 continue
             self._writes.append((key, None if flags & _TOMBSTONE else value, lease))
             if mod != keyspace.revision + 1:
-                raise InternalError(f"the snapshot goes from revision {keyspace.revision} to {mod}")
+                raise InternalError(f"the snapshot jumps from revision {keyspace.revision} to {mod}")
             if flags & _LAST:
                 keyspace.commit(self._writes)
                 self._writes.clear()

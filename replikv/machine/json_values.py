@@ -73,14 +73,14 @@ def from_json(data: Any, *, hashed: bool = False) -> Any:
     ((tag, content),) = data.items()
     read = _READERS.get(tag)
     if read is None:
-        raise EncodingError(f'there is no {tag!r}: an object with such a name is {{"$dict": [[{tag!r}, ...]]}}')
+        raise EncodingError(f'unknown tag {tag!r}; write an object with this key as {{"$dict": [[{tag!r}, ...]]}}')
     try:
         value = read(content)
     except EncodingError:
         raise
     except Exception as exc:  # constructors may raise anything
         written = json.dumps(content, ensure_ascii=False)[:100]
-        raise EncodingError(f'no {tag!r} is written {written}: write it as in {{"{tag}": {_EXAMPLES[tag]}}}') from exc
+        raise EncodingError(f'{written} is not a valid {tag!r}; use the form {{"{tag}": {_EXAMPLES[tag]}}}') from exc
     return frozenset(value) if hashed and type(value) is set else value
 
 
@@ -90,7 +90,7 @@ def _is_tagged(value: dict[Any, Any]) -> bool:
 
 def _items(content: Any) -> list[Any]:
     if type(content) is not list:
-        raise EncodingError(f"a list belongs there, not {json.dumps(content)[:100]}")
+        raise EncodingError(f"expected a list, not {json.dumps(content)[:100]}")
     return [from_json(item, hashed=True) for item in content]
 
 
@@ -98,7 +98,7 @@ def _read_set(content: Any) -> set[Any]:
     items = _items(content)
     elements = set(items)
     if len(elements) < len(items):
-        raise EncodingError("a set has each element once")
+        raise EncodingError("a set must not contain duplicate elements")
     return elements
 
 
@@ -106,13 +106,13 @@ def _read_dict(content: Any) -> dict[Any, Any]:
     pairs = [(from_json(key, hashed=True), from_json(item)) for key, item in content]
     value = dict(pairs)
     if len(value) < len(pairs):
-        raise EncodingError("a dict has each key once")
+        raise EncodingError("a dict must not contain duplicate keys")
     return value
 
 
 def _read_float(content: Any) -> float:
     if content not in {"nan", "inf", "-inf"}:
-        raise EncodingError('it is one of "nan", "inf" and "-inf"')
+        raise EncodingError('a "$float" must be "nan", "inf" or "-inf"')
     return float(content)
 
 
@@ -160,11 +160,11 @@ def _read_int(text: str) -> int:
     if text.strip().lstrip("+-")[:2].lower() == "0x":
         return int(text, 16)
     if len(text) > _DECIMAL_DIGITS_MAX:
-        raise EncodingError(f"an int of more than {_DECIMAL_DIGITS_MAX} digits has to be hexadecimal, as in 0x1f")
+        raise EncodingError(f"an int of more than {_DECIMAL_DIGITS_MAX} digits must be hexadecimal, such as 0x1f")
     return int(text)
 
 
 def _text(content: Any) -> str:
     if type(content) is not str:
-        raise EncodingError(f"a string belongs there, not {json.dumps(content)[:100]}")
+        raise EncodingError(f"expected a string, not {json.dumps(content)[:100]}")
     return content

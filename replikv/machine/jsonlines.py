@@ -65,11 +65,11 @@ class ExportReader:
         header = self._next()
         if header is None or header.get("format") != FORMAT:
             minimal_header = json.dumps({"format": FORMAT, "format-version": VERSION})
-            raise self._error(f"no header: put this line before all others: {minimal_header}")
+            raise self._error(f"missing header; add this as the first line: {minimal_header}")
         if header.get("format-version") != VERSION:
             found = header.get("format-version")
-            advice = ": upgrade it" if type(found) is int and found > VERSION else ', as in "format-version": 1'
-            raise self._error(f"format version {found!r}; this replikv reads {VERSION}{advice}")
+            advice = "; upgrade replikv" if type(found) is int and found > VERSION else '; use "format-version": 1'
+            raise self._error(f"unsupported format version {found!r} (expected {VERSION}){advice}")
         self.revision = self._count(header, "revision") or 0
         """The revision of the exported map, or 0 if the header does not specify one."""
         self._keys = self._count(header, "keys")
@@ -79,7 +79,7 @@ class ExportReader:
         seen: set[str] = set()
         while (line := self._next()) is not None:
             if "key" not in line or "value" not in line:
-                raise self._error('it has no "key", or no "value"')
+                raise self._error('the object must have both "key" and "value"')
             key = line["key"]
             try:
                 encode_key(key, self._key_bytes_max)
@@ -87,7 +87,7 @@ class ExportReader:
             except EncodingError as exc:
                 raise type(exc)(f"line {self._line_number}: {exc}") from exc
             except RecursionError as exc:
-                raise self._error("it is too deep") from exc
+                raise self._error("the value is nested too deeply") from exc
             if key in seen:
                 raise self._error(f"the key {key!r} occurs twice")
             seen.add(key)
@@ -97,8 +97,8 @@ class ExportReader:
                 yield key, data
         if self._keys is not None and self._keys != len(seen):
             raise self._error(
-                f"the lines end here, with {len(seen)} keys, but the header has {self._keys}: lines are missing; if you"
-                ' have changed the lines on purpose, delete "keys" from the header'
+                f"the input ends after {len(seen)} keys, but the header says {self._keys}, so lines may be missing; if"
+                ' you edited the file on purpose, delete "keys" from the header'
             )
 
     def _next(self) -> dict[str, Any] | None:
@@ -113,7 +113,9 @@ class ExportReader:
         """Decode the lines as UTF-8, unless a byte-order mark or null bytes indicate a different encoding."""
         first = next(lines, b"")
         if first.startswith(b"replikv"):
-            raise EncodingError("line 1: this is a backup, no export: 'replikv restore' makes a cluster of it")
+            raise EncodingError(
+                "line 1: this is a backup, not an export; use 'replikv restore' to create a cluster from it"
+            )
         encoding = json.detect_encoding(first)
         lines = itertools.chain([first.removeprefix(codecs.BOM_UTF8)], lines)
         try:
@@ -128,21 +130,23 @@ class ExportReader:
             yield text
         except UnicodeDecodeError as exc:
             self._line_number += 1
-            raise self._error(f"byte {exc.start + 1} is not {exc.encoding.upper()}: save the file as UTF-8") from exc
+            raise self._error(
+                f"byte {exc.start + 1} is not valid {exc.encoding.upper()}; save the file as UTF-8"
+            ) from exc
 
     def _parsed(self, line: str) -> dict[str, Any]:
         try:
             parsed = json.loads(line, parse_constant=_reject_constant, parse_float=_finite, object_pairs_hook=_distinct)
         except RecursionError as exc:
-            raise self._error("it is too deep") from exc
+            raise self._error("the value is nested too deeply") from exc
         except ValueError as exc:
             wrong_line_breaks = line.strip() in {"{", "["} or (
                 isinstance(exc, json.JSONDecodeError) and exc.msg == "Extra data"
             )
-            hint = "; each object is one line, ended by a line feed (jq -c writes them so)" if wrong_line_breaks else ""
-            raise self._error(f"no JSON: {exc}{hint}") from exc
+            hint = "; put each object on its own line, as jq -c does" if wrong_line_breaks else ""
+            raise self._error(f"invalid JSON: {exc}{hint}") from exc
         if type(parsed) is not dict:
-            raise self._error("each line is a JSON object")
+            raise self._error("each line must be a JSON object")
         return parsed
 
     def _count(self, header: dict[str, Any], name: str) -> int | None:
@@ -160,18 +164,18 @@ def _dumps(line: dict[str, Any]) -> str:
 
 
 def _reject_constant(constant: str) -> NoReturn:
-    raise ValueError(f'{constant} is no JSON: write {{"$float": ...}}')
+    raise ValueError(f'{constant} is not valid JSON; write {{"$float": ...}}')
 
 
 def _finite(text: str) -> float:
     number = float(text)
     if math.isinf(number):
-        raise ValueError(f"{text[:40]} is larger than any float")
+        raise ValueError(f"{text[:40]} is too large for a float")
     return number
 
 
 def _distinct(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     found = dict(pairs)
     if len(found) < len(pairs):
-        raise ValueError("a name occurs twice in one object")
+        raise ValueError("a key occurs twice in one object")
     return found

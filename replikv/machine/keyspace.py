@@ -536,7 +536,7 @@ class Keyspace:
         """Add a record as of ``revision`` while restoring from a snapshot, without logging it as a change."""
         records = self._records[hash(key) >> _SHARD_SHIFT]
         if key in records or not is_live(record) or mod_revision_of(record) > self.revision or self._log:
-            raise InternalError(f"the snapshot has a record of {key!r} that cannot stand at revision {self.revision}")
+            raise InternalError(f"the snapshot has a record for {key!r} that is invalid at revision {self.revision}")
         records[key] = record
         self._live.add(key)
         self.key_count += 1
@@ -590,7 +590,7 @@ class Keyspace:
         is not a replicated command, and no pins may be held. O(history).
         """
         if self._firm_pins or self._breakable_pins:
-            raise InternalError("revisions cannot be skipped while a part of the map is pinned")
+            raise InternalError("revisions cannot be skipped while the map is pinned")
         self.compact(self.revision)
         self.trim(sys.maxsize)
         self.sequence += 1
@@ -691,7 +691,8 @@ class Keyspace:
     def compacted(self, revision: int) -> CompactedError:
         """Return the error to raise for a revision below the floor."""
         return CompactedError(
-            f"revision {revision} is no longer held: the history begins at {self.floor}; read the present instead",
+            f"revision {revision} has been compacted: the history starts at {self.floor}; read the current"
+            " revision instead",
             self.floor,
         )
 

@@ -139,7 +139,7 @@ class LeasesRestorer:
                 self._format, leases.next_id = _HEADER.unpack(chunk)
                 if not _FORMAT <= self._format <= _NUMBERED_FORMAT:
                     raise InternalError(
-                        f"a table of leases of format {self._format} in the snapshot: upgrade this replikv"
+                        f"the snapshot's lease table is in unsupported format {self._format}; upgrade replikv"
                     )
             elif self._format == _FORMAT:
                 leases.table.update(_ITEM.iter_unpack(chunk))
@@ -150,11 +150,11 @@ class LeasesRestorer:
                         leases.numbers[lease] = number
                         leases._chosen[number] = lease
         except struct.error as exc:
-            raise InternalError(f"a chunk of leases that no version of replikv writes: {exc}") from exc
+            raise InternalError(f"malformed lease chunk in the snapshot: {exc}") from exc
 
     def finish(self) -> Leases:
         """Return the table. It is empty if there were no chunks, since format 1 snapshots do not contain leases."""
         if max(map(self._leases.number_of, self._leases.table), default=0) >= self._leases.next_id:
-            raise InternalError("the snapshot has a lease that was not granted yet")
+            raise InternalError("the snapshot has a lease that has not been granted yet")
         self._leases.ending = {lease for lease, ttl_ms in self._leases.table.items() if not ttl_ms}
         return self._leases

@@ -275,20 +275,20 @@ class Replica:
     def upgrade_required(self, subject: str, wanted: Versions) -> UpgradeRequiredError:
         """Return the error for required versions that this replica does not support."""
         supported = self.supported_versions
-        undamaged = "its data on disk is undamaged"
+        undamaged = "its data on disk is intact"
         if wanted.commands > supported.commands:
             return UpgradeRequiredError(
-                f"{subject} commands of version {wanted.commands} of replikv, and this peer knows {supported.commands}:"
-                f" start this peer with the program that the others run; {undamaged}"
+                f"{subject} replikv command version {wanted.commands}, but this peer only supports"
+                f" {supported.commands}: start this peer with the same software as the others; {undamaged}"
             )
         if supported.machine:
             return UpgradeRequiredError(
-                f"{subject} version {wanted.machine} of its StateMachine, and this peer has {supported.machine}:"
-                f" start this peer with the program that the others run; {undamaged}"
+                f"{subject} version {wanted.machine} of its StateMachine, but this peer has {supported.machine}:"
+                f" start this peer with the same software as the others; {undamaged}"
             )
         return UpgradeRequiredError(
-            f"{subject} version {wanted.machine} of its StateMachine, and this peer has none:"
-            f" start this peer with the machine= of the others; {undamaged}"
+            f"{subject} version {wanted.machine} of its StateMachine, but this peer has none:"
+            f" start this peer with the same machine= as the other members; {undamaged}"
         )
 
     def _execute_custom(self, command: bytes, offset: int) -> bytes:
@@ -427,7 +427,7 @@ class Restorer:
         section = chunk[0] if chunk else 0
         rank = _ORDER.get(section, -1)
         if rank < _ORDER.get(self._section, 0) or (self._section == 0) != (section == _HEADER_SECTION):
-            raise InternalError(f"a chunk of section {section} behind one of section {self._section} in a snapshot")
+            raise InternalError(f"snapshot chunk out of order: section {section} follows section {self._section}")
         if section == _SESSIONS_SECTION:
             self._sessions.feed(chunk[1:])
         elif section == _MAP_SECTION:
@@ -459,7 +459,7 @@ class Restorer:
         sessions, leases, keyspace = self._sessions.finish(), self._leases.finish(), self._map.finish()
         if unknown := keyspace.attachments.leases() - leases.table.keys():
             raise InternalError(
-                f"the snapshot has keys attached to leases that it does not have: {sorted(unknown)[:8]}"
+                f"the snapshot has keys attached to leases that are missing from it: {sorted(unknown)[:8]}"
             )
         if self._has_custom and replica.custom is not None:
             self._restore_custom(replica.custom)
@@ -488,13 +488,13 @@ class Restorer:
     def _check_supported(self) -> None:
         if not self._replica.supported_versions.covers(self._cluster_settings.versions):
             raise self._replica.upgrade_required(
-                "the snapshot is of a cluster that uses", self._cluster_settings.versions
+                "the snapshot is from a cluster that uses", self._cluster_settings.versions
             )
 
     def _read_header(self, chunk: bytes) -> None:
         if len(chunk) != _SNAPSHOT_HEADER.size or not _FIRST_FORMAT <= chunk[1] <= _FORMAT:
-            raise InternalError("a snapshot of a format that this replikv does not read: upgrade it")
+            raise InternalError("the snapshot is in an unsupported format; upgrade replikv")
         _, _, self._position, has_custom = _SNAPSHOT_HEADER.unpack(chunk)
         self._has_custom = bool(has_custom)
         if self._has_custom and self._replica.custom is None:
-            raise self._replica.upgrade_required("the snapshot has the state of", Versions(0, 1))
+            raise self._replica.upgrade_required("the snapshot is from a cluster that uses", Versions(0, 1))

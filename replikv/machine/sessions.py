@@ -245,12 +245,12 @@ class SessionsRestorer:
             if self._sessions is None:
                 version, sessions_max, window, result_bytes_max = _HEADER.unpack(chunk)
                 if version != _VERSION:
-                    raise InternalError(f"a session table of format {version} in the snapshot: upgrade this replikv")
+                    raise InternalError(f"unsupported session table format {version} in the snapshot; upgrade replikv")
                 self._sessions = Sessions(sessions_max=sessions_max, window=window, result_bytes_max=result_bytes_max)
             else:
                 self._read(self._sessions, chunk)
         except (struct.error, IndexError) as exc:
-            raise InternalError(f"a chunk of sessions that no version of replikv writes: {exc}") from exc
+            raise InternalError(f"malformed session chunk in the snapshot: {exc}") from exc
 
     def finish(self) -> Sessions:
         """Return the finished table. Raises InternalError if there were no chunks."""
@@ -274,6 +274,6 @@ class SessionsRestorer:
                 position = start + size
                 self._last.keep(sequence, chunk[start:position])
             else:
-                raise InternalError(f"an item of kind {chunk[position]} in the session table of a snapshot")
+                raise InternalError(f"unexpected item of kind {chunk[position]} in the snapshot's session table")
         if position != end:
-            raise InternalError("an item of the session table is longer than its chunk")
+            raise InternalError("an item in the session table is longer than its chunk")

@@ -116,7 +116,9 @@ def decode_value(data: bytes) -> Any:
             try:
                 return data[start:] if major == 2 else data[start:].decode()
             except UnicodeDecodeError as exc:
-                raise EncodingError(f"no UTF-8 at byte {exc.start} of a str: it was not put by replikv") from exc
+                raise EncodingError(
+                    f"invalid UTF-8 at byte {exc.start} of a str; it was not written by replikv"
+                ) from exc
     source = io.BytesIO(data)
     try:
         value = cbor2.CBORDecoder(
@@ -128,9 +130,9 @@ def decode_value(data: bytes) -> Any:
             tag_hook=_reject_tag,
         ).decode()
     except Exception as exc:  # constructors such as datetime and Decimal may raise anything on invalid input
-        raise EncodingError(f"these {size} bytes are no value that replikv has put: {_reason(exc)}") from exc
+        raise EncodingError(f"these {size} bytes are not a value written by replikv: {_reason(exc)}") from exc
     if source.tell() != size:
-        raise EncodingError(f"{size - source.tell()} bytes follow the value: it was not put by replikv")
+        raise EncodingError(f"{size - source.tell()} bytes follow the value; it was not written by replikv")
     return value
 
 
@@ -158,7 +160,7 @@ def _encode_checked(value: object, bytes_max: int) -> bytes:
     try:
         decode_value(data)
     except EncodingError as exc:
-        raise EncodingError(f"the value would not be readable again: {_reason(exc)}; store it as a str") from exc
+        raise EncodingError(f"the value would not be readable once stored: {_reason(exc)}; store it as a str") from exc
     return data
 
 
@@ -187,7 +189,7 @@ class _Validator:
                 self._atom(item, kind, hashed)
                 continue
             if depth == DEPTH_MAX:
-                raise ValueTooLargeError(f"the value is deeper than {DEPTH_MAX} containers, or contains itself")
+                raise ValueTooLargeError(f"the value is nested deeper than {DEPTH_MAX} levels, or contains itself")
             depth += 1
             self._grow(len(item) * (2 if kind is dict else 1))  # type: ignore[arg-type]  # a container
             if kind is dict:
@@ -241,11 +243,11 @@ class _Validator:
 
     def _decimal(self, item: decimal.Decimal) -> int:
         if item.is_snan():
-            raise EncodingError("Decimal('sNaN') cannot be stored: it raises when it is compared; store a quiet NaN")
+            raise EncodingError("Decimal('sNaN') cannot be stored because comparing it raises; use a quiet NaN")
         # Check str() first, which is only slightly longer than the digits. as_tuple() takes a second for 10M digits.
         if len(str(item)) > DECIMAL_DIGITS_MAX + 40 or (digits := len(item.as_tuple().digits)) > DECIMAL_DIGITS_MAX:
             raise ValueTooLargeError(
-                f"a Decimal of more than {DECIMAL_DIGITS_MAX} digits cannot be stored: store a str"
+                f"a Decimal of more than {DECIMAL_DIGITS_MAX} digits cannot be stored; store it as a str"
             )
         self.needs_encoders = self.needs_encoders or _needs_text(item)
         return digits
@@ -259,7 +261,7 @@ class _Validator:
         self.non_str_keys += 1 + bits // _KEY_BITS
         if self.non_str_keys > NON_STR_KEYS_MAX:
             raise ValueTooLargeError(
-                f"more than {NON_STR_KEYS_MAX} dict keys or set elements that are no str: use str keys, or a list"
+                f"the value has more than {NON_STR_KEYS_MAX} non-str dict keys or set elements; use str keys or a list"
             )
 
 
@@ -267,7 +269,7 @@ def _is_naive(value: datetime.datetime) -> bool:
     try:
         return value.utcoffset() is None
     except Exception as exc:  # a custom tzinfo may raise anything
-        raise EncodingError(f"the tzinfo of a datetime failed: {_reason(exc)}") from exc
+        raise EncodingError(f"a datetime's tzinfo raised an exception: {_reason(exc)}") from exc
 
 
 def _needs_text(value: decimal.Decimal) -> bool:
@@ -306,24 +308,24 @@ strict enough, and three times faster."""
 
 
 def _reject(_value: object, _immutable: bool) -> object:
-    raise ValueError("a tag that is not in the list of plain data")
+    raise ValueError("unsupported CBOR tag")
 
 
 def _reject_tag(tag: cbor2.CBORTag, _immutable: bool) -> object:
-    raise ValueError(f"tag {tag.tag} is not in the list of plain data")
+    raise ValueError(f"unsupported CBOR tag {tag.tag}")
 
 
 def _decode_naive_datetime(text: str, _immutable: bool) -> datetime.datetime:
     value = datetime.datetime.fromisoformat(text)
     if value.tzinfo is not None:
-        raise ValueError("a naive datetime with an offset")
+        raise ValueError("a naive datetime must not have an offset")
     return value
 
 
 def _decode_decimal_text(text: str, _immutable: bool) -> decimal.Decimal:
     value = decimal.Decimal(text)
     if not _needs_text(value) or value.is_snan() or len(text) > DECIMAL_DIGITS_MAX + 8:
-        raise ValueError("a Decimal that belongs under tag 4")
+        raise ValueError("this Decimal must be encoded with CBOR tag 4")
     return value
 
 
@@ -342,12 +344,14 @@ _TAGS: Final[dict[int, Any]] = {
 
 def _too_large(bytes_max: int) -> ValueTooLargeError:
     return ValueTooLargeError(
-        f"the value takes more than {bytes_max} bytes: split it over several keys, or raise value_bytes_max"
+        f"the value is larger than {bytes_max} bytes; split it across several keys, or raise value_bytes_max"
     )
 
 
 def _lone_surrogate(exc: UnicodeEncodeError) -> EncodingError:
-    return EncodingError(f"a str with the lone surrogate {exc.object[exc.start]!r} has no UTF-8: store it as bytes")
+    return EncodingError(
+        f"a str with the lone surrogate {exc.object[exc.start]!r} cannot be encoded as UTF-8; store it as bytes"
+    )
 
 
 def _unsupported_type_message(kind: type) -> str:
@@ -356,7 +360,7 @@ def _unsupported_type_message(kind: type) -> str:
     remedy = next((remedy for fits, remedy in _REMEDIES if fits(kind)), "")
     if base is not None:
         return (
-            f"a value of type {name} would come back as a plain {base.__name__}:"
+            f"a value of type {name} would be read back as a plain {base.__name__}:"
             f" {remedy or f'convert it with {base.__name__}()'}"
         )
     if remedy:
@@ -375,7 +379,7 @@ _REMEDIES: Final[tuple[tuple[Callable[[type], bool], str], ...]] = (
     # Dataclasses, and attrs, msgspec and pydantic classes.
     (
         _has_any_attribute("__dataclass_fields__", "__attrs_attrs__", "__struct_fields__", "model_fields"),
-        "store.typed(prefix, class) stores objects of such a class",
+        "use store.typed(prefix, class) to store instances of this class",
     ),
     (lambda kind: issubclass(kind, enum.Enum), "store its .value"),
     (lambda kind: kind is bytearray or kind is memoryview, "convert it with bytes()"),
@@ -387,7 +391,7 @@ _REMEDIES: Final[tuple[tuple[Callable[[type], bool], str], ...]] = (
     (_has_any_attribute("__fspath__"), "convert it with str()"),
     (_has_any_attribute("total_seconds"), "store its .total_seconds()"),
     (_has_any_attribute("_asdict"), "convert it with ._asdict() or list()"),  # named tuples
-    (_has_any_attribute("__await__"), "put 'await' before it, and store the result"),
+    (_has_any_attribute("__await__"), "await it and store the result"),
     (lambda kind: hasattr(kind, "keys") and hasattr(kind, "__getitem__"), "convert it with dict()"),
     (lambda kind: not issubclass(kind, str | bytes) and hasattr(kind, "__iter__"), "convert it with list()"),
 )

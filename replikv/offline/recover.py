@@ -243,8 +243,8 @@ class Recovery:
         user = user_id()
         if user is not None and (owner := owned.stat().st_uid) != user:
             raise ConfigurationError(
-                f"{directory} belongs to the user with the id {owner}, and this process runs as {user}: run it"
-                " as that user, so that the peer can open the new files"
+                f"{directory} is owned by uid {owner}, but this process runs as uid {user}; run it"
+                " as the owner, so that the peer can open the new files"
             )
 
     def _identity(self) -> Identity:
@@ -300,10 +300,10 @@ class Recovery:
         own = node_id == self._old_identity.node_id
         address = address or known.address or (self._old_identity.address if own else "")
         if not node_id:
-            raise ConfigurationError("a member has no node id: write it before the address, as in b=10.0.0.2:7001")
+            raise ConfigurationError("a member has no node id; put it before the address, as in b=10.0.0.2:7001")
         if not address and not (own and count == 1):
             raise ConfigurationError(
-                f"the old cluster does not know the address of {node_id!r}: add it, as in {node_id}=10.0.0.2:7001"
+                f"the old cluster has no address for {node_id!r}; add one, as in {node_id}=10.0.0.2:7001"
             )
         # Drop the old attributes, such as ``learner``. The member sends its attributes again when it joins.
         return MemberRecord(address)
@@ -349,9 +349,9 @@ def replay(storage: Storage, replica: Replica) -> Membership:
 
 def _machine_missing(directory: Path) -> ConfigurationError:
     return ConfigurationError(
-        f"{directory} has state of the application's own StateMachine, which only the application's code can"
-        " read: recover it from Python, with replikv.offline.recover.recover(directory, members, machine=...), where"
-        " machine is a new instance of the StateMachine that Cluster gets"
+        f"{directory} contains state from the application's own StateMachine, which only the application's code can"
+        " read; recover it from Python with replikv.offline.recover.recover(directory, members, machine=...), where"
+        " machine is a new instance of the StateMachine that you pass to Cluster"
     )
 
 
@@ -384,7 +384,7 @@ class Replacement:
         ``kept``. It is then safe to start over with :func:`settle`.
         """
         if self.kept.exists():
-            raise StorageError(f"{self.kept} exists already: try again")
+            raise StorageError(f"{self.kept} already exists; try again")
         parent = self._directory.parent
         self._filesystem.rename(self._directory, self.kept)
         try:
@@ -413,7 +413,7 @@ def settle(filesystem: FileSystem, directory: Path) -> None:
             continue
         if directory.exists():
             raise StorageError(
-                f"a recovery of {directory} was interrupted, and another process has created a new {directory} since:"
+                f"a recovery of {directory} was interrupted, and another process has since created a new {directory};"
                 f" the data is in {interrupted.kept}; stop the process that uses {directory}, move that directory away,"
                 f" rename {interrupted.kept} to {directory}, and run the recovery again"
             )
@@ -421,8 +421,8 @@ def settle(filesystem: FileSystem, directory: Path) -> None:
         try:
             if not lock.try_lock():
                 raise DataDirInUseError(
-                    f"another process is recovering {directory}, or uses {interrupted.kept}: wait until it ends, or"
-                    " stop it"
+                    f"another process is recovering {directory}, or is using {interrupted.kept}; wait for it to exit,"
+                    " or stop it"
                 )
             if filesystem.open_files_are_pinned:
                 lock.close()  # this operating system cannot rename a directory with open files
@@ -442,8 +442,8 @@ def check_replaceable(directory: Path) -> None:
     """Raise ConfigurationError if the directory cannot be renamed."""
     if os.path.ismount(directory):  # Path.is_mount fails on Windows before Python 3.12
         raise ConfigurationError(
-            f"{directory} is a mount point, which cannot be renamed: copy its content to another directory, recover"
-            " that, and copy the result back"
+            f"{directory} is a mount point, which cannot be renamed: copy its contents to another directory, recover"
+            " that directory, and copy the result back"
         )
 
 

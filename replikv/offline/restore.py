@@ -191,10 +191,10 @@ def _check_members(node_id: str, members: Mapping[str, str]) -> None:
         raise ConfigurationError(f"{node_id!r} is not among the members {sorted(members)}: add it")
     for name, address in members.items():
         if not name:
-            raise ConfigurationError("a member has no node id: write it before the address, as in b=10.0.0.2:7001")
+            raise ConfigurationError("a member has no node id; put it before the address, as in b=10.0.0.2:7001")
         if not address and len(members) > 1:
             raise ConfigurationError(
-                f"{name!r} has no address, and the other members have to dial it: add one, as in {name}=10.0.0.2:7001"
+                f"{name!r} has no address, but the other members need to dial it; add one, as in {name}=10.0.0.2:7001"
             )
     addresses = list(members.values())
     if len(set(addresses)) < len(addresses):
@@ -223,7 +223,7 @@ def _check_empty(directory: Path) -> None:
     unknown = {path.name for path in directory.iterdir()} - _KNOWN_FILES if directory.is_dir() else set()
     if unknown:
         raise ConfigurationError(
-            f"{directory} is not empty, it has {min(unknown)!r} in it: choose a directory that is empty or does not"
+            f"{directory} is not empty (it contains {min(unknown)!r}); choose a directory that is empty or does not"
             " exist yet"
         )
 
@@ -335,7 +335,7 @@ def import_items(
     """Like :func:`import_map`, but read the items from any source."""
     replica = Replica()
     if read.revision + NUMBERS_LEFT_OUT >= 2**63:
-        raise EncodingError(f"revision {read.revision} is too high: no later revisions are left for the new cluster")
+        raise EncodingError(f"revision {read.revision} is too high: it leaves no revisions for the new cluster")
 
     replica.advance(read.revision + NUMBERS_LEFT_OUT)
     keyspace = replica.keyspace

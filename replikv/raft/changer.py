@@ -46,8 +46,8 @@ def simple(membership: Membership, changes: Collection[MemberChange], *, index: 
     after.apply(changes)
     if len(after.voters ^ membership.voters) > 1:
         raise InvalidChangeError(
-            f"more than one voter changes ({_format_ids(after.voters ^ membership.voters)}):"
-            " that needs a joint configuration"
+            f"more than one voter changes ({_format_ids(after.voters ^ membership.voters)}),"
+            " which requires a joint configuration"
         )
     return after.membership(membership, changes, index)
 
@@ -70,7 +70,9 @@ def enter_joint(
 def leave_joint(membership: Membership) -> Membership:
     """Leave the joint configuration. Outgoing voters are removed or become learners."""
     if not membership.joint:
-        raise InvalidChangeError("the configuration is not joint: there is nothing to leave, and no change is given")
+        raise InvalidChangeError(
+            "the change is empty, but the configuration is not joint, so there is nothing to leave"
+        )
     after = _MutableMembership(membership)
     after.learners |= after.learners_next
     after.learners_next = set()

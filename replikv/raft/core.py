@@ -86,7 +86,7 @@ class Config:
 
     def __post_init__(self) -> None:
         if not self.node_id:
-            raise ConfigurationError("node_id is empty: an empty id means that there is no node")
+            raise ConfigurationError("node_id is empty, but the empty id is reserved to mean 'no node'")
         if self.election_ticks < 2:
             raise ConfigurationError(
                 f"election_ticks is {self.election_ticks}: it must be at least 2, so that a follower receives a"
@@ -98,7 +98,7 @@ class Config:
             )
         if self.read_lease and not self.check_quorum:
             raise ConfigurationError(
-                "read_lease needs check_quorum: without it, a follower of the leader may vote for another node"
+                "read_lease needs check_quorum; without it, the leader's followers may vote for another node"
             )
 
 
@@ -122,7 +122,7 @@ class Raft:
         self.term = hard_state.term
         self.vote = hard_state.vote
         if hard_state.commit > self.log.last_index():
-            raise InternalError(f"stored commit {hard_state.commit} is beyond the log's end {self.log.last_index()}")
+            raise InternalError(f"stored commit {hard_state.commit} is beyond the last index {self.log.last_index()}")
         # A snapshot contains only committed state. It may be ahead of the commit index, which is not always saved.
         self.log.commit_to(max(hard_state.commit, storage.snapshot().index))
         if config.applied:
@@ -310,7 +310,7 @@ class Raft:
         if isinstance(message, AppendEntriesResponse | RequestVote | RequestVoteResponse):
             self.messages_after_append.append(message)
         elif message.to == self.id:
-            raise InternalError(f"{self.id} must not send itself {message!r}")
+            raise InternalError(f"{self.id} must not send {message!r} to itself")
         else:
             self.messages.append(message)
 
@@ -419,7 +419,7 @@ class Raft:
         for entry in message.entries:
             if first_index <= entry.index <= committed and not self.log.matches(entry.index, entry.term):
                 raise InternalError(
-                    f"the leader {message.sender} has another entry {entry.index} than the one that is committed here:"
+                    f"the leader {message.sender} sent an entry {entry.index} that differs from the one committed here:"
                     f" {DIVERGED_LOGS_ADVICE}"
                 )
 
@@ -433,7 +433,7 @@ class Raft:
         if snapshot.index <= self.log.committed:
             return False
         if self.role is not Role.FOLLOWER:
-            raise InternalError(f"a {self.role} cannot take a snapshot")
+            raise InternalError(f"a {self.role} cannot install a snapshot")
         if self.id not in snapshot.membership.ids:
             return False  # the snapshot does not list this node as a member, so it was meant for another node
         if self.log.matches(snapshot.index, snapshot.term):

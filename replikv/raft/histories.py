@@ -11,8 +11,8 @@ from typing import Final
 __all__ = ["DIVERGED_LOGS_ADVICE", "two_leaders"]
 
 DIVERGED_LOGS_ADVICE: Final = (
-    "a member has lost entries that it had acknowledged, or it runs twice, on copies of one data directory; stop the"
-    " copy, remove that member, and let it join again with an empty directory"
+    "a member has lost entries that it had acknowledged, or is running twice from a cloned data directory; stop the"
+    " clone, remove that member, and rejoin it with an empty directory"
 )
 
 

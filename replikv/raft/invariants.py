@@ -177,7 +177,7 @@ class Invariants:
             if not message.reject and message.index > storage.last_index():
                 _violated(
                     "durable before sent",
-                    f"{sender} acknowledges entry {message.index}, but its disk ends at {storage.last_index()}",
+                    f"{sender} acknowledges entry {message.index}, but its durable log ends at {storage.last_index()}",
                 )
         if hard_state.term < message.term:
             _violated("durable before sent", f"{sender} sends term {message.term}, but its disk has {hard_state.term}")
@@ -198,12 +198,12 @@ class Invariants:
             if self._committed.get(entry.index) != entry.term:
                 _violated(
                     "state machine safety",
-                    f"{node_id} applies entry {entry.index} of term {entry.term}, but the committed one is of term"
+                    f"{node_id} applies entry {entry.index} of term {entry.term}, but the committed one has term"
                     f" {self._committed.get(entry.index)}",
                 )
             known = self._entries.get((entry.index, entry.term))
             if known is not None and known[1] != entry:
-                _violated("state machine safety", f"{node_id} applies another entry {entry.index} than other nodes")
+                _violated("state machine safety", f"{node_id} applies a different entry {entry.index} from other nodes")
 
     def read_requested(self, node_id: str, context: int) -> None:
         """Record that a read has started on the node."""
@@ -215,7 +215,7 @@ class Invariants:
         if at_start is not None and not at_start <= read.index <= self._committed_index:
             _violated(
                 "linearizable reads",
-                f"{node_id} answers read {read.context} at {read.index}; the commit index was {at_start} when it began,"
+                f"{node_id} answers read {read.context} at {read.index}; the commit index was {at_start} at its start,"
                 f" and is {self._committed_index} now",
             )
         return at_start is not None
@@ -259,11 +259,11 @@ class Invariants:
             return
         if seen.vote not in (NO_NODE, raft.vote):
             _violated(
-                "one vote per term", f"{raft.id} changes its vote of term {raft.term} from {seen.vote} to {raft.vote!r}"
+                "one vote per term", f"{raft.id} changes its vote in term {raft.term} from {seen.vote} to {raft.vote!r}"
             )
         if NO_NODE not in (seen.leader, raft.leader) and seen.leader != raft.leader:
             _violated(
-                "election safety", f"{raft.id} knows two leaders of term {raft.term}: {seen.leader}, {raft.leader}"
+                "election safety", f"{raft.id} has seen two leaders in term {raft.term}: {seen.leader}, {raft.leader}"
             )
         last = seen.first + len(seen.terms) - 1
         still_leader = seen.role is raft.role is Role.LEADER and last >= raft.log.first_index() and seen.terms
@@ -273,19 +273,19 @@ class Invariants:
     def _check_state(self, raft: Raft) -> None:
         log = raft.log
         if not log.applied <= log.applying <= log.committed <= log.last_index():
-            _violated("monotonic positions", f"of {raft.id} are out of order: {log}")
+            _violated("monotonic positions", f"the log positions of {raft.id} are out of order: {log}")
         membership = raft.membership
         if membership.learners & (membership.voters | membership.outgoing):
-            _violated("voters and learners", f"{raft.id} has members that are both: {membership}")
+            _violated("voters and learners", f"{raft.id} has members that are both voters and learners: {membership}")
         if not membership.learners_next <= membership.outgoing:
-            _violated("voters and learners", f"{raft.id} has next learners that are no outgoing voters: {membership}")
+            _violated("voters and learners", f"{raft.id} has next learners that are not outgoing voters: {membership}")
         if raft.tracker.progress.keys() != membership.ids:
             _violated(
                 "voters and learners",
-                f"{raft.id} has progress of other nodes than its members: {sorted(raft.tracker.progress)}",
+                f"{raft.id} tracks progress for nodes that differ from its members: {sorted(raft.tracker.progress)}",
             )
         if raft.role in (Role.CANDIDATE, Role.PRE_CANDIDATE) and not membership.is_voter(raft.id):
-            _violated("voters and learners", f"{raft.id} campaigns, but is no voter")
+            _violated("voters and learners", f"{raft.id} is campaigning, but is not a voter")
         if (raft.role is Role.LEADER) is not (raft.leader == raft.id):
             _violated("election safety", f"{raft.id} is {raft.role}, but its leader is {raft.leader!r}")
 
@@ -331,7 +331,8 @@ class Invariants:
             if self._committed.setdefault(index, term) != term:
                 _violated(
                     "state machine safety",
-                    f"{raft.id} has committed {index} of term {term}, another node of term {self._committed[index]}",
+                    f"{raft.id} committed entry {index} with term {term}, but another node committed it with"
+                    f" term {self._committed[index]}",
                 )
         self._committed_in[raft.term] = max(self._committed_in.get(raft.term, 0), log.committed)
         self._committed_index = max(self._committed_index, log.committed)
@@ -341,12 +342,14 @@ class Invariants:
     def _record_vote(self, voter: str, term: int, candidate: str) -> None:
         recorded_vote = self._votes.setdefault((voter, term), candidate)
         if recorded_vote != candidate:
-            _violated("one vote per term", f"{voter} votes for {candidate} in term {term}, after {recorded_vote}")
+            _violated(
+                "one vote per term", f"{voter} votes for {candidate} in term {term}, after voting for {recorded_vote}"
+            )
 
     def _check_leader(self, raft: Raft, *, elected: bool) -> None:
         leader = self._leaders.setdefault(raft.term, raft.id)
         if leader != raft.id:
-            _violated("election safety", f"{leader} and {raft.id} lead in term {raft.term}")
+            _violated("election safety", f"{leader} and {raft.id} both lead in term {raft.term}")
         if elected:
             index = max((index for term, index in self._committed_in.items() if term < raft.term), default=0)
             if index >= raft.log.first_index() and not raft.log.matches(index, self._committed[index]):
@@ -361,7 +364,7 @@ class Invariants:
             match = progress.match
             if not match < progress.next:
                 _violated(
-                    "true acknowledgements", f"{leader} sends {node_id} entry {progress.next}, which it has already"
+                    "true acknowledgements", f"{leader} sends {node_id} entry {progress.next}, which it already has"
                 )
             same, before = self._matches.get((leader, node_id), (None, 0))
             if same is not progress or match > before:
@@ -383,14 +386,14 @@ class Invariants:
             if core.log.stable_index() < progress.match:
                 _violated(
                     "true acknowledgements",
-                    f"{node_id} has no entry {progress.match} on disk, its match index on {raft.id}",
+                    f"{node_id} has not persisted entry {progress.match}, which is its match index on {raft.id}",
                 )
             if progress.match >= max(core.log.first_index(), raft.log.first_index()) and not core.log.matches(
                 progress.match, raft.log.term(progress.match)
             ):
                 _violated(
                     "true acknowledgements",
-                    f"{node_id} has another entry than {raft.id} at its match index {progress.match}",
+                    f"{node_id} has a different entry from {raft.id} at its match index {progress.match}",
                 )
 
     # -- configurations ------------------------------------------------------------------------------------------------
@@ -405,7 +408,7 @@ class Invariants:
         elif not self.is_membership_at(index, membership):  # a snapshot repeats the last change's membership
             if before == index or max(self._memberships) > index:
                 _violated(
-                    "one configuration", f"{raft.id} has {membership} from entry {index} on, other nodes have another"
+                    "one configuration", f"{raft.id} has {membership} as of entry {index}, but other nodes disagree"
                 )
             if not quorums_overlap(self._memberships[before], membership):
                 _violated(

@@ -103,12 +103,12 @@ def propose(raft: Raft, data: bytes, kind: EntryKind) -> int:
     size when nothing is uncommitted.
     """
     if not raft.tracker.membership.is_voter(raft.id):
-        raise ProposalDroppedError(f"{raft.id} leads, but is no longer a voter: it is transferring leadership")
+        raise ProposalDroppedError(f"{raft.id} is no longer a voter and is transferring leadership")
     if raft.transferee != NO_NODE:
         raise ProposalDroppedError(f"{raft.id} is transferring leadership to {raft.transferee}")
     uncommitted, limit = raft.uncommitted_bytes, raft.config.uncommitted_bytes_max
     if limit is not None and data and uncommitted > 0 and uncommitted + len(data) > limit:
-        raise ProposalDroppedError(f"{uncommitted} bytes are uncommitted: the limit is {limit}")
+        raise ProposalDroppedError(f"{uncommitted} bytes are uncommitted, and the limit is {limit}")
     index = replication.append(raft, data, kind)
     replication.broadcast_append(raft)
     return index
@@ -147,7 +147,7 @@ def _handle_acknowledgement(raft: Raft, progress: Progress, message: AppendEntri
     last_index = raft.log.last_index()
     if message.index > last_index:
         raise InternalError(
-            f"{message.sender} acknowledges entry {message.index}, but the log of the leader {raft.id} ends at"
+            f"{message.sender} acknowledged entry {message.index}, but the log of leader {raft.id} ends at"
             f" {last_index}: {DIVERGED_LOGS_ADVICE}"
         )
     was_paused = progress.is_paused()

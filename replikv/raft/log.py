@@ -131,7 +131,9 @@ class RaftLog:
         """
         if entries:
             if entries[0].index <= self.committed:
-                raise InternalError(f"appending entry {entries[0].index} would overwrite committed {self.committed}")
+                raise InternalError(
+                    f"appending entry {entries[0].index} would overwrite committed entries up to {self.committed}"
+                )
             self.unstable.truncate_and_append(entries)
 
     def find_conflict(self, entries: Sequence[Entry]) -> int:
@@ -175,9 +177,9 @@ class RaftLog:
             return
         if index > self.last_index():
             raise InternalError(
-                f"commit index {index} is beyond the last index {self.last_index()}: the log has lost what it had"
-                " acknowledged, as after the restore of an older disk; remove this peer from the cluster and let it"
-                " join again with an empty directory"
+                f"commit index {index} is beyond the last index {self.last_index()}: the log has lost entries that it"
+                " had acknowledged, for example through a disk rollback; remove this peer from the cluster and"
+                " rejoin it with an empty directory"
             )
         self.committed = index
 
@@ -215,7 +217,7 @@ class RaftLog:
     def applied_to(self, index: int) -> None:
         """Record that the entries up to the index have been applied."""
         if not self.applied <= index <= self.committed:
-            raise InternalError(f"applied {index} is not within applied {self.applied} to committed {self.committed}")
+            raise InternalError(f"applied index {index} is outside the valid range [{self.applied}, {self.committed}]")
         self.applied = index
         # An installed snapshot may be ahead of the entries passed to the caller so far.
         self.applying = max(self.applying, index)
@@ -239,7 +241,7 @@ class RaftLog:
         elif unstable.snapshot is not None:
             raise CompactedIndexError(low)
         elif low > high:
-            raise InternalError(f"entries [{low}, {high}): the first bound is above the second")
+            raise InternalError(f"entries [{low}, {high}): the lower bound is above the upper bound")
         else:
             found = self.storage.entries(low, min(high, offset), bytes_max)
             if high <= offset or len(found) < offset - low:
@@ -283,11 +285,11 @@ def check_slice(term: int, previous_index: int, previous_term: int, entries: Seq
     index, last_term = previous_index, previous_term
     for entry in entries:
         if entry.index != index + 1:
-            raise ValueError(f"entry {entry.index} follows entry {index}: the indexes must grow by one")
+            raise ValueError(f"entry {entry.index} follows entry {index}: indexes must be consecutive")
         if entry.term < last_term:
             raise ValueError(
                 f"entry {entry.index} of term {entry.term} follows term {last_term}: the terms must not decrease"
             )
         index, last_term = entry.index, entry.term
     if last_term > term:
-        raise ValueError(f"entry {index} is of term {last_term}, but its leader is of term {term}")
+        raise ValueError(f"entry {index} has term {last_term}, but its leader is only in term {term}")

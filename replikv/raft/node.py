@@ -220,7 +220,7 @@ class RawNode:
         """
         raft = self.raft
         if not self._writes or self._writes[0][0] is not write:
-            raise InternalError(f"{raft.id}: writes must be completed one by one, in the order they were handed out")
+            raise InternalError(f"{raft.id}: writes must be completed one by one, in the order they were issued")
         _, term, last_entry_id = self._writes.popleft()
         if write.snapshot is not None:
             raft.log.unstable.stable_snapshot_to(write.snapshot.index)

@@ -49,7 +49,7 @@ class Inflights:
     def add(self, index: int, size: int) -> None:
         """Record a sent message of ``size`` bytes that ends at ``index``. Raises InternalError if already full."""
         if self.full():
-            raise InternalError(f"sending entry {index} into a window full with {self.count} messages")
+            raise InternalError(f"cannot send entry {index}: the window is full with {self.count} messages")
         self._window.append((index, size))
         self.bytes += size
 
@@ -118,7 +118,7 @@ class Progress:
         elif self.state is ProgressState.PROBE:
             self.paused = self.paused or count > 0
         else:
-            raise InternalError("sending entries to a member that awaits a snapshot")
+            raise InternalError("cannot send entries to a member that is waiting for a snapshot")
 
     def maybe_update(self, index: int) -> bool:
         """Record an acknowledgement of ``index`` and return whether ``match`` advanced. Stale ones are ignored."""

@@ -35,8 +35,8 @@ def check(raft: Raft, change: MembershipChange) -> None:
     pending = raft.pending_membership_index
     if pending > raft.log.applied:
         raise ChangePendingError(
-            f"a membership change may be under way: everything up to entry {pending} has to be applied first,"
-            f" {raft.log.applied} is",
+            f"a membership change may be in progress: everything up to entry {pending} has to be applied first,"
+            f" but the applied index is {raft.log.applied}",
             pending,
         )
     # This check is exact, because no entry between the applied index and the new entry changes the membership.
@@ -50,7 +50,7 @@ def apply(raft: Raft, entry: Entry) -> Membership:
         return before  # a snapshot that covers this entry arrived while the entry was waiting to be applied
     if not before.voters:
         # A node that starts with an empty log needs either the initial configuration or a snapshot.
-        raise InternalError(f"entry {entry.index} changes the membership, without the configuration before it")
+        raise InternalError(f"entry {entry.index} changes the membership, but the previous configuration is unknown")
     try:
         after = changer.apply_change(before, MembershipChange.decode(entry.data), entry.index)
     except InvalidChangeError as exc:

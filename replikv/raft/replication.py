@@ -175,7 +175,7 @@ def _send_snapshot(raft: Raft, node_id: str, progress: Progress) -> bool:
         return False  # the node is not reachable
     snapshot = raft.log.snapshot()
     if snapshot.index == 0:
-        raise InternalError(f"{node_id} needs entry {progress.next}, which is compacted without a snapshot")
+        raise InternalError(f"{node_id} needs entry {progress.next}, which was compacted without a snapshot")
     if node_id not in snapshot.membership.ids:
         # The snapshot predates the node's membership, so the node would reject it. Request a new snapshot.
         raft.snapshot_wanted_index = max(raft.membership_index, snapshot.index + 1)

@@ -41,24 +41,24 @@ class Role(enum.StrEnum):
 TRANSITIONS: Final[Mapping[Role, Mapping[Role, str]]] = MappingProxyType(
     {
         Role.FOLLOWER: {
-            Role.FOLLOWER: "receives a newer term, or a message of its leader",
-            Role.PRE_CANDIDATE: "receives nothing from a leader for an election timeout",
-            Role.CANDIDATE: "the same, without pre-vote; or the leader transfers leadership to it",
+            Role.FOLLOWER: "sees a newer term, or hears from its leader",
+            Role.PRE_CANDIDATE: "does not hear from a leader for an election timeout",
+            Role.CANDIDATE: "times out with pre-vote disabled, or is the target of a leadership transfer",
         },
         Role.PRE_CANDIDATE: {
-            Role.FOLLOWER: "receives a message of a leader or a newer term, or loses the pre-vote",
-            Role.PRE_CANDIDATE: "the pre-vote is undecided for an election timeout",
+            Role.FOLLOWER: "hears from a leader, sees a newer term, or loses the pre-vote",
+            Role.PRE_CANDIDATE: "the pre-vote is still undecided after an election timeout",
             Role.CANDIDATE: "a majority grants the pre-vote",
             Role.LEADER: "only in tests that set the role by hand",
         },
         Role.CANDIDATE: {
-            Role.FOLLOWER: "receives a message of a leader or a newer term, or loses the election",
-            Role.PRE_CANDIDATE: "the election is undecided for an election timeout",
-            Role.CANDIDATE: "the same, without pre-vote",
+            Role.FOLLOWER: "hears from a leader, sees a newer term, or loses the election",
+            Role.PRE_CANDIDATE: "the election is still undecided after an election timeout",
+            Role.CANDIDATE: "the election times out with pre-vote disabled",
             Role.LEADER: "a majority grants the vote",
         },
         Role.LEADER: {
-            Role.FOLLOWER: "receives a newer term, receives nothing from a majority, or is removed",
+            Role.FOLLOWER: "sees a newer term, loses contact with a majority, or is removed",
             Role.LEADER: "only in tests that set the role by hand",
         },
     }
@@ -69,4 +69,4 @@ TRANSITIONS: Final[Mapping[Role, Mapping[Role, str]]] = MappingProxyType(
 def check_transition(before: Role, after: Role) -> None:
     """Raise InternalError for a transition that is not in the table."""
     if after not in TRANSITIONS[before]:
-        raise InternalError(f"a {before} cannot become {after}")
+        raise InternalError(f"a {before} cannot become a {after}")

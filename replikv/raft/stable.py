@@ -204,10 +204,10 @@ class MemoryStorage:
         Raises InternalError if the snapshot is older than the latest one, or does not match the log.
         """
         if snapshot.index < self._snapshot.index:
-            raise InternalError(f"snapshot at {snapshot.index} is older than the newest, at {self._snapshot.index}")
+            raise InternalError(f"snapshot at {snapshot.index} is older than the latest one at {self._snapshot.index}")
         if self.term(snapshot.index) != snapshot.term:
             raise InternalError(
-                f"snapshot at {snapshot.index} has term {snapshot.term}, but the log has another term there"
+                f"snapshot at {snapshot.index} has term {snapshot.term}, but the log has a different term there"
             )
         self._snapshot = snapshot
 
@@ -217,7 +217,7 @@ class MemoryStorage:
         Raises InternalError if the snapshot is older than the latest one.
         """
         if snapshot.index < self._snapshot.index:
-            raise InternalError(f"snapshot at {snapshot.index} is older than the newest, at {self._snapshot.index}")
+            raise InternalError(f"snapshot at {snapshot.index} is older than the latest one at {self._snapshot.index}")
         self._snapshot = snapshot
         self._base_index, self._base_term = snapshot.index, snapshot.term
         self._entries, self._bytes = [], 0
