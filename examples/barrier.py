@@ -18,7 +18,7 @@ async def work(store: Store, name: str, seconds: float) -> None:
     async with Barrier(store, "shutdown", parties=3):
         await trio.sleep(seconds)
         print(f"{name} has cleaned up")
-    print(f"{name} ends after all have cleaned up")
+    print(f"{name} exits after all have cleaned up")
 
 
 async def main() -> None:

@@ -38,7 +38,7 @@ class Bank(StateMachine):
         """
         balance = self.accounts.get(name, 0) + amount
         if balance < 0:
-            raise ValueError(f"{name} has too little money")
+            raise ValueError(f"{name} has insufficient funds")
         return balance
 
     def snapshot(self) -> Iterator[bytes]:

@@ -49,7 +49,7 @@ async def main(directory: Path) -> None:
         await b.remove_member("a")
         (directory / "a").rename(directory / "a.damaged")
         async with peer("a", directory / "a", address="memory-a", join=["memory-b"]) as a:
-            print("a has joined again:", {key: await a.store.get(key) for key in ("jobs/1", "jobs/2")})
+            print("a has rejoined:", {key: await a.store.get(key) for key in ("jobs/1", "jobs/2")})
             nursery.cancel_scope.cancel()
 
 

@@ -27,7 +27,7 @@ async def main() -> None:
             await prices.get("tea", revision=monday)
         except CompactedError as exc:
             print(f"CompactedError: {exc}")
-        print(f"present values are not affected: {dict(prices.items())}")
+        print(f"current values are not affected: {dict(prices.items())}")
 
 
 if __name__ == "__main__":

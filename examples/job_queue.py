@@ -72,7 +72,7 @@ async def run_three(directory: str) -> None:
                     finished.update(name for name in PICTURES if f"done {name}" in output or f"aside {name}" in output)
                     if len(finished) == len(PICTURES):
                         nursery.cancel_scope.cancel()  # this also stops the child processes
-            print(f"{name} was ended by {signal.Signals(-process.returncode).name}, and is started again")
+            print(f"{name} was killed by {signal.Signals(-process.returncode).name}; restarting it")
 
     with trio.fail_after(50):
         async with trio.open_nursery() as nursery:

@@ -41,7 +41,7 @@ async def work(cluster: Cluster, name: str, ledger: Ledger) -> None:
                     assert ledger.write(name, leadership.token)
                     await trio.sleep(0.05)
         except LeaseExpiredError as error:
-            print(f"{name} does not lead any more: {error}")
+            print(f"{name} is no longer the leader: {error}")
 
 
 async def main() -> None:
@@ -57,7 +57,7 @@ async def main() -> None:
         nursery.start_soon(work, c, "c", ledger)
         token = ledger.token
 
-        print("the network cuts a off")
+        print("a is partitioned from the others")
         network.isolate("a")
         await ledger.wait_writer("b", "c")
 

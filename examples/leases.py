@@ -45,11 +45,11 @@ async def main() -> None:
 
         stop_b.cancel()
         change = await anext(changes)
-        print(f"b has left its block: {change.key} is deleted")
+        print(f"b has released its lease: {change.key} is deleted")
 
         network.isolate("c")
         change = await anext(changes)
-        print(f"c was cut off, and stopped before this: {change.key} is deleted")
+        print(f"c was partitioned and stopped first: {change.key} is deleted")
 
 
 if __name__ == "__main__":

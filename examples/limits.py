@@ -17,7 +17,7 @@ async def main() -> None:
         await store.delete("b")
         await store.put("d", 4)
         print("after a delete, there is room:", dict(store.items()))
-        print("the doctor:", *cluster.doctor())
+        print("doctor:", *cluster.doctor())
 
 
 if __name__ == "__main__":

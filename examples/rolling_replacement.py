@@ -79,7 +79,7 @@ async def wait_for(process: trio.Process, text: str) -> None:
     printed = ""
     while text not in printed or not printed.endswith("\n"):
         received = await process.stdout.receive_some()
-        assert received, f"the process has ended before it {text}"
+        assert received, f"the process exited before printing that it {text}"
         printed += received.decode()
     print(printed, end="")
 

@@ -9,7 +9,7 @@ from replikv.recipes import Semaphore
 async def crawl(store: Store, number: int) -> None:
     semaphore = Semaphore(store, "crawlers", limit=2, owner=number)
     async with semaphore:
-        print(f"crawler {number} works; at work: {semaphore.owners()}")
+        print(f"crawler {number} is running; current holders: {semaphore.owners()}")
         await trio.sleep(0.1)
 
 

@@ -61,7 +61,7 @@ async def serve(node: str, members: dict[str, str], directory: str) -> None:
         register = ServiceRegistry(cluster.store).register("greeter", address)
         async with register, trio.open_nursery() as nursery:
             nursery.start_soon(trio.sleep_forever)  # your server runs here
-            print(f"{node} serves, and says {greeting}", flush=True)
+            print(f"{node} is serving and says {greeting}", flush=True)
             await cluster.wait_ready()  # the server is already running; this blocks while another member is down
             notify_ready()
             print(f"{node} is ready: the next one may be restarted", flush=True)
@@ -73,7 +73,7 @@ async def main(node: str, members: str, directory: str) -> None:
             await serve(node, dict(member.split("=") for member in members.split(",")), directory)
         except RemovedError:
             notify_unready()
-            print(f"{node} was removed from the cluster: end it, or restart it to join again", flush=True)
+            print(f"{node} was removed from the cluster: stop it, or restart it to rejoin", flush=True)
             await trio.sleep_forever()
     print(f"{node} has stopped", flush=True)
 

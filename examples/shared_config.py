@@ -35,7 +35,7 @@ async def run_application(name: str, directory: str, task_status: trio.TaskStatu
 
         await config.barrier()  # wait for changes that were made while this process was down
         config.subscribe(changed)
-        print(f"{name}: runs with {effective(config)}", flush=True)
+        print(f"{name}: running with {effective(config)}", flush=True)
         task_status.started(config)
         await trio.sleep_forever()
 

@@ -46,7 +46,7 @@ async def story(network: MemoryNetwork, clusters: dict[str, Cluster]) -> None:
         await cluster.store.barrier()
         assert cluster.store["city"] == "Rome"
     old_term = clusters[old_leader].status().term
-    print(f"{old_leader} leads in term {old_term}, and all five hold city = Rome")
+    print(f"{old_leader} leads in term {old_term}, and all five have city = Rome")
 
     network.partition(minority, majority)
     print(f"\nThe network is split: {' and '.join(minority)} | {', '.join(majority)}")
@@ -91,13 +91,13 @@ async def refuses(cluster: Cluster) -> None:
         assert not led
         print(f"put on {name}: UnavailableError: {error}")
     else:
-        raise AssertionError("a minority has acknowledged a put")
+        raise AssertionError("a minority acknowledged a put")
     try:
         await store.get("city")
     except UnavailableError as error:
         print(f"get on {name}: UnavailableError: {error}")
     else:
-        raise AssertionError("a minority has answered a linearizable read")
+        raise AssertionError("a minority answered a linearizable read")
     assert store["city"] == "Rome"
     print(f"reads of {name}'s own replica still work: city =", store["city"])
 

@@ -38,7 +38,7 @@ async def rush(stores: list[Store]) -> None:
     async with trio.open_nursery() as nursery:
         for number in range(30):
             nursery.start_soon(buy, number)
-    print(f"{len(set(sold) - {'ticket is sold out'})} orders, {sold.count('ticket is sold out')} times sold out")
+    print(f"{len(set(sold) - {'ticket is sold out'})} orders, {sold.count('ticket is sold out')} rejected as sold out")
     print("tickets left, orders:", await stores[0].transact(audit))
 
 

@@ -63,7 +63,7 @@ async def main() -> None:
         try:
             await users.put("bob", User("Bob", "Ray", role="owner"))  # type: ignore[arg-type]  # mypy catches this too
         except SchemaError as exc:
-            print("not put:", exc)
+            print("rejected:", exc)
 
 
 if __name__ == "__main__":

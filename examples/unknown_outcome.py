@@ -51,7 +51,7 @@ async def lose_request(network: MemoryNetwork, clusters: dict[str, Cluster]) -> 
     assert not outcome
     # The first payment will never be applied, so it is safe to pay again.
     await clusters[rest[0]].store.increment("paid", 100)
-    print("paid again, in all:", await clusters[leader].store.get("paid"))
+    print("paid again, total:", await clusters[leader].store.get("paid"))
 
 
 async def lose_answer(network: MemoryNetwork, clusters: dict[str, Cluster]) -> None:
@@ -70,7 +70,7 @@ async def lose_answer(network: MemoryNetwork, clusters: dict[str, Cluster]) -> N
     outcome = await clusters[follower].outcome((session, sequence))
     print(f"the second payment: applied={outcome.applied}")
     assert outcome
-    print("not paid again, in all:", await clusters[follower].store.get("paid"))
+    print("not paid again, total:", await clusters[follower].store.get("paid"))
 
 
 async def pay(cluster: Cluster, amount: int) -> tuple[int, int]:

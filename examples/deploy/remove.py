@@ -33,7 +33,7 @@ async def main(node: str, members: str, nodes: list[str]) -> str | None:
         ) as cluster:
             try:
                 await cluster.change_members(remove=nodes)
-                print(f"removed {', '.join(nodes)}: end their processes now", flush=True)
+                print(f"removed {', '.join(nodes)}: stop their processes now", flush=True)
             except (ConfigurationError, UnavailableError) as exc:
                 error = str(exc)
             await cluster.remove_member(name)

@@ -7,7 +7,7 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }} has no leader: nothing can be written"
+          summary: "{{ $labels.job }} has no leader and cannot accept writes"
           description: Start the voters that are down, or repair the network between them. cluster.doctor() names them.
 
       - alert: ReplikvUnhealthy
@@ -15,8 +15,8 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} has to be restarted"
-          description: Its peer has ended, or its event loop does not answer. The log of the process has the reason.
+          summary: "{{ $labels.instance }} needs to be restarted"
+          description: Its peer has stopped, or its event loop is unresponsive. Check the process's log for the cause.
 
       - alert: ReplikvNoSpareVoter
         expr: >-
@@ -25,7 +25,7 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "if one more voter of {{ $labels.job }} fails, nothing can be written"
+          summary: "{{ $labels.job }} will lose its quorum if one more voter fails"
           description: Start the voters that are down, or remove those that will not return.
 
       - alert: ReplikvNotReady
@@ -33,8 +33,8 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} cannot serve"
-          description: It knows no leader, has not caught up, or waits to become a voter. cluster.doctor() has the reason.
+          summary: "{{ $labels.instance }} is not ready to serve"
+          description: It has no leader, has not caught up, or is waiting to become a voter. See cluster.doctor().
 
       - alert: ReplikvProblem
         expr: replikv_problems > 0
@@ -42,35 +42,35 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} reports problems: {{ $value }}"
-          description: cluster.doctor() says what is wrong, and what to do.
+          description: cluster.doctor() explains what is wrong and how to fix it.
 
       - alert: ReplikvFailedCommands
         expr: increase(replikv_failed_proposals_total[5m]) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "callers on {{ $labels.instance }} get errors instead of results"
-          description: Their commands had no result within Settings.request_timeout_s.
+          summary: "commands are failing on {{ $labels.instance }}"
+          description: Commands did not complete within Settings.request_timeout_s.
 
       - alert: ReplikvManyElections
         expr: max by (job) (increase(replikv_leader_changes_total[15m])) > 3
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }} changes its leader again and again"
-          description: Event loops that are blocked, slow disks or a bad network cause this.
+          summary: "{{ $labels.job }} is changing leaders frequently"
+          description: Likely causes are blocked event loops, slow disks or an unreliable network.
 
       - alert: ReplikvSlowCommits
         expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(replikv_commit_latency_seconds_bucket[5m]))) > 0.5
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "one of 100 batches on {{ $labels.instance }} takes {{ $value | humanizeDuration }}"
-          description: Look at the disks, at the network, and at the processor time of the leader.
+          summary: "p99 commit latency on {{ $labels.instance }} is {{ $value | humanizeDuration }}"
+          description: Check the disks, the network and the leader's CPU usage.
 
       - alert: ReplikvSlowDisk
         expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(replikv_log_sync_seconds_bucket[5m]))) > 0.1
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "one of 100 syncs on {{ $labels.instance }} takes {{ $value | humanizeDuration }}"
-          description: Give data_dir a faster disk, or one that other programs do not use.
+          summary: "p99 fsync latency on {{ $labels.instance }} is {{ $value | humanizeDuration }}"
+          description: Move data_dir to a faster disk, or to one that is not shared with other programs.

@@ -71,7 +71,7 @@ async def main() -> None:
         c.kill()
         await greet("c was killed, and is still listed")
         await wait_registered("a", "d")
-        await greet("c's lease has run out")
+        await greet("c's lease has expired")
         nursery.cancel_scope.cancel()
 
 

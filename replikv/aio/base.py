@@ -81,7 +81,7 @@ def unwrap(obj: Any, kind: type[WrappedT]) -> WrappedT:
     if isinstance(obj, Wrapper) and isinstance(obj._wrapped, kind):
         return obj._wrapped
     raise ConfigurationError(
-        f"expected a {kind.__name__} of replikv.aio, as its Cluster has it, not {obj!r:.100}: import everything from"
+        f"expected a {kind.__name__} from a replikv.aio Cluster, not {obj!r:.100}: import everything from"
         " replikv.aio in a program that runs on asyncio"
     )
 
@@ -118,7 +118,7 @@ class ContextManagerRecipe(RecipeWrapper[WrappedT], Generic[WrappedT, T]):
         block = self._blocks.find(asyncio_task())
         self._blocks.remove(block)
         if block is None:
-            raise RuntimeError(f"this process does not hold {self!r}: it was left more often than it was entered")
+            raise RuntimeError(f"this process does not hold {self!r}: it was exited more times than it was entered")
         return await block.__aexit__(kind, error, traceback)
 
     def _enter(self) -> AbstractAsyncContextManager[T]:

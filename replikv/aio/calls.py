@@ -39,8 +39,8 @@ def check_asyncio() -> asyncio.AbstractEventLoop:
     loop = asyncio._get_running_loop()
     if loop is None:
         raise WrongThreadError(
-            "replikv.aio runs on asyncio, and the caller does not: in a program on trio, import everything from"
-            " replikv, and in one without an event loop, from replikv.blocking"
+            "replikv.aio requires a running asyncio loop: in a trio program, import everything from replikv,"
+            " and in a program without an event loop, from replikv.blocking"
         )
     return loop
 
@@ -193,7 +193,7 @@ class Caller(BaseCaller):
         mailbox = self._mailboxes.get(asyncio._get_running_loop())
         if mailbox is None:
             raise WrongThreadError(
-                "this cluster was opened in another asyncio loop than the caller's: enter it in this loop, too, or use"
+                "this cluster was opened in a different asyncio loop: enter it in this loop too, or use"
                 " asyncio.run_coroutine_threadsafe(store.put(key, value), loop); store[key], store.items() and other"
                 " plain reads work in any thread"
             )
@@ -355,7 +355,7 @@ class Cancellation:
         if not self._ended and not self._requested:
             self._requested = True
             if not self._task.cancel():
-                reason = "the task that entered the block has ended: use asyncio.timeout, and not wait_for, to enter it"
+                reason = "the task that entered the block has finished: enter it under asyncio.timeout, not wait_for"
                 get_logger("cluster").error("a lost block cannot be cancelled", reason=reason)
 
     def __enter__(self) -> Self:

@@ -125,7 +125,7 @@ class ClusterBase(Wrapper[replikv.Cluster]):
 
         def __enter__(self) -> Never:
             raise TypeError(
-                "a Cluster of replikv.aio needs 'async with': in a program on threads, import everything from"
+                "a replikv.aio Cluster needs 'async with': in a threaded program, import everything from"
                 " replikv.blocking"
             )
 

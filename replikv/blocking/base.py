@@ -99,7 +99,7 @@ def unwrap(obj: Any, kind: type[WrappedT]) -> WrappedT:
     if isinstance(obj, Wrapper) and isinstance(obj._wrapped, kind):
         return obj._wrapped
     raise ConfigurationError(
-        f"expected a {kind.__name__} of replikv.blocking, as its Cluster has it, not {obj!r:.100}: import everything"
+        f"expected a {kind.__name__} from a replikv.blocking Cluster, not {obj!r:.100}: import everything"
         " from replikv.blocking in a program without an event loop"
     )
 
@@ -191,7 +191,7 @@ class SharedBlock(Wrapper[WrappedT], Generic[WrappedT, T]):
         raise NotImplementedError
 
     def _exit_unentered(self) -> bool:
-        raise RuntimeError(f"this process does not hold {self!r}: it was left more often than it was entered")
+        raise RuntimeError(f"this process does not hold {self!r}: it was exited more times than it was entered")
 
 
 class ContextManagerRecipe(RecipeWrapper[WrappedT], SharedBlock[WrappedT, T]):

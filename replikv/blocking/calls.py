@@ -108,13 +108,13 @@ class Caller(BaseCaller):
         """Raise WrongThreadError if an event loop is running in this thread, because a call would block it."""
         if asyncio._get_running_loop() is not None:
             raise WrongThreadError(
-                "a call of replikv.blocking would stop the asyncio loop that runs in this thread: import Cluster from"
-                " replikv.aio and await its calls, or make this call in a thread, by asyncio.to_thread"
+                "a replikv.blocking call would block the asyncio loop running in this thread: import Cluster from"
+                " replikv.aio and await its calls, or make this call in a thread with asyncio.to_thread"
             )
         if in_trio():
             raise WrongThreadError(
-                "a call of replikv.blocking would stop the trio loop that runs in this thread: import Cluster from"
-                " replikv and await its calls, or make this call in a thread, by trio.to_thread.run_sync"
+                "a replikv.blocking call would block the trio loop running in this thread: import Cluster from"
+                " replikv and await its calls, or make this call in a thread with trio.to_thread.run_sync"
             )
 
     def call(
@@ -153,7 +153,7 @@ class Caller(BaseCaller):
         if call.error is None or isinstance(call.error, CallCancelledError):
             stall = peer_loop.stall_detector.stall(timeout_s or 0.0)
             cause = f": {stall}" if stall else ""
-            raise TimeoutError(f"no answer within {timeout_s:g} s{cause}; the operation may take effect all the same")
+            raise TimeoutError(f"no response within {timeout_s:g} s{cause}; the operation may still take effect")
         raise call.error
 
     def next(

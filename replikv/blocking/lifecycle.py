@@ -192,7 +192,7 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
             ClusterClosedError: the cluster is not open.
         """
         if inspect.iscoroutinefunction(function):
-            raise ConfigurationError(f"on threads, lead needs a plain function, not {function!r:.100}")
+            raise ConfigurationError(f"in replikv.blocking, lead needs a plain function, not {function!r:.100}")
         while True:
             with (
                 LeadershipRound(name, function) as term,
@@ -228,8 +228,8 @@ class ClusterBase(SharedBlock[replikv.Cluster, Any]):
 
         async def __aenter__(self) -> Never:
             raise TypeError(
-                "a Cluster of replikv.blocking needs a plain 'with': in a program on asyncio, import everything from"
-                " replikv.aio, and in one on trio, from replikv"
+                "a replikv.blocking Cluster needs a plain 'with': in an asyncio program, import everything from"
+                " replikv.aio; in a trio program, import everything from replikv"
             )
 
         async def __aexit__(self, *_: object) -> None: ...

@@ -161,7 +161,9 @@ class Block:
                 raise
             if needs_result:  # the wait never started, but the block was left
                 stall = self.peer_loop.stall_detector.stall(math.inf)
-                raise OutcomeUnknownError(f"the block was left, and has not ended yet: {stall}", (0, 0)) from None
+                raise OutcomeUnknownError(
+                    f"the with block has exited, but its cleanup has not finished: {stall}", (0, 0)
+                ) from None
             if expiry is not None:
                 raise expiry from None
         finally:

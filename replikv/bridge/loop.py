@@ -255,8 +255,8 @@ class PeerLoop:
         taken, stall = call.taken, self.stall_detector.stall(math.inf)
         self.cancel(call)
         if taken:
-            return OutcomeUnknownError(f"no answer, and a change may take effect all the same: {stall}", (0, 0))
-        return UnavailableError(f"no answer: {stall}; nothing was changed, so it is safe to try again")
+            return OutcomeUnknownError(f"no response, but a write may still take effect: {stall}", (0, 0))
+        return UnavailableError(f"no response: {stall}; nothing was changed, so it is safe to try again")
 
     def yield_gil(self) -> None:
         """Sleep briefly if the loop is running late, because it may be waiting for the GIL (see ``switching.py``)."""
@@ -305,7 +305,7 @@ class PeerLoop:
     def _closed_error(self) -> ClusterClosedError:
         if self.forked:
             return forked_error()
-        return ClusterClosedError("the cluster is not open: it was closed, and its event loop has ended")
+        return ClusterClosedError("the cluster is not open: it was closed, and its event loop has stopped")
 
     def _answer(self, call: Call, value: Any, error: BaseException | None) -> None:
         if error is None or not self.exiting:  # errors are withheld at process exit; see check_running
@@ -451,7 +451,7 @@ def _check_select() -> None:
     """Raise ConfigurationError if gevent or eventlet has patched out epoll or kqueue, which trio needs."""
     if sys.platform != "win32" and not hasattr(select, "epoll") and not hasattr(select, "kqueue"):
         raise ConfigurationError(
-            "a cluster cannot run in this process: gevent or eventlet has replaced parts of Python's standard library;"
+            "a cluster cannot run in this process: gevent or eventlet has patched parts of Python's standard library;"
             " use a server with real threads, such as gunicorn with --worker-class gthread"
         )
 

@@ -72,7 +72,7 @@ class SharedRun:
         try:
             await run.opened_or_ended.wait()
             if not run.has_opened or run.failure is not None:
-                raise ClusterClosedError("the cluster was shut down before its start had ended")
+                raise ClusterClosedError("the cluster was shut down before it finished starting")
             with body:
                 yield run.ended
         except BaseException as exc:  # re-raised below, unless it was caused by the peer's failure
@@ -132,8 +132,8 @@ class SharedRun:
         """Return the error, adding how to shut down another cluster in this process if that may be the cause."""
         if len(_runs.get()) > 1:
             remedy = (
-                "; another Cluster runs in this process: if no name refers to it any more, as when a notebook's cell"
-                f" runs again, end it with `{self._remedy}`"
+                "; another Cluster is running in this process: if you no longer have a reference to it, for example"
+                f" after re-running a notebook cell, stop it with `{self._remedy}`"
             )
             if isinstance(error, AddressError) and error.errno == errno.EADDRINUSE:
                 return AddressError(error.errno, f"{error.strerror}{remedy}")

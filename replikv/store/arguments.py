@@ -28,7 +28,7 @@ def check_key(key: str) -> str:
     Raises EncodingError for any other type.
     """
     if not isinstance(key, str):
-        raise EncodingError(f"keys are str, not {type(key).__qualname__}: {short_repr(key)}")
+        raise EncodingError(f"keys must be str, not {type(key).__qualname__}: {short_repr(key)}")
     return str.__str__(key)
 
 

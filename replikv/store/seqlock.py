@@ -44,8 +44,8 @@ def check_interpreter_lock() -> None:
     """Raise ConfigurationError on a free-threaded Python build that is running without the GIL."""
     if not getattr(sys, "_is_gil_enabled", lambda: True)():
         raise ConfigurationError(
-            "replikv needs the global interpreter lock, and this free-threaded Python runs without it: start it with"
-            " PYTHON_GIL=1 or -X gil=1, or use an ordinary build of Python"
+            "replikv needs the global interpreter lock, and this free-threaded Python has it disabled: start it with"
+            " PYTHON_GIL=1 or -X gil=1, or use a standard build of Python"
         )
 
 

@@ -93,7 +93,7 @@ class Transaction:
         self._check_open()
         name = self._name(key)
         if name in self._writes:
-            raise ConfigurationError(f"{key!r:.100} was written in this transaction, and has no revision yet: use get")
+            raise ConfigurationError(f"{key!r:.100} was written in this transaction and has no revision yet: use get")
         record = None if name is None else self._read(name)
         if record is None:
             raise KeyError(key)
@@ -180,7 +180,7 @@ class Transaction:
 
     def _check_open(self) -> None:
         if self._ended:
-            raise ConfigurationError("this transaction has ended: use it inside of the function that got it, only")
+            raise ConfigurationError("this transaction has finished: use it only inside the function that received it")
 
     def _make_room(self, parts: Container[Any], part: object) -> None:
         """Raise ValueTooLargeError if reading or writing one more key would exceed the operation limit."""
@@ -188,7 +188,7 @@ class Transaction:
         limit = self._settings.operations_per_command_max
         if count >= limit and part not in parts:
             raise ValueTooLargeError(
-                f"a transaction that reads and writes more than {limit} keys: read ranges instead of single keys, split"
+                f"the transaction reads and writes more than {limit} keys: read ranges instead of single keys, split"
                 " it, or raise operations_per_command_max"
             )
 
@@ -267,8 +267,8 @@ class Transaction:
         limit = self._settings.command_bytes_max
         if size > limit:
             raise ValueTooLargeError(
-                f"the transaction takes {size} bytes, at most {limit} are one command: write less at once, or raise"
-                " command_bytes_max"
+                f"the transaction takes {size} bytes, but a command is limited to {limit}: write less per transaction,"
+                " or raise command_bytes_max"
             )
 
     def _still_holds(self, keyspace: Keyspace) -> bool:
@@ -286,7 +286,8 @@ async def run_transaction(
     """Implement ``Store.transact``."""
     if inspect.iscoroutinefunction(fn) or not callable(fn):
         raise ConfigurationError(
-            f"transact takes a plain function, which may be run several times, not {fn!r:.100}: await before and after"
+            f"transact takes a plain function, which it may run several times, not {fn!r:.100}: move any await"
+            " outside the transaction"
         )
     replicator.check_thread()
     settings = replicator.settings
@@ -308,9 +309,9 @@ async def run_transaction(
             return answer.unwrap()
         if runs > 1 and trio.current_time() >= deadline:
             raise UnavailableError(
-                f"other writes have changed what the transaction reads in each of {runs - 1} runs within"
-                f" {settings.request_timeout_s} s; the transaction has changed nothing: run fewer of them at the same"
-                " time, or read fewer keys"
+                f"the transaction conflicted with other writes on all {runs - 1} attempts within"
+                f" {settings.request_timeout_s} s; nothing was changed: run fewer transactions concurrently, or read"
+                " fewer keys"
             )
         result = await propose(_MAP, tx._command(), deadline)
         if result[0]:
@@ -343,6 +344,6 @@ async def _barrier(replicator: Replicator, deadline: float, answer: Result[Any])
         raise exc from cause
     if scope.cancelled_caught:
         raise UnavailableError(
-            f"what the transaction has read could not be confirmed within {replicator.settings.request_timeout_s} s;"
+            f"the transaction's reads could not be confirmed within {replicator.settings.request_timeout_s} s;"
             " nothing was changed, so it is safe to try again"
         ) from cause

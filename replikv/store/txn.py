@@ -72,15 +72,15 @@ class Compare:
 
     def __post_init__(self) -> None:
         if self.operator not in _RELATIONS:
-            raise ConfigurationError(f"a comparison is one of {', '.join(_RELATIONS)}, not {self.operator!r:.100}")
+            raise ConfigurationError(f"the operator must be one of {', '.join(_RELATIONS)}, not {self.operator!r:.100}")
         if (self.key is None) == (self.prefix is None and self.start is None and self.stop is None):
-            raise ConfigurationError("compare either one key, or with None for it a range: prefix=, start=, stop=")
+            raise ConfigurationError("compare either one key or a range (key=None with prefix=, start= or stop=)")
         if self.target != Target.VALUE:
-            check_count("what is compared", self.operand, 0)
+            check_count("the operand", self.operand, 0)
             if self.operand >= 2**64:
-                raise ConfigurationError(f"nothing counts up to {self.operand}: versions and revisions are below 2**64")
+                raise ConfigurationError(f"{self.operand} is too large: versions and revisions are below 2**64")
         elif self.operand is ABSENT and self.operator in ("<", ">"):
-            raise ConfigurationError("no value is less or greater than ABSENT: compare with == or !=")
+            raise ConfigurationError("ABSENT cannot be ordered: compare with == or !=")
 
     @classmethod
     def value(
@@ -267,8 +267,8 @@ class Lowering:
         if (key := machine_txn.written_twice(choice)) is not None:
             key = key[len(self._scope) :]
             raise DuplicateKeyError(
-                f"the transaction puts the key {key!r:.100} twice, or deletes it as well: all its changes are of one"
-                " revision, so leave one",
+                f"the transaction puts the key {key!r:.100} twice, or both puts and deletes it: all its changes share"
+                " one revision, so keep only one of these operations",
                 key,
             )
         if self.kept:
@@ -370,7 +370,7 @@ class Lowering:
         self._count(len(found))
         for item in found:
             if not isinstance(item, kind):
-                raise ConfigurationError(f"{name} takes a list of {wanted}, and has a {type(item).__qualname__} in it")
+                raise ConfigurationError(f"{name} takes a list of {wanted}, but contains a {type(item).__qualname__}")
         return found
 
     def _count(self, operations: int) -> None:
@@ -378,7 +378,7 @@ class Lowering:
         limit = self._settings.operations_per_command_max
         if self._operations > limit:
             raise ValueTooLargeError(
-                f"a transaction of more than {limit} comparisons and operations: split it, or raise"
+                f"the transaction has more than {limit} comparisons and operations: split it, or raise"
                 " operations_per_command_max"
             )
 
@@ -392,13 +392,13 @@ class Lowering:
 
 
 def _too_deep() -> ValueTooLargeError:
-    return ValueTooLargeError(f"more than {DEPTH_MAX} transactions within each other: make them flat")
+    return ValueTooLargeError(f"transactions are nested more than {DEPTH_MAX} deep: flatten them")
 
 
 def nothing_to_keep(keys: Iterable[str]) -> LeaseExpiredError:
     """Return the error for a ``KEEP`` put to a key that does not exist."""
     names = ", ".join(map(repr, itertools.islice(keys, 3)))
-    return LeaseExpiredError(f"there is no lease to keep: {names:.300} is not there (any more); nothing was changed")
+    return LeaseExpiredError(f"there is no lease to keep: {names:.300} does not exist; nothing was changed")
 
 
 def convert_result(txn: Txn, result: TransactResult, revision: int, scope: str) -> TxnResult:

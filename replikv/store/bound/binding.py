@@ -42,12 +42,12 @@ class Binding:
 
     def __init__(self, prefix: str, settings: object) -> None:
         if not issubclass(type(prefix), str) or not prefix or prefix[-1].isalnum():
-            raise ConfigurationError(f"a prefix ends with a separator, as 'settings/' does, not {prefix!r:.100}")
+            raise ConfigurationError(f"a prefix must end with a separator, like 'settings/', not {prefix!r:.100}")
         self.name = type(settings).__name__
         if not library_of(type(settings)):
             given = f"the class: write {settings.__name__}()" if isinstance(settings, type) else f"a {self.name}"
             raise ConfigurationError(
-                f"bind takes an object of a model of pydantic 2, a dataclass, an attrs class or a Struct, not {given}"
+                f"bind takes an instance of a pydantic 2 model, dataclass, attrs class or msgspec Struct, not {given}"
             )
         self.prefix = str.__str__(prefix)
         self.range = KeyRange(prefix=self.prefix)
@@ -63,7 +63,7 @@ class Binding:
             self._template = template_of(settings)
         except InvalidValueError as exc:
             raise ConfigurationError(
-                f"{self.name} cannot be bound, since it refuses the values that this object has:"
+                f"{self.name} cannot be bound, because it rejects this object's current values:"
                 f" {self._without_secrets(exc.reason, {})}"
             ) from None
         self._shown = self._template.original
@@ -109,12 +109,12 @@ class Binding:
         for key, value in plain.items():
             *above, name = self.paths[key]
             if key in self.secrets and value == HIDDEN:
-                raise InvalidValueError("this is what is shown in place of a secret: put the secret", *above, name)
+                raise InvalidValueError("this is the placeholder for a hidden secret: put the real value", *above, name)
             branch = tree
             for step in above:
                 *_, parsed = interpretations(branch.get(step, {}))
                 if not isinstance(parsed, dict):
-                    raise InvalidValueError(f"{step} is set to something without fields, and {key} is set, too", *above)
+                    raise InvalidValueError(f"{step} is set to a value without fields, but {key} is also set", *above)
                 branch[step] = dict(parsed)
                 branch = branch[step]
             branch[name] = value
@@ -126,7 +126,7 @@ class Binding:
         with contextlib.suppress(RecursionError):
             if not any(_quotes(reason, text) for text in _texts(secrets)):
                 return reason[:REASON_CHARACTERS_MAX]
-        return f"{self.name} refuses it; the reason is hidden, since it may contain a secret"
+        return f"{self.name} rejected the value; the reason is hidden because it may contain a secret"
 
     def show(self, made: Any) -> None:
         """Copy the values of a newly built object into the application's settings object."""

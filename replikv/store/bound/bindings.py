@@ -64,7 +64,7 @@ class Bindings:
         if bound is None:
             self._all.append(Binding(prefix, settings))
         elif bound.prefix != prefix:
-            raise ConfigurationError(f"this object is bound to {bound.prefix!r} already: bind another {bound.name}")
+            raise ConfigurationError(f"this object is already bound to {bound.prefix!r}: bind another {bound.name}")
         replicator, thread = self._replicator, self._thread
         if replicator is not None and thread is not None:
             with contextlib.suppress(ClusterClosedError):  # closed or forked; the next run fills the object
@@ -150,8 +150,8 @@ class Bindings:
     def _problems_of(self, effective: EffectiveValues, keyspace: Keyspace) -> Iterator[str]:
         for key, reason in effective.refused.items():
             what = "The stored value" if key in keyspace else "The deletion"
-            stays = "the last right value" if effective.used(key) else "the value that this process began with"
-            yield f"{reason}. {what} is not in effect, and {stays} stays: put a right value"
+            stays = "the last valid value" if effective.used(key) else "this process's initial value"
+            yield f"{reason}. {what} is not in effect, and {stays} is kept: put a valid value"
         keys = keyspace.first_keys(effective.binding.range, sum(len(each.paths) for each in self._all) + UNKNOWN_MAX)
         yield from itertools.islice(filter(None, map(self._unknown, keys)), UNKNOWN_MAX)
 
@@ -164,5 +164,5 @@ class Bindings:
         names = [each.removeprefix(binding.prefix) for each in binding.paths]
         name = binding.spellings.get(key.lower(), key).removeprefix(binding.prefix)
         nearest = difflib.get_close_matches(name[:100], names, n=1, cutoff=0)
-        hint = f"; the nearest is {binding.prefix}{nearest[0]}" if nearest else ""
+        hint = f"; the closest match is {binding.prefix}{nearest[0]}" if nearest else ""
         return f"{key:.200}: {binding.name} has no such field{hint}"

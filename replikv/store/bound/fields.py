@@ -96,7 +96,7 @@ def fields_of(kind: Any) -> dict[str, Field]:
         hints = typing.get_type_hints(kind, include_extras=True)
     except NameError as exc:
         raise ConfigurationError(
-            f"the annotations of {kind.__qualname__} cannot be read: {exc}; define their types in a module"
+            f"the annotations of {kind.__qualname__} cannot be read: {exc}; define their types at module level"
         ) from exc
     if library == "attrs":
         return {

@@ -52,9 +52,9 @@ class ModelCodec(abc.ABC):
         try:
             plain = _plain(self.dump(value))
         except Exception as exc:
-            raise MismatchError(f"{self.description} does not become plain data: {_reason(exc)}") from exc
+            raise MismatchError(f"{self.description} cannot be converted to plain data: {_reason(exc)}") from exc
         if type(plain) is not dict:
-            raise MismatchError(f"{self.description} becomes {describe(plain)}, and a dict of its fields can be stored")
+            raise MismatchError(f"{self.description} converts to {describe(plain)}, not to a dict of its fields")
         self.decode(plain)
         return plain
 
@@ -63,7 +63,7 @@ class ModelCodec(abc.ABC):
         try:
             value = self.load(plain)
         except Exception as exc:
-            raise MismatchError(f"{self.description} refuses it: {_reason(exc)}") from exc
+            raise MismatchError(f"{self.description} rejected the value: {_reason(exc)}") from exc
         self._compare(plain, _plain(self.dump(value)))
         return value
 
@@ -121,7 +121,7 @@ def model_codec_of(model_class: type, ignore_unknown: bool) -> ModelCodec | None
         library = _library("pydantic", model_class)
         if not hasattr(model_class, "model_validate"):
             raise ConfigurationError(
-                f"{model_class.__qualname__} is a model of pydantic 1: a typed map takes those of pydantic 2"
+                f"{model_class.__qualname__} is a pydantic 1 model: a typed map requires pydantic 2"
             )
         return _Model(model_class, library, ignore_unknown)
     return None

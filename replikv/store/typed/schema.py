@@ -88,13 +88,13 @@ class Schema(Generic[T]):
         try:
             plain = self._codec.encode(value)
             if VERSION_ENTRY in plain:
-                raise MismatchError(f"a field cannot be stored as {VERSION_ENTRY!r}: call it otherwise")
+                raise MismatchError(f"a field cannot be stored as {VERSION_ENTRY!r}: rename it")
         except MismatchError as exc:
-            raise self._error(f"{key!r} cannot be put", key, exc, value) from exc.__cause__
+            raise self._error(f"{key!r} cannot be stored", key, exc, value) from exc.__cause__
         except ValueTooLargeError as exc:
             raise ValueTooLargeError(f"a value for {key!r:.100} cannot be stored: {exc}") from exc
         except RecursionError as exc:
-            message = f"{key!r} cannot be put: the {self._codec.description} contains itself, or is too deep"
+            message = f"{key!r} cannot be stored: the {self._codec.description} contains itself or is nested too deeply"
             raise SchemaError(message, key, "", value) from exc
         return {VERSION_ENTRY: self.version, **plain}
 
@@ -104,7 +104,7 @@ class Schema(Generic[T]):
             fields = self._upgraded(plain)
             value: T = self._codec.decode(fields)
         except MismatchError as exc:
-            raise self._error(f"what is stored under {key!r} is no {self._codec.description}", key, exc, plain) from (
+            raise self._error(f"the value of {key!r} is not a valid {self._codec.description}", key, exc, plain) from (
                 exc.__cause__
             )
         return value
@@ -119,8 +119,8 @@ class Schema(Generic[T]):
             raise MismatchError.of("an int of at least 1", version).inside(f".{VERSION_ENTRY}")
         if version > self.version:
             raise MismatchError(
-                f"it is of schema version {version}, and this process knows {self.version}: a newer one has put it;"
-                " upgrade this process"
+                f"it has schema version {version}, but this process supports only up to {self.version}: a newer release"
+                " wrote it; upgrade this process"
             )
         if version == self.version:
             return fields
@@ -128,14 +128,14 @@ class Schema(Generic[T]):
         for step in range(version, self.version):
             upgrade = self._upgrade.get(step)
             if upgrade is None:
-                was = f"of schema version {step}" if step else f"without {VERSION_ENTRY!r}: no typed map has put it"
-                raise MismatchError(f"it is {was}; give upgrade={{{step}: ...}} to make version {step + 1} of it")
+                was = f"schema version {step}" if step else f"no {VERSION_ENTRY!r}, so no typed map wrote it"
+                raise MismatchError(f"it has {was}; pass upgrade={{{step}: ...}} to convert it to version {step + 1}")
             try:
                 fields = upgrade(fields)
             except Exception as exc:
-                raise MismatchError(f"the upgrade of version {step} failed: {type(exc).__qualname__}: {exc}") from exc
+                raise MismatchError(f"the upgrade from version {step} failed: {type(exc).__qualname__}: {exc}") from exc
             if type(fields) is not dict:
-                raise MismatchError(f"the upgrade of version {step} must return a dict, not {describe(fields)}")
+                raise MismatchError(f"the upgrade from version {step} must return a dict, not {describe(fields)}")
         return fields
 
     def _error(self, what: str, key: str, mismatch: MismatchError, value: object) -> SchemaError:
@@ -146,14 +146,14 @@ class Schema(Generic[T]):
 
 def _check_upgrades(version: int, upgrade: Mapping[int, Upgrade]) -> None:
     if not isinstance(upgrade, Mapping):
-        raise ConfigurationError(f"upgrade must be a dict of version -> function, not {upgrade!r}")
+        raise ConfigurationError(f"upgrade must be a dict that maps versions to functions, not {upgrade!r}")
     for step, function in upgrade.items():
         if type(step) is not int or not 0 <= step < version:
-            raise ConfigurationError(f"upgrade has {step!r}: it goes from a version to the next, up to {version}")
+            raise ConfigurationError(f"upgrade has the key {step!r}: each key must be a version below {version}")
         if not callable(function):
             raise ConfigurationError(f"upgrade[{step}] must be callable, not {function!r}")
         if step + 1 not in {*upgrade, version}:
-            raise ConfigurationError(f"upgrade has {step}, and no {step + 1}: that never becomes version {version}")
+            raise ConfigurationError(f"upgrade has {step} but not {step + 1}, so it cannot reach version {version}")
 
 
 def _codec_of(record_class: type, ignore_unknown: bool, value_bytes_max: int) -> Shape | ModelCodec:
@@ -164,8 +164,8 @@ def _codec_of(record_class: type, ignore_unknown: bool, value_bytes_max: int) ->
         return model
     if not _is_record(record_class):
         raise ConfigurationError(
-            f"{record_class.__qualname__} is no dataclass, attrs class, msgspec Struct or pydantic model: a typed map"
-            " needs a class with fields"
+            f"{record_class.__qualname__} is not a dataclass, attrs class, msgspec Struct or pydantic model: a typed"
+            " map needs a class with fields"
         )
     return _Shapes(ignore_unknown, value_bytes_max).shape_of(record_class, record_class.__qualname__)
 
@@ -189,7 +189,7 @@ class _Shapes:
         annotation, notes = resolved(annotation)
         if zones := [note for note in notes if isinstance(note, datetime.tzinfo)]:
             if annotation is not datetime.datetime or len(zones) > 1:
-                raise ConfigurationError(f"{where}: one time zone belongs to one datetime: Annotated[datetime, zone]")
+                raise ConfigurationError(f"{where}: annotate a datetime with one time zone: Annotated[datetime, zone]")
             return ZonedShape(zones[0])
         if annotation is Any or annotation is object:
             return AnyShape()
@@ -214,7 +214,7 @@ class _Shapes:
             return self._record(annotation)
         if inspect.isclass(annotation) and issubclass(annotation, enum.Enum):
             return _enum(annotation, where)
-        raise ConfigurationError(f"{where} is annotated {annotation!r}, which cannot be stored: use {_STORABLE}")
+        raise ConfigurationError(f"{where} is annotated as {annotation!r}, which cannot be stored: use {_STORABLE}")
 
     def _container(self, kind: Any, arguments: tuple[Any, ...], where: str) -> Shape:
         if kind is tuple and arguments and arguments[-1:] != (Ellipsis,):
@@ -223,7 +223,7 @@ class _Shapes:
         if kind is dict:
             key, value = items or (AnyShape(), AnyShape())
             if not (key.hashed or isinstance(key, AnyShape)):
-                raise ConfigurationError(f"{where}: a {key.description} cannot be the key of a dict that is stored")
+                raise ConfigurationError(f"{where}: a {key.description} cannot be a key in a stored dict")
             return DictShape(key, value)
         item = items[0] if items else AnyShape()
         if kind is list:
@@ -231,7 +231,7 @@ class _Shapes:
         if kind is tuple:
             return VariadicShape(item)
         if isinstance(item, AnyShape):
-            raise ConfigurationError(f"{where}: add the type of the items, as in {kind.__name__}[str]")
+            raise ConfigurationError(f"{where}: specify the item type, as in {kind.__name__}[str]")
         return SetShape(item, kind)
 
     def _union(self, arguments: tuple[Any, ...], where: str) -> Shape:
@@ -289,7 +289,7 @@ def _fields_of(record_class: type) -> dict[str, tuple[str, Any, bool]]:
         hints = typing.get_type_hints(record_class, include_extras=True)
         parameters = dict(inspect.signature(record_class).parameters)
     except Exception as exc:  # a name in an annotation cannot be resolved
-        raise ConfigurationError(f"the annotations of {name} cannot be read: {exc}; define it in a module") from exc
+        raise ConfigurationError(f"the annotations of {name} cannot be read: {exc}; define it at module level") from exc
     if "__attrs_attrs__" in vars(record_class):
         attributes: Any = vars(record_class)["__attrs_attrs__"]
         arguments = {one.name: one.alias for one in attributes if one.init}
@@ -298,15 +298,15 @@ def _fields_of(record_class: type) -> dict[str, tuple[str, Any, bool]]:
     fields: dict[str, tuple[str, Any, bool]] = {}
     for field, argument in arguments.items():
         if field not in hints:
-            raise ConfigurationError(f"{name}.{field} has no annotation: a typed map needs to know its type")
+            raise ConfigurationError(f"{name}.{field} has no annotation: a typed map needs its type")
         parameter = parameters.pop(argument, None)
         if parameter is None or parameter.kind is parameter.POSITIONAL_ONLY:
-            raise ConfigurationError(f"{name}() takes no {argument}=: a typed map makes it of its fields")
+            raise ConfigurationError(f"{name}() does not accept {argument}=: a typed map passes each field by name")
         fields[field] = (argument, hints[field], parameter.default is parameter.empty)
     for parameter in parameters.values():
         if parameter.default is parameter.empty and parameter.kind in _NAMED:
             raise ConfigurationError(
-                f"{name}() needs {parameter.name}=, which is no field of it: a typed map makes it of its fields"
+                f"{name}() requires {parameter.name}=, which is not a field: a typed map passes only the fields"
             )
     return fields
 
@@ -327,5 +327,5 @@ def _enum(enum_class: type[enum.Enum], where: str) -> Shape:
 
 def _literal(values: tuple[Any, ...], where: str) -> Shape:
     if not {type(value) for value in values} <= _ATOMS:
-        raise ConfigurationError(f"{where}: a Literal that is stored has str, int, bool, bytes or None only")
+        raise ConfigurationError(f"{where}: a stored Literal can contain only str, int, bool, bytes or None")
     return LiteralShape(values)

@@ -170,7 +170,7 @@ class FloatShape(Shape):
         except OverflowError:
             number = float("inf")
         if type(value) is int and number != value:
-            raise MismatchError(f"expected float, found an int that no float is equal to: {short_repr(value)}")
+            raise MismatchError(f"expected float, found an int that a float cannot represent: {short_repr(value)}")
         return number
 
     def _from_plain(self, plain: Any) -> Any:
@@ -348,7 +348,7 @@ class SetShape(ContainerShape):
         except TypeError as exc:
             raise MismatchError(f"a {self.description} cannot have these elements: {exc}") from exc
         if len(found) != len(elements):
-            raise MismatchError(f"expected a {self.description}, found equal elements in it")
+            raise MismatchError(f"expected a {self.description}, found duplicate elements")
         return found
 
 
@@ -423,7 +423,7 @@ class RecordShape(Shape):
         try:
             return self._class(**arguments)
         except Exception as exc:  # validators and __post_init__ may raise anything
-            raise MismatchError(f"{self.description} refuses it: {type(exc).__qualname__}: {exc}") from exc
+            raise MismatchError(f"{self.description} rejected the value: {type(exc).__qualname__}: {exc}") from exc
 
 
 class _Nothing:

@@ -76,7 +76,7 @@ class WatchHub:
         if self._open >= self._watches_max:
             raise ConfigurationError(
                 f"this process has {self._open} watches and subscriptions open, and watches_max allows"
-                f" {self._watches_max}: leave some, watch a prefix instead of many keys, or raise watches_max"
+                f" {self._watches_max}: close some, watch a prefix instead of many keys, or raise watches_max"
             )
         keyspace = self.keyspace
         watch = Watch(self, options, keyspace.revision if since is None else since)
@@ -155,8 +155,8 @@ class WatchHub:
                 if watch._position < keyspace.floor:
                     watch._end(
                         CompactedError(
-                            f"this replica was replaced by a snapshot whose history begins at {keyspace.floor}; the"
-                            f" watch of {watch._selection} has all changes up to {published}: read the present state",
+                            f"this replica was replaced by a snapshot whose history starts at {keyspace.floor}, but"
+                            f" the watch of {watch._selection} only reached {published}: read the current state",
                             keyspace.floor,
                         )
                     )
@@ -168,4 +168,4 @@ class WatchHub:
 
 
 def _closed_error() -> ClusterClosedError:
-    return ClusterClosedError("the cluster was closed: there are no more changes to watch from here")
+    return ClusterClosedError("the cluster was closed: this watch will receive no more changes")

@@ -42,8 +42,8 @@ class Selection:
             return f"the key {self.key!r}"
         if self.prefix is not None:
             return f"the prefix {self.prefix!r}"
-        return f"the keys from {self.keys.start!r} on" + (
-            "" if self.keys.stop is None else f" below {self.keys.stop!r}"
+        return f"the keys starting at {self.keys.start!r}" + (
+            "" if self.keys.stop is None else f" and below {self.keys.stop!r}"
         )
 
 
@@ -54,7 +54,7 @@ def select(
     wanted = check_kinds(kinds)
     if key is not None:
         if prefix or start is not None or stop is not None:
-            raise ConfigurationError(f"key={key!r} names the only key: leave prefix, start and stop out")
+            raise ConfigurationError(f"key={key!r} selects a single key: omit prefix, start and stop")
         key = scope + check_text("key", key)
         return Selection(key, None, KeyRange(key, key + "\0"), wanted)  # no string sorts between these bounds
     prefix = scope + check_text("prefix", prefix)
@@ -75,8 +75,8 @@ def check_kinds(kinds: Iterable[str] | None) -> frozenset[str] | None:
         found = frozenset()
     if not found or not found <= _KINDS:
         raise ConfigurationError(
-            f'kinds must be some of "put", "delete" and "expire", like {{"put"}}, not {kinds!r};'
-            " marks of progress come with progress=True"
+            f'kinds must be a non-empty set of "put", "delete" and "expire", like {{"put"}}, not {kinds!r};'
+            " for progress notifications, pass progress=True"
         )
     return found
 

@@ -179,8 +179,8 @@ def as_failure(error: BaseException) -> Exception:
     if isinstance(error, Exception):
         return error
     failure = RuntimeError(
-        f"a callback has raised {type(error).__name__}, which ends only this call of it: to end the program, set an"
-        " event that its main function waits for"
+        f"a callback raised {type(error).__name__}, which aborts only the current call: to exit the program, set an"
+        " event that your main function waits for"
     )
     failure.__cause__ = error
     return failure

@@ -373,8 +373,8 @@ class Watch(ProcessLocal):
             if ready and growth and len(ready) + growth > buffer:
                 self._end(
                     LaggedError(
-                        f"the watch of {self._selection} fell behind: {len(ready)} changes wait in its buffer of"
-                        f" {buffer}; continue with since={revision - 1}, and use a faster loop or a larger buffer",
+                        f"the watch of {self._selection} fell behind: {len(ready)} changes are waiting in its buffer"
+                        f" of {buffer}; continue with since={revision - 1}, and use a faster loop or a larger buffer",
                         revision - 1,
                     )
                 )
@@ -401,7 +401,7 @@ def _wake(sleepers: list[trio.lowlevel.Task], task: trio.lowlevel.Task, _: objec
 
 
 def _closed_error() -> trio.ClosedResourceError:
-    return trio.ClosedResourceError("the watch was closed: its block was left")
+    return trio.ClosedResourceError("the watch was closed: its with block has exited")
 
 
 def _unused(_: object) -> trio.lowlevel.Abort:
