@@ -54,7 +54,7 @@ async def deny_copy(hello: Hello, identity: Identity, channel: Channel) -> None:
     reason = (
         f"{Refused.NODE_ID}: the process at {hello.address} runs on a copy of the data_dir of {identity.node_id!r},"
         f" which runs at {identity.address}: two processes that vote as one member could lose committed entries; start"
-        " the copy with another node id, an empty data_dir and join="
+        " the copy with a different node id, an empty data_dir and join="
     )
     get_logger("peer", node=identity.node_id).warning("copy refused", reason=reason)
     await channel.send(encode_answer(Denied(Denial.IDENTITY, reason)))

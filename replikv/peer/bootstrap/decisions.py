@@ -76,7 +76,7 @@ class Decisions:
         self._decided = trio.Event()
         self._log = get_logger("peer", node=self._node_id)
         if runtime.storage.outdated:
-            self._decide(rejoining.decide_on_rollback("an earlier run has noticed that", one_of_two=False))
+            self._decide(rejoining.decide_on_rollback("an earlier run detected the rollback", one_of_two=False))
 
     async def wait(self) -> Rejoin:
         """Wait until the peer must rejoin. If it must stop instead, raise the error that stops it."""
@@ -214,8 +214,8 @@ class Decisions:
         unknown, self._listed = sorted(self._listed - self._runtime.admission.membership.ids), set()
         if unknown:
             reason = (
-                f"members= names {', '.join(unknown)}, but the cluster has no such member: the list counts only at the"
-                " founding; start a new member with join=, or correct the list"
+                f"members= names {', '.join(unknown)}, but the cluster has no such member: the list is only used to"
+                " bootstrap the cluster; start a new member with join=, or correct the list"
             )
             self._log.warning("listed peer is no member", reason=reason)
 
@@ -289,8 +289,8 @@ class Decisions:
         if not reasons or not all(reasons):
             return
         message = (
-            f"{hellos[0].address} refused {self._node_id}: it belongs to cluster {runtime.identity.cluster_id}, and"
-            f" join= leads to another; check join= and data_dir ({reasons[0]})"
+            f"{hellos[0].address} refused {self._node_id}: it belongs to cluster {runtime.identity.cluster_id}, but"
+            f" join= leads to another cluster; check join= and data_dir ({reasons[0]})"
         )
         self._log.warning("another cluster answers", reason=message)
         while True:

@@ -47,15 +47,15 @@ class RollbackCheck:
             term, index = self._acknowledged
             known = log.committed < message.previous_index <= index and term == message.term == raft.term
             if known and not log.matches(message.previous_index, message.previous_term):
-                return f"it has acknowledged another entry {message.previous_index} than its log has"
+                return f"it acknowledged an entry {message.previous_index} that differs from the one in its log"
         elif type(message) is AppendEntriesResponse:
             leads = raft.role is Role.LEADER and message.term == raft.term and message.sender in raft.tracker.progress
             if leads and not message.reject and message.index > log.last_index():
-                return f"it has sent entry {message.index} to {message.sender}, but its log ends at {log.last_index()}"
+                return f"it sent entry {message.index} to {message.sender}, but its log ends at {log.last_index()}"
         elif type(message) is Heartbeat and 0 <= message.term - raft.term <= TERMS_AHEAD_MAX:
             last_index, last_term = log.last_entry_id()
             if message.commit > last_index:
-                return f"it has acknowledged entry {message.commit}, but its log ends at {last_index}"
+                return f"it acknowledged entry {message.commit}, but its log ends at {last_index}"
             self._acknowledged = max(self._acknowledged, (message.term, message.commit))
             if last_term != message.term:
                 # A rolled-back log may end in entries that have since been replaced and must not be applied. An intact

@@ -76,7 +76,7 @@ class ExpectBootstrap:
 
     def diagnosis(self) -> str:
         """Return a message that explains what this process is waiting for."""
-        return f"waiting for {trio.current_time() - self._since:.1f} s to found a cluster: {self._obstacle}"
+        return f"waiting for {trio.current_time() - self._since:.1f} s to bootstrap a cluster: {self._obstacle}"
 
     async def discover(self, listen: str, addresses: Sequence[str], randomness: random.Random) -> Membership | None:
         """Return the initial membership if this process is an initial member, or None if there is a cluster to join.
@@ -126,8 +126,8 @@ class ExpectBootstrap:
             resolved = await self._transport.resolve(address)
             if not resolved:
                 silent.append(
-                    f"{address} cannot be resolved; if the name is right, it probably lists only pods that are ready,"
-                    " and none is: set publishNotReadyAddresses: true on the headless Service"
+                    f"{address} cannot be resolved; if the name is correct, it probably lists only ready pods, and"
+                    " none is ready yet: set publishNotReadyAddresses: true on the headless Service"
                 )
             for one in resolved:
                 if one not in known:
@@ -143,7 +143,7 @@ class ExpectBootstrap:
             self._answered[address] = trio.current_time()
             await channel.aclose()
             if (hello := channel.hello) is None:
-                raise ConfigurationError("expect= needs a transport whose calls have the hello of the other side")
+                raise ConfigurationError("expect= needs a transport whose call() provides the remote peer's hello")
             if hello.cluster_id:  # the Joiner checks later whether this is the correct cluster
                 hellos.append(hello)
                 nursery.cancel_scope.cancel()
@@ -173,20 +173,20 @@ class ExpectBootstrap:
         if not silent:
             self._view = cluster_id_of([own.incarnation, *others], str(self._expect))
         differing = sorted(hello.node_id for hello in others.values() if hello.attributes.get(VIEW) != self._view)
-        count = f"{len(found)} of the {self._expect} expected processes are there"
+        count = f"{len(found)} of the {self._expect} expected processes are present"
         if silent:
             self._obstacle = f"{count}; all addresses of join= must answer, but {min(silent)}"
         elif len(found) < self._expect:
             self._obstacle = (
-                f"{count}: start more, and let the name in join= also list those that are not ready"
+                f"{count}: start more, and make sure that the name in join= also lists pods that are not ready"
                 " (publishNotReadyAddresses: true)"
             )
         elif len({hello.node_id for hello in found}) < len(found):
             self._obstacle = "two processes have the same node id: give each its own"
         elif differing:
-            self._obstacle = f"{differing[0]} does not find the same processes: check its join= and expect="
+            self._obstacle = f"{differing[0]} sees a different set of processes: check its join= and expect="
         elif found[0] is not own:
-            self._obstacle = f"{found[0].node_id} is to found it"
+            self._obstacle = f"{found[0].node_id} is responsible for bootstrapping it"
         else:
             initial_members = found[: min(self._expect, self._settings.voters_max, INITIAL_MEMBERS_MAX)]
             self._log.info("founding a cluster", members=[hello.node_id for hello in initial_members])

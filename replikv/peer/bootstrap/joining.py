@@ -65,7 +65,7 @@ STRAGGLER_WAIT_S: Final = 0.25
 FULL_PAUSE_MAX_S: Final = 16.0
 """The maximum backoff after a snapshot could not be stored because the disk was full."""
 
-_HINT: Final = "; join= needs a running cluster: to found one, give members= or expect="
+_HINT: Final = "; join= needs a running cluster: to bootstrap one, pass members= or expect="
 
 
 class Joiner:
@@ -230,8 +230,8 @@ class Joiner:
         if known:
             return None
         return (
-            f"{Refused.CLUSTER}: {theirs.node_id!r} at {theirs.address} is not known as a member of the cluster of"
-            f" {self._node_id!r}: check join= and data_dir, and whose addresses these are"
+            f"{Refused.CLUSTER}: {theirs.node_id!r} at {theirs.address} is not a known member of the cluster that"
+            f" {self._node_id!r} belongs to: check join=, data_dir and the addresses"
         )
 
     async def _call_all(
@@ -260,7 +260,7 @@ class Joiner:
             if theirs is not None and theirs.node_id == self._node_id and REJOINS in theirs.attributes:
                 answers[address] = OSError(f"{address} leads to this peer itself")
             elif theirs is not None and not theirs.cluster_id:
-                answers[address] = OSError(f"{address} waits for more processes to found a cluster")
+                answers[address] = OSError(f"{address} is waiting for more processes to bootstrap a cluster")
             elif self._other_cluster(theirs) is None:
                 nursery.cancel_scope.deadline = min(
                     nursery.cancel_scope.deadline, trio.current_time() + straggler_wait_s
@@ -325,13 +325,13 @@ class Joiner:
             MalformedFrameError,
             TransferError,
         ) as exc:
-            return Denied(Denial.UNKNOWN, f"{address} broke off: {str(exc) or type(exc).__name__}")
+            return Denied(Denial.UNKNOWN, f"joining via {address} was interrupted: {str(exc) or type(exc).__name__}")
         finally:
             await channel.aclose()
         names = {record.attributes.get(NAME) for record in snapshot.membership.members.values()}
         names.add(None if channel.hello is None else channel.hello.attributes.get(NAME))
         if not self._settings.cluster_name and (name := max(filter(None, names), default="")):
-            reason = f"set Settings.cluster_name to {name!r}, so that a wrong address cannot lead into another cluster"
+            reason = f"set Settings.cluster_name to {name!r}, so that this peer cannot join another cluster by mistake"
             self._log.warning("joined without a cluster name", reason=reason)
         log = self._log.bind(cluster=answer.cluster_id, index=snapshot.index)
         (log.warning if self._has_warned else log.info)("joined")  # match the level of the "waiting to join" line

@@ -227,11 +227,11 @@ def _member_obstacle(runtime: Runtime, members: Collection[Hello]) -> str:
     """Return why the responding members violate rule 3 of the module docstring, or an empty string."""
     for hello in sorted(members, key=lambda hello: hello.node_id):
         if runtime.admission.other_cluster(hello) is not None:
-            return f"{hello.node_id} at {hello.address} belongs to another cluster: stop it, or take it off the list"
+            return f"{hello.node_id} at {hello.address} belongs to another cluster: stop it, or remove it from the list"
         if _survivor(hello) is None:
             return (
-                f"{hello.node_id} has not joined in yet; if that lasts, it is durable, has Settings.recover_quorum"
-                " turned off, or runs an earlier version of replikv"
+                f"{hello.node_id} is not taking part in recovery yet; if this persists, it is durable, has"
+                " Settings.recover_quorum turned off, or runs an earlier release of replikv"
             )
     if len({hello.node_id for hello in members}) < len(members):
         return "two processes have the same node id: stop one"
@@ -242,11 +242,11 @@ def _quorum_obstacle(runtime: Runtime, survivors: Sequence[StrandedMember]) -> s
     """Return why the survivors violate rule 4 or 5 of the module docstring, or an empty string."""
     newest = survivors[0]
     if newest.node_id != runtime.identity.node_id:
-        return f"{newest.node_id} has the newest data, so it decides"
+        return f"{newest.node_id} has the newest data, so it is responsible for the recovery"
     membership = membership_at(runtime, max(survivor.commit for survivor in survivors))
     for node_id, record in membership_at(runtime, newest.last_index).members.items():
         if record.attributes and is_durable(record.attributes):
-            return f"{node_id} is durable, so its data may come back: start it, or recover by hand"
+            return f"{node_id} is durable, so its data may come back: start it, or recover manually"
     present = set(filter(runtime.address_book.connected, membership.ids))
     for survivor in survivors:
         known = membership.members.get(survivor.node_id)

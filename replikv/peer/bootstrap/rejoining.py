@@ -113,7 +113,7 @@ def decide_on_removal(situation: Situation, message: str) -> Rejoin | ReplikvErr
     perhaps_silent = situation.expires and FORGOTTEN in message
     removed_while_down = (situation.replaces or perhaps_silent) and not situation.has_known_leader
     if situation.may_join and (situation.removed_before or situation.unused or removed_while_down):
-        return Rejoin("this peer was removed before")
+        return Rejoin("this peer was removed earlier")
     return RemovedError(message)
 
 
@@ -125,7 +125,7 @@ def decide_on_refusal(situation: Situation, reason: str, message: str, *, recogn
         if not situation.leaderless:
             return None
         if situation.may_join:
-            return Rejoin("this peer has lost its leader before it had caught up")
+            return Rejoin("this peer lost its leader before it had caught up")
     if reason.startswith(Refused.REMOVED):
         return decide_on_removal(situation, message)
     if reason.startswith(Refused.MACHINE):
@@ -133,26 +133,26 @@ def decide_on_refusal(situation: Situation, reason: str, message: str, *, recogn
     if not reason.startswith(Refused.INCARNATION):
         return None
     if situation.volatile or (situation.unused and (situation.replaces or situation.removed_before)):
-        return Rejoin("the cluster knows this peer from the time before it lost its state")
+        return Rejoin("the cluster still has this peer's record from before it lost its state")
     # This applies even if the peer has followed a leader, because its replacement may have been in progress. If the
     # newer incarnation is running, the leader refuses to hand the node id back.
     if recognized and not situation.unused:
-        return Rejoin("its disk went back in time: the cluster knows it with a later data directory", outdated=True)
+        return Rejoin("its disk was rolled back: the cluster has recorded a newer data directory for it", outdated=True)
     # After an interrupted join, the other data directory may be this peer's own next incarnation.
     if situation.removed_before and situation.may_join and not situation.has_known_leader:
-        return Rejoin("an earlier run has ended while this peer joined again")
+        return Rejoin("an earlier run stopped while this peer was rejoining")
     return WrongClusterError(message)
 
 
 def decide_on_rollback(evidence: str, *, one_of_two: bool) -> Rejoin | None:
     """Decide how to react to a disk rollback. ``disk_rollback.py`` explains why one of two voters may stay."""
-    return None if one_of_two else Rejoin(f"its disk went back in time: {evidence}", outdated=True)
+    return None if one_of_two else Rejoin(f"its disk was rolled back: {evidence}", outdated=True)
 
 
 def decide_on_existing_cluster(situation: Situation, who: str) -> Rejoin | None:
     """Decide what to do when a configured address leads to a running cluster with a different cluster id."""
     if situation.bootstrapping and situation.may_join:
-        return Rejoin(f"{who} belongs to a cluster that exists already", other_cluster=True)
+        return Rejoin(f"{who} belongs to an existing cluster", other_cluster=True)
     return None
 
 

@@ -216,8 +216,8 @@ class Seeder:
 
 
 def _blocked(error: StorageError) -> str:
-    advice = "; to restore the backup before it, move that file away" if isinstance(error, CorruptionError) else ""
-    return f"the cluster does not start until its backup location works, so that it cannot start empty: {error}{advice}"
+    advice = "; to restore the previous backup, move that file away" if isinstance(error, CorruptionError) else ""
+    return f"to avoid starting empty, the cluster does not start until its backup location works: {error}{advice}"
 
 
 async def _apply_committed(runtime: Runtime) -> None:

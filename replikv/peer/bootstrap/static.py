@@ -148,12 +148,12 @@ class StaticBootstrap:
             )
         if self.complete.is_set():
             return (
-                f"{self._node_id} has no data, and cannot ask whether a cluster runs: no host name of join= or"
-                " address= can be resolved; check them and the name service"
+                f"{self._node_id} has no data, and cannot check for a running cluster: none of the host names in join="
+                " or address= can be resolved; check the names and DNS"
             )
         missing = ", ".join(sorted(self._voters - self.empty_members))
         if self._timeout_s == math.inf:
-            until = "the cluster begins when all listed members are there"
+            until = "the cluster starts once all listed members are running"
         else:
-            until = f"without them the cluster begins after {self._grace_s:g} s, with a majority"
-        return f"{self._node_id} has no data, and has not heard for {waited_s:.1f} s whether {missing} has any: {until}"
+            until = f"if there is no answer, a majority starts the cluster after {self._grace_s:g} s"
+        return f"{self._node_id} has no data, and has waited {waited_s:.1f} s to hear from {missing}: {until}"

@@ -147,7 +147,7 @@ def cluster_id_of(node_ids: Iterable[str], cluster_name: str) -> str:
 def name_mismatch_reason(node_id: str, name: str, theirs: str) -> str:
     """Return the refusal for a peer whose ``cluster_name`` differs from that of the cluster it is trying to join."""
     return (
-        f"{Refused.CLUSTER}: {node_id!r} has cluster_name={name!r}, but the cluster that it asks has"
+        f"{Refused.CLUSTER}: {node_id!r} has cluster_name={name!r}, but the cluster it contacted has"
         f" cluster_name={theirs!r}: check join= and Settings.cluster_name"
     )
 
@@ -433,20 +433,20 @@ class Admission:
             theirs, ours = (f" ({of[NAME]!r})" if NAME in of else "" for of in (hello.attributes, self._attributes))
             return (
                 f"{Refused.CLUSTER}: {node_id!r} belongs to cluster {hello.cluster_id}{theirs}, {own.node_id!r} to"
-                f" {own.cluster_id}{ours}: check members= and Settings.cluster_name, and whose addresses these are"
+                f" {own.cluster_id}{ours}: check members=, Settings.cluster_name and the addresses"
             )
         if self.recognizes(hello):
             return None
         if self.origin and (origin := hello.attributes.get(ORIGIN)):
             return (
                 f"{Refused.CLUSTER}: {node_id!r} at {hello.address} and {own.node_id!r} at {own.address} belong to two"
-                f" clusters that were founded with the same arguments (origins {origin[:8]} and {self.origin[:8]}):"
-                " check whose addresses these are"
+                f" clusters that were bootstrapped with the same arguments (origins {origin[:8]} and"
+                f" {self.origin[:8]}): check the addresses"
             )
         if self._has_foreign_binding(hello):
             return (
-                f"{Refused.CLUSTER}: {node_id!r} at {hello.address} has data that {own.node_id!r} does not know as that"
-                " of a member: check whose address this is; if it is a member that runs an earlier replikv, upgrade it"
+                f"{Refused.CLUSTER}: {node_id!r} at {hello.address} has data that {own.node_id!r} does not recognize as"
+                " a member's: check the address; if it is a member that runs an earlier release of replikv, upgrade it"
             )
         return None
 
@@ -488,14 +488,14 @@ class Admission:
             known = hello.incarnation
         if hello.incarnation != known:
             return (
-                f"{Refused.INCARNATION}: {node_id!r} is known with another data directory than the one it comes with"
-                f" (incarnation {known[:8]}, {not_incarnation(hello.incarnation)}): what it voted and acknowledged"
-                f" is lost, so it must not vote again; bring its disk back, or remove {node_id!r} and let it join again"
+                f"{Refused.INCARNATION}: {node_id!r} is registered with a different data directory"
+                f" (incarnation {known[:8]}, {not_incarnation(hello.incarnation)}): its votes and acknowledgements are"
+                f" lost, so it must not vote again; bring its disk back, or remove {node_id!r} and let it join again"
             )
         return None
 
     def _non_member_reason(self, hello: Hello) -> str:
-        fact = f"{hello.node_id!r} is no member of this cluster as of entry {self.applied_index}"
+        fact = f"{hello.node_id!r} is not a member of this cluster as of entry {self.applied_index}"
         volatile = hello.attributes.get(STORAGE) == VOLATILE
         # If the cause of the removal is no longer known, a new in-memory process may join, because it cannot know how
         # long it was away. The same goes for a member that was dropped by quorum recovery.

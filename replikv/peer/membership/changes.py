@@ -117,8 +117,8 @@ class MembershipChanges:
         if answer.denial is Denial.IDENTITY:
             raise WrongClusterError(answer.reason)
         if answer.denial is Denial.UNKNOWN:
-            error = OutcomeUnknownError(f"{answer.reason}: look at status().members", (0, 0))
-            raise with_cli_message(error, f"{answer.reason}: look at 'replikv members'")
+            error = OutcomeUnknownError(f"{answer.reason}: check status().members", (0, 0))
+            raise with_cli_message(error, f"{answer.reason}: check 'replikv members'")
         raise with_cli_message(UnavailableError(answer.reason), answer.reason.replace(FORCE, "--force"))
 
     async def _wait_applied(self, index: int, deadline: float) -> None:
@@ -127,9 +127,9 @@ class MembershipChanges:
             await self._driver.barriers.wait_applied(index, deadline)
         except UnavailableError as exc:
             raise OutcomeUnknownError(
-                f"the membership was changed, but {self._identity.node_id} has not applied entry {index} within"
+                f"the membership was changed, but {self._identity.node_id} did not apply entry {index} within"
                 f" {self._settings.request_timeout_s} s: {why_unavailable(self._driver)};"
-                " it will when it is connected again",
+                " it will apply the entry once it reconnects",
                 (0, 0),
             ) from exc
 
@@ -139,7 +139,7 @@ class MembershipChanges:
             return non_member
         unknown = False
         pause_s = self._settings.heartbeat_interval_s
-        denied = Denied(Denial.ELSEWHERE, f"{self._identity.node_id} is no member as of now: ask another one")
+        denied = Denied(Denial.ELSEWHERE, f"{self._identity.node_id} is not currently a member: try another member")
         while not self._driver.ended:
             answer = await self._submit_once(request, deadline)
             if isinstance(answer, Accepted):
@@ -158,9 +158,9 @@ class MembershipChanges:
         if isinstance(request, JoinRequest):
             denial = Denial.UNKNOWN if unknown else denied.denial if self._driver.ended else Denial.LATER
             return Denied(denial, denied.reason)
-        reason = f"no change of the members was confirmed: {denied.reason}"
+        reason = f"the membership change was not confirmed: {denied.reason}"
         if unknown:
-            return Denied(Denial.UNKNOWN, f"{reason}; it may change yet")
+            return Denied(Denial.UNKNOWN, f"{reason}; it may still take effect")
         return Denied(Denial.LATER, f"{reason}; nothing was changed, so it is safe to try again")
 
     async def _submit_once(self, request: Request, deadline: float) -> Answer:
@@ -176,14 +176,14 @@ class MembershipChanges:
             return await self._handle(request, deadline)
         if leader == NO_NODE:
             return Denied(Denial.ELSEWHERE, why_unavailable(self._driver))
-        answer = Denied(Denial.ELSEWHERE, f"{leader} leads, but cannot be asked in time")
+        answer = Denied(Denial.ELSEWHERE, f"the leader {leader} could not be reached in time")
         with trio.move_on_at(deadline):
             try:
                 channel = await self._transport.open_channel(leader)
             except OSError as exc:
-                return Denied(Denial.ELSEWHERE, f"{leader} leads, but cannot be asked: {exc}")
+                return Denied(Denial.ELSEWHERE, f"the leader {leader} could not be reached: {exc}")
             # From here on the leader may have proposed the change.
-            answer = Denied(Denial.UNKNOWN, f"{leader} was asked, and gave no answer; {why_unavailable(self._driver)}")
+            answer = Denied(Denial.UNKNOWN, f"{leader} did not answer the request; {why_unavailable(self._driver)}")
             try:
                 await channel.send(encode_request(request))
                 return decode_answer(await channel.receive())
@@ -209,13 +209,11 @@ class MembershipChanges:
     async def _handle(self, request: Request, deadline: float) -> Answer:
         """Serve the request if this peer is the leader, and return once the final configuration is applied locally."""
         if isinstance(request, CompareRequest):
-            return self._check_cluster_id(request.cluster_id, "it") or self._accepted()
+            return self._check_cluster_id(request.cluster_id, "the caller") or self._accepted()
         if isinstance(request, JoinRequest):
             return await self._run_exclusively(self._join, request, deadline)
         if self._change_requested:
-            return Denied(
-                Denial.LATER, "another change of the membership is under way: try again when that one is applied"
-            )
+            return Denied(Denial.LATER, "another membership change is in progress: try again once it has been applied")
         self._change_requested = True
         try:
             return await self._run_exclusively(self._make_change, request, deadline)
@@ -228,10 +226,10 @@ class MembershipChanges:
         with trio.move_on_at(deadline) as waiting:
             await self._change_lock.acquire()
         if waiting.cancelled_caught:
-            return Denied(Denial.LATER, "others asked for changes of the membership before: try again")
+            return Denied(Denial.LATER, "timed out waiting for earlier membership changes: try again")
         try:
             if not await self._wait_current(deadline):
-                return Denied(Denial.LATER, "the changes before it were not applied in time: try again")
+                return Denied(Denial.LATER, "earlier membership changes were not applied in time: try again")
             return await handler(request, deadline)
         finally:
             self._change_lock.release()
@@ -260,7 +258,7 @@ class MembershipChanges:
         if record is not None and self._is_known(record, request):
             return self._accepted()
         if record is not None and not record.incarnation:
-            return Denied(Denial.LATER, f"what {request.node_id!r} has told of itself is not recorded yet: try again")
+            return Denied(Denial.LATER, f"the identity of {request.node_id!r} is not recorded yet: try again")
         attributes = recorded_attributes(request.attributes)
         if ORIGIN in attributes:
             attributes[ORIGIN] = driver.admission.origin
@@ -275,7 +273,7 @@ class MembershipChanges:
         present = [each for each in voters if each == self._identity.node_id or self._transport.is_connected(each)]
         if request.node_id in voters and 2 * len(present) <= len(voters):
             # The change would revoke the old incarnation's vote, which could still restore the quorum.
-            return Denied(Denial.LATER, f"no majority of the voters is there to replace {request.node_id!r}")
+            return Denied(Denial.LATER, f"cannot replace {request.node_id!r} without a majority of the voters")
         return None
 
     def _check_cluster_name(self, request: JoinRequest) -> Denied | None:
@@ -299,8 +297,8 @@ class MembershipChanges:
             return None
         return Denied(
             Denial.ELSEWHERE,
-            f"{Refused.CLUSTER}: {self._identity.node_id!r} does not know the data of {request.node_id!r} as that of a"
-            " member: check whose addresses these are; if they are right, start it with an empty data_dir and join=",
+            f"{Refused.CLUSTER}: {self._identity.node_id!r} does not recognize the data of {request.node_id!r} as a"
+            " member's: check the addresses; if they are correct, start it with an empty data_dir and join=",
         )
 
     def _check_cluster_id(self, cluster_id: str, node_id: str) -> Denied | None:
@@ -310,7 +308,7 @@ class MembershipChanges:
         return Denied(
             Denial.IDENTITY,
             f"{Refused.CLUSTER}: {node_id} belongs to cluster {cluster_id}, {own.node_id!r} to {own.cluster_id}:"
-            " check join= and data_dir, and whose addresses these are",
+            " check join=, data_dir and the addresses",
         )
 
     def _is_known(self, record: MemberRecord, request: JoinRequest) -> bool:
@@ -332,8 +330,8 @@ class MembershipChanges:
             # has never voted, becomes a learner.
             return None
         return (
-            f"{Refused.INCARNATION}: {node_id!r} is a member with another data directory than the one it comes with:"
-            f" what that one voted and acknowledged is lost with it; bring its disk back, or remove {node_id!r}"
+            f"{Refused.INCARNATION}: {node_id!r} is already a member with a different data directory: its votes and"
+            f" acknowledgements were lost with that directory; bring its disk back, or remove {node_id!r}"
             " and let it join again"
         )
 
@@ -341,7 +339,7 @@ class MembershipChanges:
         raft = self._driver.node.raft
         if raft.role is Role.LEADER:
             return None
-        return Denied(Denial.ELSEWHERE, f"{self._identity.node_id} does not lead; {why_unavailable(self._driver)}")
+        return Denied(Denial.ELSEWHERE, f"{self._identity.node_id} is not the leader; {why_unavailable(self._driver)}")
 
     def _accepted(self) -> Accepted:
         # The initial members have no log entry, and no snapshot can be taken before entry 1.
@@ -350,7 +348,7 @@ class MembershipChanges:
     async def _make_change(self, request: ChangeRequest, deadline: float, join: JoinRequest | None = None) -> Answer:
         answer: Answer | tuple[int, int] = Denied(
             Denial.LATER,
-            "the change could not be proposed in time: another one, or a hand-over of leadership, is under way;"
+            "the change could not be proposed in time: another change or a leadership transfer is in progress;"
             " try again",
         )
         with trio.move_on_at(deadline):
@@ -360,7 +358,7 @@ class MembershipChanges:
         index, term = answer
         with trio.move_on_at(deadline):
             return await self._wait_final(index, term)
-        return Denied(Denial.UNKNOWN, f"the change was not seen committed in time: {why_unavailable(self._driver)}")
+        return Denied(Denial.UNKNOWN, f"timed out waiting for the change to commit: {why_unavailable(self._driver)}")
 
     async def _propose(
         self, request: ChangeRequest, deadline: float, join: JoinRequest | None
@@ -408,7 +406,7 @@ class MembershipChanges:
                 if rejection is None and not waits:
                     if self._transfer_before_removal(membership, after):
                         return Denied(
-                            Denial.ELSEWHERE, f"{self._identity.node_id} hands leadership over before it is removed"
+                            Denial.ELSEWHERE, f"{self._identity.node_id} is transferring leadership before its removal"
                         )
                     index = driver.node.propose_membership(MembershipChange(changes))
                     driver.wake()
@@ -443,7 +441,7 @@ class MembershipChanges:
             if (index, term) in driver.applied_changes and not driver.node.raft.tracker.membership.joint:
                 return self._accepted()
             if driver.ended or self._not_leading() is not None:
-                return Denied(Denial.UNKNOWN, f"{self._identity.node_id} stopped leading before the change was applied")
+                return Denied(Denial.UNKNOWN, f"{self._identity.node_id} lost leadership before the change was applied")
             await driver.membership_changed.wait()
 
     @staticmethod
@@ -522,20 +520,20 @@ def validation_error(
         node_id = change.node_id
         record = membership.members.get(node_id)
         if record is None and change.kind is ChangeKind.REMOVE:
-            return f"{node_id!r} is no member of this cluster: {', '.join(sorted(membership.ids))} are"
+            return f"{node_id!r} is not a member of this cluster; the members are {', '.join(sorted(membership.ids))}"
         if record is None and change.address is None:
-            return f"{node_id!r} is no member of this cluster, so it can only be added, with its address"
+            return f"{node_id!r} is not a member of this cluster: to add it, specify its address"
         if change.address is not None and addresses.get(change.address, node_id) != node_id:
-            return f"the address {change.address!r} is that of {addresses[change.address]!r}: give {node_id!r} its own"
+            return f"the address {change.address!r} belongs to {addresses[change.address]!r}: give {node_id!r} its own"
         if change.incarnation is not None or record is None or change.kind is ChangeKind.REMOVE:
             continue
         if change.address not in (None, record.address):
             return (
-                f"{node_id!r} is a member already, at {record.address!r} and not at {change.address!r}: start it with"
+                f"{node_id!r} is already a member at {record.address!r}, not at {change.address!r}: start it with"
                 " address= to move it, or remove it first"
             )
         if change.kind is ChangeKind.ADD_LEARNER and node_id in membership.voters:
-            return f"{node_id!r} votes already: remove it first to have it join as a learner"
+            return f"{node_id!r} is already a voter: remove it first to have it join as a learner"
     return None
 
 

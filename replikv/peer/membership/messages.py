@@ -154,8 +154,8 @@ def decode_request(frame: bytes) -> Request:
             )
             return _checked(ChangeRequest(changes, **fields), forced=bool, repeated=bool)
     except (TypeError, ValueError, KeyError, AttributeError) as exc:
-        raise MalformedFrameError(f"a request whose fields are wrong: {exc}") from exc
-    raise MalformedFrameError(f"a request of an unknown kind: {name[:32]!r}")
+        raise MalformedFrameError(f"request has invalid fields: {exc}") from exc
+    raise MalformedFrameError(f"request has an unknown kind: {name[:32]!r}")
 
 
 def decode_answer(frame: bytes) -> Answer:
@@ -167,8 +167,8 @@ def decode_answer(frame: bytes) -> Answer:
         if name == "denied":
             return _checked(Denied(Denial(fields.pop("denial")), **fields), reason=str)
     except (TypeError, ValueError, KeyError) as exc:
-        raise MalformedFrameError(f"an answer whose fields are wrong: {exc}") from exc
-    raise MalformedFrameError(f"an answer of an unknown kind: {name[:32]!r}")
+        raise MalformedFrameError(f"response has invalid fields: {exc}") from exc
+    raise MalformedFrameError(f"response has an unknown kind: {name[:32]!r}")
 
 
 def _encode(kind: int, names: Mapping[str, type], content: Request | Answer) -> bytes:
@@ -186,28 +186,28 @@ def _plain(value: Any) -> Any:
 
 def _decode(kind: int, frame: bytes) -> tuple[str, dict[str, Any]]:
     if frame[:1] != bytes([kind]) or len(frame) > REQUEST_BYTES_MAX:
-        raise MalformedFrameError(f"a frame of {len(frame)} bytes where a request or an answer was expected")
+        raise MalformedFrameError(f"expected a request or response, but got another frame of {len(frame)} bytes")
     try:
         fields = json.loads(frame[1:])
         # JSON can escape a lone surrogate, which decodes fine but could not be encoded again for the log.
         json.dumps(fields, ensure_ascii=False).encode()
         name = fields.pop("kind")
     except (ValueError, KeyError, AttributeError, TypeError, RecursionError) as exc:
-        raise MalformedFrameError("a request or an answer that is no JSON object with a kind") from exc
+        raise MalformedFrameError("request or response is not a JSON object with a 'kind' field") from exc
     if not isinstance(name, str):
-        raise MalformedFrameError("a request or an answer whose kind is no string")
+        raise MalformedFrameError("the 'kind' field of a request or response is not a string")
     return name, fields
 
 
 def _check_sizes(request: JoinRequest) -> JoinRequest:
     """Return the request, or raise ValueError if its fields are missing or too large for the membership."""
     if not request.node_id or not request.incarnation or not request.address:
-        raise ValueError("a newcomer without a node id, an incarnation or an address")
+        raise ValueError("the joining peer has no node id, incarnation or address")
     texts = (request.incarnation, request.address, *request.attributes, *request.attributes.values())
     if len(request.node_id.encode()) > NODE_ID_BYTES_MAX or any(len(text.encode()) > FIELD_BYTES_MAX for text in texts):
-        raise ValueError("a newcomer that takes too much room in the membership")
+        raise ValueError("the joining peer's node id, incarnation, address or attributes are too long")
     if len(request.attributes) > ATTRIBUTES_MAX:
-        raise ValueError(f"a newcomer with {len(request.attributes)} attributes")
+        raise ValueError(f"the joining peer has too many attributes ({len(request.attributes)})")
     return request
 
 
@@ -218,12 +218,12 @@ def _checked(content: T, **types: type) -> T:
     """Return ``content``, or raise TypeError if a field has the wrong type or an attribute is not a string."""
     for name, expected in types.items():
         if type(getattr(content, name)) is not expected:
-            raise TypeError(f"{name} is no {expected.__name__}")
+            raise TypeError(f"{name} must be of type {expected.__name__}")
     if isinstance(content, MemberChange):
         for text in (content.address, content.incarnation):
             if text is not None and type(text) is not str:
-                raise TypeError("an address or an incarnation is no string")
+                raise TypeError("address and incarnation must be strings")
     attributes = getattr(content, "attributes", None)
     if attributes is not None and not all(type(text) is str for item in attributes.items() for text in item):
-        raise TypeError("attributes are no strings")
+        raise TypeError("attributes must be strings")
     return content

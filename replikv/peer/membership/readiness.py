@@ -32,17 +32,17 @@ def unready_reason(node_id: str, membership: Membership, missing: Sequence[str],
     all of them. ``missing`` lists the unreachable voters.
     """
     if membership.joint:
-        return "a membership change is under way"
+        return "a membership change is in progress"
     if node_id not in membership.members:
         return f"{node_id} is not a member of the cluster"
     voters = len(membership.voters)
     promotable = not is_permanent_learner(membership.members[node_id].attributes)
     if node_id in membership.learners and promotable and voters < settings.voters_max:
-        return f"{node_id} is a learner, and becomes a voter when it has caught up"
+        return f"{node_id} is a learner, and will become a voter once it has caught up"
     if voters - len(missing) < min(voters, voters // 2 + 2):
         return (
             f"{len(missing)} of {voters} voters cannot be reached: {', '.join(missing)}; if one more stops, the cluster"
-            " may lose its quorum. Start them, or remove those that will not return, by"
+            " may lose its quorum. Start them, or remove those that will not return with"
             f" change_members(remove={list(missing)})"
         )
     return ""
@@ -63,7 +63,7 @@ class HostPeer:
         After a disk replacement, the membership still lists the old incarnation as a voter, which does not count.
         """
         if not self._is_confirmed(membership):
-            return f"{self.node_id}, the peer of this host, has not joined and caught up yet"
+            return f"{self.node_id}, this host's peer, has not joined and caught up yet"
         return unready_reason(self.node_id, membership, (), settings)
 
     def _is_confirmed(self, membership: Membership) -> bool:

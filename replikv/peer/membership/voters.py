@@ -179,7 +179,7 @@ def quorum_risk(states: Sequence[MemberState], voters_after: Collection[str], *,
         return f"{', '.join(ids)} {'is' if len(ids) == 1 else 'are'} down ({silences})"
 
     if not voters_after:
-        return "the change leaves no voter, and a cluster needs at least one: keep one"
+        return "the change would leave no voters, but a cluster needs at least one: keep one voter"
     if not _is_majority(alive, voters_before):
         missing = _majority(voters_before) - len(alive & voters_before)
         return (
@@ -194,20 +194,19 @@ def quorum_risk(states: Sequence[MemberState], voters_after: Collection[str], *,
             )
         if node_id in lagging:
             return (
-                f"{node_id} lags behind the leader's log, and a quorum that needs it would wait until it has caught up:"
-                f" wait for that first, or use {FORCE}"
+                f"{node_id} lags behind the leader's log, so a quorum that depends on it would stall: wait until it has"
+                f" caught up, or use {FORCE}"
             )
     if not _is_majority(alive, voters_after):
         return (
-            f"the change would cost the quorum: after it {_count(alive, voters_after)} and {down(voters_after)}:"
+            f"the change would lose the quorum: afterwards, {_count(alive, voters_after)} and {down(voters_after)}:"
             f" first start the members that are down, or use {FORCE}"
         )
     for voters in (voters_before, voters_after):
         if not _is_majority(alive - lagging, voters):
             return (
-                f"the change would cost the quorum, which needs {', '.join(sorted(alive & lagging & set(voters)))} to"
-                " store new entries: check for a disk that hangs or is full, wait until it has caught up, or use"
-                f" {FORCE}"
+                f"the change would lose the quorum, which needs {', '.join(sorted(alive & lagging & set(voters)))} to"
+                f" store new entries: check for a hung or full disk, wait until it has caught up, or use {FORCE}"
             )
     return None
 
@@ -228,13 +227,13 @@ def _is_majority(alive: Collection[str], voters: Collection[str]) -> bool:
 def _count(alive: Collection[str], voters: Iterable[str]) -> str:
     """Describe how many voters are alive and how many are required."""
     ids = set(voters)
-    return f"{len(ids & set(alive))} of {len(ids)} voters are alive where {_majority(ids)} must be,"
+    return f"{len(ids & set(alive))} of {len(ids)} voters are alive ({_majority(ids)} needed),"
 
 
 def _silence(who: str, seconds: float) -> str:
     if math.isinf(seconds):
-        return f"nothing was ever heard of {who}"
-    return f"nothing was heard of {who} for {seconds:.1f} s"
+        return f"nothing was ever heard from {who}"
+    return f"nothing was heard from {who} for {seconds:.1f} s"
 
 
 class VoterManager:

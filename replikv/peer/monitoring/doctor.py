@@ -77,8 +77,8 @@ RECENT_S: Final = 600.0
 """How long a past stall or clock jump is reported, so that an operator responding to an alert can find the cause."""
 
 RECOVERY_NOTICE: Final = (
-    "a majority of the voters was gone for good, and the cluster continues from the newest surviving replica: recent"
-    " writes may be lost, and all leases and locks have ended"
+    "a majority of the voters was permanently lost, and the cluster resumed from the newest surviving replica: recent"
+    " writes may be lost, and all leases and locks were revoked"
 )
 
 
@@ -258,13 +258,13 @@ def _no_leader(seen: Observations) -> Iterator[str]:
             yield seen.bootstrap_diagnosis
         return
     if not everybody:
-        yield f"no leader: {seen.node_id} knows of no voter, so it has joined no cluster yet; check join="
+        yield f"no leader: {seen.node_id} knows of no voters, so it has not joined a cluster yet; check join="
         return
     if seen.leader_since_s >= ELECTION_TIMEOUTS * seen.election_timeout_s:
         port = f" at {seen.address} (do firewalls and network policies allow that port?)" if seen.address else ""
         yield (
             f"no leader for {seen.leader_since_s:.1f} s although {len(everybody - _unreachable(seen))} of"
-            f" {len(everybody)} voters can be reached: no election succeeds, or the leader cannot reach"
+            f" {len(everybody)} voters can be reached: elections keep failing, or the leader cannot reach"
             f" {seen.node_id}{port}; call cluster.doctor() on the others, and if disks or event loops are slow, raise"
             f" Settings.election_timeout_s ({seen.election_timeout_s:.1f}) on every peer"
         )
@@ -275,8 +275,9 @@ def _no_quorum(seen: Observations) -> Iterator[str]:
         return
     for half, ids, missing in _lost_majorities(seen):
         yield (
-            f"no quorum: {seen.node_id} leads, but {len(missing)} of {len(ids)} {half} are unreachable for"
-            f" {_silence(seen, missing)}: {_listed(missing)}; nothing is committed; {_quorum_remedy(seen, missing)}"
+            f"no quorum: {seen.node_id} is the leader, but {len(missing)} of {len(ids)} {half} have been unreachable"
+            f" for {_silence(seen, missing)}: {_listed(missing)}; nothing can be committed;"
+            f" {_quorum_remedy(seen, missing)}"
         )
 
 
@@ -307,7 +308,7 @@ def _refused(seen: Observations) -> Iterator[str]:
         if matching:
             yield _differs(node_id, {us, *matching}, rejection)
         else:
-            yield f"{us} and {node_id} do not match, and one of them is wrong: {rejection.reason}"
+            yield f"{us} and {node_id} do not match, so one of them is misconfigured: {rejection.reason}"
     for node_id, rejection in sorted(seen.refused_by.items()):
         if rejection.cause not in _REMEDIES:
             yield f"{node_id} refuses {us}: {rejection.reason}"
@@ -315,7 +316,7 @@ def _refused(seen: Observations) -> Iterator[str]:
     for node_id, rejection in sorted(seen.refused.items()):
         reason = rejection.reason
         if rejection.cause is Cause.WRONG_ADDRESS:
-            yield f"{us} has a wrong address for {node_id}: {reason}; check members= of {us}, or where {node_id} runs"
+            yield f"{us} has the wrong address for {node_id}: {reason}; check members= on {us}, or where {node_id} runs"
         elif node_id in matching:
             yield f"a second process connected to {us} as {node_id}, and was refused: {reason}"
         elif rejection.cause not in _REMEDIES and node_id not in without_disk:
@@ -324,7 +325,7 @@ def _refused(seen: Observations) -> Iterator[str]:
 
 def _differs(node_id: str, others: Iterable[str], rejection: Rejection) -> str:
     remedy = _REMEDIES[rejection.cause].format(node_id)
-    return f"{node_id} is the one that differs from {_listed(others)}: {remedy}; {rejection.reason}"
+    return f"{node_id} is configured differently from {_listed(others)}: {remedy}; {rejection.reason}"
 
 
 def _joint(seen: Observations) -> Iterator[str]:
@@ -338,20 +339,20 @@ def _joint(seen: Observations) -> Iterator[str]:
             f" majority of {_listed(seen.outgoing)} and a majority of {_listed(seen.voters)}; {remedy}"
         )
     else:
-        yield f"a membership change has been under way for {seen.membership_change_s:.1f} s; {remedy}"
+        yield f"a membership change has been in progress for {seen.membership_change_s:.1f} s; {remedy}"
 
 
 def _diverged(seen: Observations) -> Iterator[str]:
     us = seen.node_id
     for found in sorted(seen.divergences, key=lambda found: found.node_id):
         them = found.node_id
-        where = f"at position {found.position} the digest of {us} is {found.own}, that of {them} {found.other}"
+        where = f"at position {found.position} the digest is {found.own} on {us} but {found.other} on {them}"
         if found.outvoted:
-            yield f"the replica of {them} has diverged from a majority: {where}; {them} stops by itself"
+            yield f"the replica of {them} has diverged from the majority: {where}; {them} will stop automatically"
         else:
             yield (
-                f"the replicas of {us} and {them} differ, and it is not known which one is right: {where}; restart"
-                " both, one after the other; if they differ again, remove the one that is wrong and let it join again"
+                f"the replicas of {us} and {them} differ, and it is not known which one is correct: {where}; restart"
+                " them one at a time; if they differ again, remove the faulty one and let it join again"
             )
 
 
@@ -383,14 +384,15 @@ def _unreachable_members(seen: Observations) -> Iterator[str]:
         if contact.connected:
             yield (
                 f"{node_id} is connected to {us}, but has sent nothing for {contact.silent_s:.1f} s: its process is"
-                f" stopped or busy, or the network loses its messages; look at {node_id}"
+                f" stopped or busy, or the network is dropping its messages; check {node_id}"
             )
         elif contact.away_s < seen.restart_s:
             continue  # the member may be restarting, or about to be removed
         elif contact.silent_s < ANSWER_TIMEOUTS * seen.election_timeout_s:
             yield (
-                f"{us} cannot reach {node_id}, which reaches {us} (its last message came {contact.silent_s:.1f} s ago):"
-                f" check the address of {node_id}{_at(contact.address)}, and firewalls on the way to it"
+                f"{us} cannot reach {node_id}, although {node_id} can reach {us} (its last message arrived"
+                f" {contact.silent_s:.1f} s ago): check the address of {node_id}{_at(contact.address)}, and any"
+                " firewalls in between"
             )
         elif contact.ephemeral:
             yield (
@@ -417,31 +419,31 @@ def _lagging(seen: Observations) -> Iterator[str]:
         node_id, entries, snapshot = follower.node_id, follower.lag_entries, follower.snapshot
         if node_id in breaking:
             yield (
-                f"{node_id} lags: {entries:,} entries behind, and its connection has ended {follower.breaks} times"
-                f" without progress; unless {node_id} restarts all the time, the network passes small frames but no"
-                " large ones: check the MTU, proxies and firewalls between them"
+                f"{node_id} lags: {entries:,} entries behind, and it has disconnected {follower.breaks} times"
+                f" without progress; unless {node_id} keeps restarting, the network is delivering small frames but"
+                " dropping large ones: check the MTU, proxies and firewalls between them"
             )
         elif node_id in silent:
             continue  # it lags because it is unreachable, which another rule reports
         elif follower.snapshot_failure:
-            yield f"{node_id} needs a snapshot, and sending it fails: {follower.snapshot_failure}; it is tried again"
+            yield f"{node_id} needs a snapshot, but sending it keeps failing: {follower.snapshot_failure}; retrying"
         elif snapshot is not None:
             if snapshot.stalled_s >= SNAPSHOT_STALLED_S:
                 yield (
                     f"the snapshot for {node_id} is stuck: {_size(snapshot.bytes_sent)} sent in"
                     f" {snapshot.since_s:.1f} s, none for {snapshot.stalled_s:.1f} s; check whether the disk of"
-                    f" {node_id} is full, and the network between them"
+                    f" {node_id} is full, and check the network between them"
                 )
         elif entries and follower.stalled_s >= PROGRESS_TIMEOUTS * seen.election_timeout_s:
             yield (
                 f"{node_id} lags: {entries:,} entries behind, without progress for {follower.stalled_s:.1f} s; check"
-                f" whether the disk of {node_id} is full or slow (its doctor tells), or whether the network passes"
-                " heartbeats but no large frames (MTU, proxies)"
+                f" whether the disk of {node_id} is full or slow (call cluster.doctor() there), or whether the network"
+                " delivers heartbeats but drops large frames (MTU, proxies)"
             )
         elif entries > BEHIND_ENTRIES:
             yield (
                 f"{node_id} lags: {entries:,} entries behind, and catching up; wait, and do not stop other voters"
-                " meanwhile"
+                " in the meantime"
             )
 
 
@@ -451,8 +453,8 @@ def _lagging(seen: Observations) -> Iterator[str]:
 def _lease_clock(seen: Observations) -> Iterator[str]:
     if seen.lease_reads and _jumped(seen, LEASE_JUMP_TIMEOUTS * seen.election_timeout_s):
         yield (
-            f"lease reads depend on clocks, and {_jump(seen)}: reads may have been stale then;"
-            " unless the wall clock was set by hand, turn Settings.lease_reads off on every peer"
+            f"lease reads depend on clocks, and {_jump(seen)}: reads may have been stale at that time;"
+            " unless the wall clock was set manually, turn Settings.lease_reads off on every peer"
         )
 
 
@@ -464,10 +466,10 @@ def _clock(seen: Observations) -> Iterator[str]:
 def _stalled(seen: Observations) -> Iterator[str]:
     if seen.stall_s >= STALL_TIMEOUTS * seen.election_timeout_s and seen.stall_ago_s <= RECENT_S:
         yield (
-            f"the event loop of {seen.node_id} stood still for {seen.stall_s:.1f} s, {seen.stall_ago_s:.1f} s ago: a"
-            " call blocked it or kept the interpreter lock, or the process was stopped; a leader that is stalled for"
+            f"the event loop of {seen.node_id} stalled for {seen.stall_s:.1f} s, {seen.stall_ago_s:.1f} s ago: a"
+            " call blocked it or held the GIL, or the process was paused; a leader that is stalled for"
             f" Settings.election_timeout_s ({seen.election_timeout_s:.1f} s) is replaced; run blocking calls in a"
-            " thread, and C functions that keep the lock in another process"
+            " thread, and C functions that hold the GIL in another process"
         )
 
 
@@ -475,7 +477,7 @@ def _unapplied(seen: Observations) -> Iterator[str]:
     hangs = seen.disk_waits_s >= seen.election_timeout_s
     if not hangs and seen.unapplied_entries and seen.unapplied_s >= PROGRESS_TIMEOUTS * seen.election_timeout_s:
         yield (
-            f"{seen.node_id} does not keep up: {seen.unapplied_entries:,} committed entries are not applied yet, and"
+            f"{seen.node_id} is not keeping up: {seen.unapplied_entries:,} committed entries are not applied yet, and"
             f" its replica has been behind for {seen.unapplied_s:.1f} s; give the process more CPU time, or send fewer"
             " commands"
         )
@@ -484,14 +486,14 @@ def _unapplied(seen: Observations) -> Iterator[str]:
 def _proposals(seen: Observations) -> Iterator[str]:
     if 0 < seen.proposals_max <= seen.proposals_in_flight:
         yield (
-            f"{seen.proposals_in_flight:,} operations of {seen.node_id} are in flight, the maximum: further ones wait;"
-            " send fewer at once, or raise Settings.proposals_max"
+            f"{seen.proposals_in_flight:,} operations are in flight on {seen.node_id}, which is the limit, so new ones"
+            " must wait; send fewer concurrently, or raise Settings.proposals_max"
         )
 
 
 def _blocked_versions(seen: Observations) -> Iterator[str]:
     for node_id, reason in sorted(seen.blocked_by.items()):
-        yield f"{node_id} blocks newer commands that {seen.node_id} knows: it {reason}"
+        yield f"{node_id} blocks newer commands that {seen.node_id} supports: it {reason}"
 
 
 def _smaller_limits(seen: Observations) -> Iterator[str]:
@@ -502,13 +504,13 @@ def _smaller_limits(seen: Observations) -> Iterator[str]:
 def _quota(seen: Observations) -> Iterator[str]:
     if seen.state_bytes >= QUOTA_SHARE * seen.state_bytes_max:
         yield (
-            f"the map takes {_size(seen.state_bytes)} of {_size(seen.state_bytes_max)}: puts that make it larger will"
+            f"the map uses {_size(seen.state_bytes)} of {_size(seen.state_bytes_max)}: puts that exceed the limit will"
             " be refused; delete some keys, or raise Settings.state_bytes_max on every peer"
         )
     if seen.keys >= QUOTA_SHARE * seen.keys_max:
         yield (
-            f"the map has {seen.keys:,} of {seen.keys_max:,} keys: puts of new ones will be refused; delete some, or"
-            " raise Settings.keys_max on every peer"
+            f"the map has {seen.keys:,} of {seen.keys_max:,} keys: new keys will be refused at the limit;"
+            " delete some, or raise Settings.keys_max on every peer"
         )
 
 
@@ -523,16 +525,16 @@ def _disk_full(seen: Observations) -> Iterator[str]:
     else:
         free = "" if seen.disk_free_bytes is None else f" ({_size(seen.disk_free_bytes)} free)"
         yield (
-            f"the disk of {seen.node_id} is full{free}: {seen.node_id} acknowledges nothing; free some space, and it"
-            " continues by itself"
+            f"the disk of {seen.node_id} is full{free}: {seen.node_id} cannot acknowledge writes; free some space, and"
+            " it will resume automatically"
         )
 
 
 def _disk_hangs(seen: Observations) -> Iterator[str]:
     if not seen.disk_full and seen.disk_waits_s >= seen.election_timeout_s:
         yield (
-            f"the disk of {seen.node_id} hangs: a write has been under way for {seen.disk_waits_s:.1f} s, and until it"
-            f" is finished {seen.node_id} acknowledges nothing; look at the disk, or stop this process"
+            f"the disk of {seen.node_id} is not responding: a write has been pending for {seen.disk_waits_s:.1f} s, and"
+            f" {seen.node_id} cannot acknowledge writes until it completes; check the disk, or stop this process"
         )
 
 
@@ -540,8 +542,8 @@ def _disk_ahead(seen: Observations) -> Iterator[str]:
     free = seen.disk_free_bytes
     if not seen.disk_full and free is not None and free < seen.disk_needed_bytes:
         yield (
-            f"the disk of {seen.node_id} is about to be full: {_size(free)} free, and the next log segment and snapshot"
-            f" take {_size(seen.disk_needed_bytes)}; free some space"
+            f"the disk of {seen.node_id} is almost full: {_size(free)} free, but the next log segment and snapshot"
+            f" need {_size(seen.disk_needed_bytes)}; free some space"
         )
 
 
@@ -551,7 +553,7 @@ def _snapshot_failed(seen: Observations) -> Iterator[str]:
     if seen.snapshot_failure:
         yield (
             f"the last snapshot of {seen.node_id} failed: {seen.snapshot_failure}; until one succeeds, the log grows:"
-            " remove the cause, and call cluster.snapshot()"
+            " fix the cause, and call cluster.snapshot()"
         )
 
 
@@ -587,10 +589,10 @@ _RULES: Final[tuple[Callable[[Observations], Iterable[str]], ...]] = (
 
 _REMEDIES: Final = {
     Cause.WRONG_CLUSTER: (
-        "start {0} with the members= and the cluster_name of the others, and not on a data_dir of another cluster"
+        "start {0} with the same members= and cluster_name as the others, and not with another cluster's data_dir"
     ),
-    Cause.TLS: "give {0} a certificate for its node id, of the authority that the others trust (tls=)",
-    Cause.SECRET: "give {0} the secret of the others (secret=, or REPLIKV_SECRET)",
+    Cause.TLS: "give {0} a certificate for its node id, signed by the CA that the others trust (tls=)",
+    Cause.SECRET: "give {0} the secret that the others use (secret=, or REPLIKV_SECRET)",
 }
 """How to fix the misconfigured member, for each cause that is a configuration mismatch."""
 
@@ -679,7 +681,7 @@ def _silence(seen: Observations, node_ids: Iterable[str]) -> str:
 
 def _quorum_remedy(seen: Observations, missing: Collection[str]) -> str:
     if set(missing) <= {*_mismatches(seen), *_misdialed(seen)}:
-        return f"{'it runs, but does' if len(missing) == 1 else 'they run, but do'} not match {seen.node_id}"
+        return f"{'it is up but does' if len(missing) == 1 else 'they are up but do'} not match {seen.node_id}"
     them = "it" if len(missing) == 1 else "them"
     network = f"repair the network between {them} and {seen.node_id}"
     if seen.recovers_after_s < math.inf:
@@ -690,7 +692,7 @@ def _quorum_remedy(seen: Observations, missing: Collection[str]) -> str:
         )
     save = "save the data with 'replikv backup --local FILE' before you stop the survivors"
     if any(_contacts(seen)[node_id].ephemeral for node_id in missing):
-        return f"if those pods still exist, {network}; if they are gone, this cluster cannot recover by itself: {save}"
+        return f"if those pods still exist, {network}; if they are gone, this cluster cannot recover on its own: {save}"
     if set(missing) <= _without_disk(seen):
         lost = "their disks are lost, and without a majority no peer can join: bring the disks back, or"
         if seen.has_directory:
@@ -712,8 +714,8 @@ def _jump(seen: Observations) -> str:
     if seen.clock_jump_s < 0:
         return f"the wall clock of {seen.node_id} was set back by {-seen.clock_jump_s:.1f} s, {ago}"
     return (
-        f"the wall clock of {seen.node_id} jumped ahead by {seen.clock_jump_s:.1f} s, {ago} (it was set, or the machine"
-        " slept or was moved)"
+        f"the wall clock of {seen.node_id} jumped ahead by {seen.clock_jump_s:.1f} s, {ago} (it was set, or the host"
+        " was suspended or migrated)"
     )
 
 

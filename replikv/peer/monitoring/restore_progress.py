@@ -24,7 +24,7 @@ class RestoreProgress:
         self._began = trio.current_time()
         self._report_at = self._began + REPORT_AFTER_S
         self._took_s = 0.0
-        self._progress = "it has just begun"
+        self._progress = "just started"
         self._log = get_logger("peer", node=node_id)
 
     def report(self, progress: str) -> None:

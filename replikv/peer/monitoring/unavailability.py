@@ -15,8 +15,8 @@ def why_unavailable(driver: Driver) -> str:
     causes = filter(None, (_obstacle(driver), recent_stall(driver.settings.request_timeout_s)))
     leader = driver.node.raft.leader
     return "; ".join(causes) or (
-        f"{leader} leads and every voter is connected: the cluster is slower than the load, or a link passes"
-        f" heartbeats but no large frames, which cluster.doctor() on {leader} would report"
+        f"{leader} is the leader and every voter is connected: either the cluster is overloaded, or a link delivers"
+        f" heartbeats but drops large frames, which cluster.doctor() on {leader} would report"
     )
 
 
@@ -29,16 +29,16 @@ def _obstacle(driver: Driver) -> str:
     if persister.full:
         return f"the disk of {node_id} is full"
     if driver.write_pending_ticks >= driver.settings.election_ticks:
-        return f"the disk of {node_id} hangs"
+        return f"the disk of {node_id} is not responding"
     if raft.leader == NO_NODE and missing:
         return f"no leader; {absent}"
     if raft.leader == NO_NODE:
-        why = "waiting for the backup location" if lacks_log(raft) else "an election is under way"
+        why = "waiting for the backup location" if lacks_log(raft) else "an election is in progress"
         return f"no leader yet: {why}"
     if missing:
-        return f"{raft.leader} leads, as far as {node_id} knows; {absent}"
+        return f"{raft.leader} is the leader, as far as {node_id} knows; {absent}"
     if raft.leader != node_id and raft.leader_contact_elapsed >= driver.settings.election_ticks:
-        return f"{raft.leader} leads and is connected, but sends nothing: its process may be stalled"
+        return f"{raft.leader} is the leader and is connected, but sends nothing: its process may be stalled"
     return ""
 
 

@@ -73,9 +73,9 @@ class Connections:
         else:
             if reason.startswith(Refused.INCARNATION) and runtime.address_book.connected(hello.node_id):
                 reason = (
-                    f"{Refused.INCARNATION}: another process runs as {hello.node_id!r}, on another data directory"
+                    f"{Refused.INCARNATION}: another process runs as {hello.node_id!r}, with a different data directory"
                     f" (incarnation {runtime.admission.known_incarnation(hello.node_id)[:8]},"
-                    f" {not_incarnation(hello.incarnation)}): give this process another node id; or, if it is to"
+                    f" {not_incarnation(hello.incarnation)}): give this process another node id; or, if it should"
                     f" replace the other one, bring the disk back, or remove {hello.node_id!r} and let this process"
                     " join again"
                 )

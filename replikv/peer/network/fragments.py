@@ -73,7 +73,7 @@ class FragmentReceiver:
         if fragment.offset == 0:
             if fragment.size > self._bytes_max(sender):
                 raise MalformedFrameError(
-                    f"{sender} sends a message of {fragment.size:,} bytes, and may send {self._bytes_max(sender):,}"
+                    f"{sender} sent a message of {fragment.size:,} bytes, but its limit is {self._bytes_max(sender):,}"
                 )
             self._partial[sender] = _PartialMessage(fragment.number, fragment.size, ticks)
         message = self._partial.get(sender)

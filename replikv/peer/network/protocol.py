@@ -265,7 +265,7 @@ def encode_message(message: Message) -> bytes:
         case TransferLeadership():
             return _TERM.pack(FrameKind.TRANSFER_LEADERSHIP, message.term) + message.transferee.encode()
         case _:
-            raise TypeError(f"{type(message).__name__} has no frame")
+            raise TypeError(f"{type(message).__name__} cannot be encoded as a frame")
 
 
 def encode_forwarded(batch: int, commands: bytes) -> bytes:
@@ -340,12 +340,12 @@ def _decode_append(frame: bytes, sender: str, to: str) -> AppendEntries:
         data = frame[position : position + length]
         position += length
         if kind not in _ENTRY_KINDS:
-            raise ValueError(f"entry {index} is of kind {kind}")
+            raise ValueError(f"entry {index} has unknown kind {kind}")
         if kind == EntryKind.MEMBERSHIP:
             _check_change(data)
         entries.append(Entry(index, entry_term, data, kind))
     if position != len(frame):
-        raise ValueError("the last entry is cut off, or more bytes follow it")
+        raise ValueError("the last entry is truncated or followed by extra bytes")
     check_slice(term, previous_index, previous_term, entries)
     return AppendEntries(
         to=to,
@@ -361,7 +361,7 @@ def _decode_append(frame: bytes, sender: str, to: str) -> AppendEntries:
 def _check_numbers(*numbers: int) -> None:
     """Raise ValueError if a term or index is larger than any log could have reached."""
     if max(numbers) > NUMBER_MAX:
-        raise ValueError(f"a term or an index above {NUMBER_MAX}")
+        raise ValueError(f"term or index exceeds {NUMBER_MAX}")
 
 
 def _check_change(data: bytes) -> None:
@@ -375,7 +375,7 @@ def _check_change(data: bytes) -> None:
             if member.attributes is not None:
                 _check_strings(*member.attributes.keys(), *member.attributes.values())
     except (InternalError, AttributeError, KeyError, TypeError, RecursionError) as exc:
-        raise ValueError("an invalid membership change") from exc
+        raise ValueError("invalid membership change") from exc
 
 
 def _check_membership(membership: Membership) -> None:
@@ -383,20 +383,20 @@ def _check_membership(membership: Membership) -> None:
     _check_strings(*membership.ids, *membership.members)
     auto_leave: object = membership.auto_leave
     if type(auto_leave) is not bool or not membership.ids <= membership.members.keys():
-        raise ValueError("a membership with a voter or a learner that has no record")
+        raise ValueError("the membership has a voter or learner without a record")
     if membership.voters & membership.learners or not membership.learners_next <= membership.outgoing:
-        raise ValueError("a membership with a member in two roles")
+        raise ValueError("the membership has a member in two roles")
     for record in membership.members.values():
         _check_strings(record.address, record.incarnation, *record.attributes.keys(), *record.attributes.values())
         if type(record.bound_index) is not int or record.bound_index < 0:
-            raise ValueError("a member with an invalid bound index")
+            raise ValueError("a member has an invalid bound index")
 
 
 def _check_strings(*strings: object) -> None:
     """Raise ValueError if a value is not a string or contains a lone surrogate, which JSON escapes can produce."""
     for string in strings:
         if type(string) is not str:
-            raise ValueError(f"a {type(string).__name__} instead of a string")
+            raise ValueError(f"expected a string, got {type(string).__name__}")
         string.encode()
 
 
@@ -475,7 +475,7 @@ def _decode_forwarded(frame: bytes, _sender: str, _to: str) -> Forwarded:
 
 def _decode_moved(frame: bytes, _sender: str, _to: str) -> Moved:
     if len(frame) > MOVED_BYTES_MAX:
-        raise ValueError("too long for an address")
+        raise ValueError("the frame is too long for an address update")
     strings = json.loads(frame[1:])
     if type(strings) is not list or not all(type(string) is str for string in strings):
         raise TypeError("not a list of strings")
@@ -496,7 +496,7 @@ def _decode_fragment(frame: bytes, _sender: str, _to: str) -> Fragment:
     _, number, size, offset = _FRAGMENT.unpack_from(frame)
     fragment = Fragment(number, size, offset, frame[FRAGMENT_HEADER_BYTES:])
     if not fragment.data or offset + len(fragment.data) > size:
-        raise ValueError("a part that is empty, or beyond the end of its message")
+        raise ValueError("the fragment is empty or extends past the end of its message")
     return fragment
 
 
@@ -523,7 +523,7 @@ def _decode_snapshot_header(frame: bytes, _sender: str, _to: str) -> SnapshotHea
         membership = Membership.decode(frame[_SNAPSHOT.size :])
         _check_membership(membership)
     except (InternalError, AttributeError, RecursionError) as exc:
-        raise ValueError("an invalid membership") from exc
+        raise ValueError("invalid membership") from exc
     return SnapshotHeader(term, SnapshotMetadata(index, index_term, membership))
 
 

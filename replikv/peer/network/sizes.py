@@ -134,7 +134,7 @@ class SizeLimits:
         limit = self.command_bytes_max
         if limit < size and limit < self._settings.command_bytes_max:
             raise ValueTooLargeError(
-                f"the command has {size:,} bytes, and {self._smallest} accepts at most {limit:,}; split it, or"
+                f"the command is {size:,} bytes, but {self._smallest} accepts at most {limit:,}; split it, or"
                 f" {self._remedy(self._smallest)}"
             )
 
@@ -157,18 +157,18 @@ class SizeLimits:
         for node_id, value in values.items():
             if 0 < value < values[largest]:
                 reasons[node_id] = (
-                    f"puts values of up to {value:,} bytes only, and {largest} of up to {values[largest]:,}:"
+                    f"can only put values of up to {value:,} bytes, while {largest} allows {values[largest]:,}:"
                     f" restart {node_id} with the Settings of {largest}, where value_bytes_max is larger"
                 )
         if self.command_bytes_max < self._settings.command_bytes_max:
             reasons[self._smallest] = (
-                f"accepts commands of up to {self.command_bytes_max:,} bytes only, so {self._node_id} refuses larger"
+                f"only accepts commands of up to {self.command_bytes_max:,} bytes, so {self._node_id} refuses larger"
                 f" ones: {self._remedy(self._smallest)}"
             )
         return reasons
 
     def _remedy(self, node_id: str) -> str:
         if _number_in(self._admission.attributes_of(node_id), ENTRY) is None:
-            return f"restart {node_id}, which runs an older replikv, with the version of {self._node_id}"
+            return f"upgrade {node_id}, which runs an earlier release of replikv, to the same one as {self._node_id}"
 
         return f"restart {node_id} with the Settings of {self._node_id} (outbox_bytes_max, entry_bytes_max)"

@@ -58,16 +58,16 @@ def outcome_of(token: tuple[int, int], answer: bytes) -> Outcome:
         return Outcome(False, reason="it was not applied before this call, and never will be")
     if status == ResultStatus.UNKNOWN_SESSION:
         raise OutcomeUnknownError(
-            f"it is not known any more whether command {sequence} was applied: its session {session} does not exist, or"
+            f"it is no longer known whether command {sequence} was applied: its session {session} does not exist, or"
             " was evicted for newer ones (Settings.sessions_max); it will not be applied from now on: read the keys"
-            " that it was to change",
+            " that it would have changed",
             token,
         )
     if status == ResultStatus.STALE:
         raise OutcomeUnknownError(
-            f"it is not known any more whether command {sequence} of session {session} was applied: its peer has"
+            f"it is no longer known whether command {sequence} of session {session} was applied: its peer has already"
             " received the result, or has sent many commands since; it will not be applied from now on: read the keys"
-            " that it was to change",
+            " that it would have changed",
             token,
         )
     if status == ResultStatus.BEYOND_WINDOW:

@@ -51,6 +51,6 @@ class PendingRequests:
 
     def fail_all(self, error: Callable[[], Exception]) -> None:
         """Fail every pending request because the peer is stopping."""
-        self.proposals.fail_all(error, "the cluster was closed before an answer came")
+        self.proposals.fail_all(error, "the cluster was closed before an answer arrived")
         self.barriers.fail_all(error)
         self.lease_client.fail_all(error)

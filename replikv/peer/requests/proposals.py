@@ -339,7 +339,7 @@ class Proposals:
                 proposal,
                 UnavailableError(
                     f"command {proposal.sequence} of session {self.session} was not applied, and never will be: its"
-                    " outcome was asked for before; it is safe to send it again"
+                    " outcome was queried before it arrived; it is safe to send it again"
                 ),
             )
         else:
@@ -388,7 +388,7 @@ class Proposals:
             lost, session = list(self._in_flight.values()), self.session
             self._reset_session([])
             for proposal in lost:
-                self._fail(proposal, self._unknown(session, proposal.sequence, "its session was removed meanwhile"))
+                self._fail(proposal, self._unknown(session, proposal.sequence, "its session has since been evicted"))
             return
         for proposal in list(self._in_flight.values()):
             result = sessions.result(self.session, proposal.sequence)
@@ -444,8 +444,8 @@ class Proposals:
     @staticmethod
     def _unknown(session: int, sequence: int, reason: str) -> OutcomeUnknownError:
         return OutcomeUnknownError(
-            f"command {sequence} of session {session} may have been applied, or may yet be: {reason};"
-            " settle that with cluster.outcome(error.token) before you send it again",
+            f"command {sequence} of session {session} may have been applied, or may still be applied: {reason};"
+            " check with cluster.outcome(error.token) before you send it again",
             (session, sequence),
         )
 

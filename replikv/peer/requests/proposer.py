@@ -132,7 +132,7 @@ class Proposer:
                 if len(command) < HEADER_BYTES:
                     raise InternalError(f"a command of {len(command)} bytes is shorter than its header")
                 if command[1] == CommandKind.CLUSTER:
-                    raise InternalError("only the leader proposes versions and limits")
+                    raise InternalError("only the leader may propose versions and limits")
                 unused |= command[1] == CommandKind.CUSTOM and not machine_in_use
         except InternalError as exc:
             self._log.warning("malformed frame", sender=sender, reason=str(exc))
