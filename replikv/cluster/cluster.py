@@ -139,7 +139,9 @@ class Cluster(Runner):
         secret: str | bytes | Sequence[str | bytes] | None = None,
     ) -> None:
         if join is True and not (members and isinstance(members, Mapping)):
-            raise ConfigurationError("join=True stands for the addresses in members, which has none: give addresses")
+            raise ConfigurationError(
+                "join=True uses the addresses in members, but members has none; pass the addresses as join=[...]"
+            )
         if isinstance(join, bool):
             join = list(members.values()) if join and members else ()
         super().__init__(
@@ -388,13 +390,13 @@ class Cluster(Runner):
         """
         peer = self._open_peer()
         if self._config.machine is None:
-            raise ConfigurationError("this cluster has no StateMachine: open it with Cluster(..., machine=...)")
+            raise ConfigurationError("this cluster has no StateMachine; create it with Cluster(..., machine=...)")
         if not isinstance(command, bytes):
             raise EncodingError(f"a command must be bytes, not {type(command).__name__}")
         if len(command) > self._settings.command_bytes_max:
             raise ValueTooLargeError(
-                f"the command has {len(command)} bytes, and Settings.command_bytes_max is"
-                f" {self._settings.command_bytes_max}: split the command, or raise the limit on every peer"
+                f"the command has {len(command)} bytes, but Settings.command_bytes_max is"
+                f" {self._settings.command_bytes_max}; split the command, or raise the limit on every peer"
             )
         if not peer.replica.cluster_settings.versions.machine:
             await peer.wait_machine()
@@ -632,11 +634,12 @@ class Cluster(Runner):
             if not local:
                 await peer.barrier()
         except UnavailableError as exc:
-            advice = "the backup has what this peer has applied"
+            advice = "you can back up the state that this peer has applied"
             if self._startup.data_dir is not None:
                 advice += (
-                    f". If the majority is lost for good, stop this peer: 'replikv export {self._startup.data_dir}'"
-                    " writes its data, and 'replikv recover' makes a new cluster from it"
+                    ". If the majority is permanently lost, stop this peer, then use 'replikv export"
+                    f" {self._startup.data_dir}' to export its data or 'replikv recover' to create a new cluster from"
+                    " it"
                 )
             error = UnavailableError(f"no backup was written: {exc}. With local=True, {advice}")
             raise with_cli_message(error, f"no backup was written: {cli_message(exc)}. With --local, {advice}") from exc
@@ -663,6 +666,6 @@ def check_token(token: object) -> tuple[int, int]:
         if type(session) is int and type(sequence) is int and 0 < session < 1 << 63 and 0 < sequence < 1 << 62:
             return session, sequence
     raise ConfigurationError(
-        f"{token!r} is not the token of a command: use OutcomeUnknownError.token, which is two integers; a membership"
-        " change has no token: see status().members"
+        f"{token!r} is not a command token; pass OutcomeUnknownError.token, which is a pair of integers. Membership"
+        " changes have no token; check status().members instead"
     )

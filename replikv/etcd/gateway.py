@@ -95,15 +95,15 @@ class EtcdGateway:
     ) -> None:
         if not isinstance(cluster, Cluster):
             raise ConfigurationError(
-                f"the first argument must be a replikv.Cluster, not {cluster!r:.100}: with one of replikv.aio or"
+                f"the first argument must be a replikv.Cluster, not {cluster!r:.100}; if you use replikv.aio or"
                 " replikv.blocking, import EtcdGateway from replikv.aio.etcd or replikv.blocking.etcd"
             )
         if isinstance(json, str):
-            raise ConfigurationError(f"json takes several prefixes: json=({json!r},)")
+            raise ConfigurationError(f"json must be a sequence of prefixes, not a single string; use json=({json!r},)")
         if isinstance(hosts, str):
-            raise ConfigurationError(f"hosts takes several names: hosts=({hosts!r},)")
+            raise ConfigurationError(f"hosts must be a sequence of names, not a single string; use hosts=({hosts!r},)")
         if type(token_ttl_s) not in (int, float) or not 0 < token_ttl_s < math.inf:
-            raise ConfigurationError(f"token_ttl_s must be a number of seconds above 0, not {token_ttl_s!r}")
+            raise ConfigurationError(f"token_ttl_s must be a positive number of seconds, not {token_ttl_s!r}")
         self._users = {} if users is None else parse_users(users)
         self._token_ttl_s = token_ttl_s
         self._hosts = tuple(hosts)
@@ -128,7 +128,7 @@ class EtcdGateway:
 
     async def __aenter__(self) -> Self:
         if self._context_manager is not None:
-            raise ConfigurationError("an EtcdGateway is entered once: make a new one to start again")
+            raise ConfigurationError("an EtcdGateway can be entered only once; create a new one to start again")
         self._context_manager = self._serving()
         await self._context_manager.__aenter__()
         return self
@@ -185,7 +185,7 @@ class EtcdGateway:
             listeners = await trio.open_tcp_listeners(self._port, host=self._host)
         except OSError as exc:
             raise AddressError(
-                exc.errno, f"the gateway for etcd's clients cannot listen at {self._listen_at}: {exc.strerror or exc}"
+                exc.errno, f"the etcd gateway cannot listen on {self._listen_at}: {exc.strerror or exc}"
             ) from exc
         hosts = [str(listener.socket.getsockname()[0]) for listener in listeners]
         port = listeners[0].socket.getsockname()[1]
@@ -201,13 +201,13 @@ class EtcdGateway:
         elif self._users:
             access = "clients with a name and a password"
         elif all(ipaddress.ip_address(host).is_loopback for host in hosts):
-            access = "every process of this machine"
+            access = "any process on this host"
         else:
             log.warning(
                 "etcd gateway open to everyone",
                 address=self._address,
                 encrypted=self._tls is not None,
-                advice="give it users=, or tls= with verify_mode = ssl.CERT_REQUIRED, or listen at 127.0.0.1",
+                advice="pass users=, or tls= with verify_mode = ssl.CERT_REQUIRED, or listen on 127.0.0.1",
             )
             return
         log.info("etcd gateway started", address=self._address, access=access, encrypted=self._tls is not None)
@@ -258,9 +258,7 @@ def _split(address: str) -> tuple[str, int]:
     """Split an address into host and port. Raise ConfigurationError if it is malformed."""
     host, _, port = address.rpartition(":")
     if not host or not port.isascii() or not port.isdigit() or int(port) > PORT_MAX:
-        raise ConfigurationError(
-            f"{address!r} is not an address to listen at: expected host:port, as in 127.0.0.1:2379"
-        )
+        raise ConfigurationError(f"{address!r} is not a valid listen address; expected host:port, as in 127.0.0.1:2379")
     return host.removeprefix("[").removesuffix("]"), int(port)
 
 

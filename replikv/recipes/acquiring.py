@@ -59,8 +59,8 @@ class Holders:
         if not self._tasks.isdisjoint([task] if user is None else user.enclosing):
             kind = "task" if user is None else user.kind
             raise RuntimeError(
-                f"this {kind} holds {self.contenders.prefix.rstrip('/')} already, or waits for it, and would wait for"
-                " itself: pass the result of the first block to the code that needs it"
+                f"this {kind} already holds or is waiting for {self.contenders.prefix.rstrip('/')}, so acquiring it"
+                " again would deadlock; pass the result of the outer block to the code that needs it"
             )
         self._tasks.add(task)
         try:
@@ -86,8 +86,8 @@ class Holders:
             task = next((other for other, (_, by) in self._blocks.items() if by is statement), task)
         if task not in self._blocks:
             raise RuntimeError(
-                f"this task does not hold {self.contenders.prefix.rstrip('/')}: only the task that has entered the"
-                " 'async with' block may leave it"
+                f"this task does not hold {self.contenders.prefix.rstrip('/')}; only the task that entered the 'async"
+                " with' block can exit it"
             )
         return self._blocks.pop(task)[0]
 
@@ -159,4 +159,4 @@ class Acquirable:
 
 def _check_free(entries: Sequence[Entry]) -> None:
     if entries:
-        raise trio.WouldBlock(f"another contender was first: {entries[-1].key}")
+        raise trio.WouldBlock(f"another contender is ahead in the queue: {entries[-1].key}")

@@ -53,7 +53,7 @@ class Elected:
         done = await self._store.txn([self.claim.fence], [put])
         if not done.succeeded:
             raise LeaseExpiredError(
-                f"this leadership was lost, its key {self.claim.key} does not exist any more: nothing was published;"
+                f"this leadership was lost (its key {self.claim.key} no longer exists), so nothing was published;"
                 " campaign again"
             )
         return done.revision

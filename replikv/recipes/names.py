@@ -11,8 +11,9 @@ def check_store(store: object) -> None:
     """Raise ConfigurationError unless the argument is a Store or a scope of one."""
     if not isinstance(store, Store):
         raise ConfigurationError(
-            f"the first argument of a recipe must be a store (cluster.store), not {store!r:.100}: with a Cluster of"
-            " replikv.aio or replikv.blocking, import the recipes from replikv.aio.recipes or replikv.blocking.recipes"
+            f"the first argument of a recipe must be a store (cluster.store), not {store!r:.100}; if you use"
+            " replikv.aio or replikv.blocking, import the recipes from replikv.aio.recipes or"
+            " replikv.blocking.recipes"
         )
 
 
@@ -25,7 +26,7 @@ def recipe_prefix(store: Store, recipe: str, name: str) -> str:
     check_store(store)
     if not issubclass(type(name), str) or not name or "/" in name:
         raise ConfigurationError(
-            f"a name in {recipe} must be a str that is not empty and has no '/', not {name!r:.100}:"
-            " to group names, use a scope of the store (store.scoped('group/'))"
+            f"names of {recipe} must be non-empty strings without '/', not {name!r:.100}; to group names, use a scope"
+            " of the store, such as store.scoped('group/')"
         )
     return f"{recipe}/{str.__str__(name)}/"  # str.__str__ returns the value of a string enum member

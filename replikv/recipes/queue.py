@@ -179,7 +179,7 @@ class Delivery:
             RuntimeError: The item has already been acknowledged.
         """
         if self.acknowledged:
-            raise RuntimeError(f"item {self.number} of queue {self._queue.name!r} was acknowledged already")
+            raise RuntimeError(f"item {self.number} of queue {self._queue.name!r} was already acknowledged")
         self._manual_ack = True
         if self._claim_guard is not None:
             self._claim_guard.cancel()  # otherwise deleting the claim would look like a loss and cancel the body
@@ -299,7 +299,7 @@ class Queue:
             last = await self._store.increment(self._number, len(items))
         except OutcomeUnknownError as exc:
             raise UnavailableError(
-                f"nothing was put into queue {self.name!r}, since the item got no number: {exc}; try again"
+                f"nothing was put into queue {self.name!r}, because no item number could be allocated: {exc}; try again"
             ) from exc
         numbers = range(last - len(items) + 1, last + 1)
         await self._store.update({f"{self._items}{n:020}": item for n, item in zip(numbers, items, strict=True)})
@@ -559,7 +559,7 @@ class Queue:
             number=int(number),
             deliveries=deliveries,
             error=error,
-            hint="dead_items() lists it, revive() puts it back",
+            hint="use dead_items() to inspect it and revive() to requeue it",
         )
 
     # -- acknowledgement -----------------------------------------------------------------------------------------------
@@ -571,8 +571,8 @@ class Queue:
         if not result.succeeded:
             delivery._lost = True
             raise LeaseExpiredError(
-                f"the claim of item {delivery.number} of queue {self.name!r} was lost before the item was acknowledged:"
-                " the item is delivered again"
+                f"the claim on item {delivery.number} of queue {self.name!r} was lost before the item was"
+                " acknowledged; the item will be delivered again"
             )
 
     # -- statistics ----------------------------------------------------------------------------------------------------

@@ -227,9 +227,9 @@ class Registration:
                 raise
         if not listed:
             raise LeaseExpiredError(
-                f"this registration of {self.address} for {self.service!r} is not listed now: either another one has"
-                " the address, or this process was cut off; it is listed again, with the new metadata, when the other"
-                " one has ended, or when the cluster can be reached"
+                f"this registration of {self.address} for {self.service!r} is not currently listed, because another"
+                " registration took over the address or this process was partitioned from the cluster; it will be"
+                " listed again, with the new metadata, once the other registration ends or the cluster is reachable"
             )
 
     @trio.lowlevel.enable_ki_protection
@@ -283,7 +283,8 @@ class Registration:
                         "service address taken over",
                         service=self.service,
                         address=self.address,
-                        reason="another registration lists it; this one is listed again when the other has ended",
+                        reason="another registration took over the address; this one will be listed again when that one"
+                        " ends",
                     )
                 await wait_changed(self._store, key, since=revision, wanted=lambda change: change.key == key)
 
@@ -350,8 +351,8 @@ class Balancer:
         endpoints = self._registry.resolve(self._service)
         if not endpoints:
             raise NoEndpointError(
-                f"the service {self._service!r} has no endpoint: wait for one with endpoint(), or check the name"
-                " (registry.services() lists all)"
+                f"the service {self._service!r} has no endpoints; wait for one with endpoint(), or check the name"
+                " against registry.services()"
             )
         self._store.check_thread()
         now = trio.current_time()

@@ -82,7 +82,7 @@ class Schedule:
     def __init__(self, cluster: Cluster, *, ttl_s: float = 5.0) -> None:
         if not isinstance(cluster, Cluster):
             raise ConfigurationError(
-                f"Schedule needs a replikv.Cluster, not {cluster!r:.100}: with one of replikv.aio or replikv.blocking,"
+                f"Schedule needs a replikv.Cluster, not {cluster!r:.100}; if you use replikv.aio or replikv.blocking,"
                 " import Schedule from replikv.aio.recipes or replikv.blocking.recipes"
             )
         check_seconds("ttl_s", ttl_s)
@@ -179,7 +179,9 @@ def _takes_run(function: object) -> bool:
             with contextlib.suppress(TypeError):
                 signature.bind(*range(count))
                 return bool(count)
-    raise ConfigurationError(f"a job is a function without yield that takes nothing or the run, not {function!r:.100}")
+    raise ConfigurationError(
+        f"a job must be a non-generator function that takes no arguments or a single Run, not {function!r:.100}"
+    )
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -34,7 +34,9 @@ class Every:
             check_seconds(name, number, or_zero=True)
         self._period_s = sum(number * unit for number, unit in zip(parts.values(), _UNITS.values(), strict=True))
         if not PERIOD_S_MIN <= self._period_s <= PERIOD_S_MAX:
-            raise ConfigurationError("every needs a time from a millisecond to 100 years, as in every(minutes=5)")
+            raise ConfigurationError(
+                "every() needs an interval between 1 millisecond and 100 years, such as every(minutes=5)"
+            )
         unit = next((name for name, length in _UNITS.items() if self._period_s % length == 0), "s")
         self.description = f"every {self._period_s / _UNITS[unit]:.10g} {unit}"
 
@@ -60,13 +62,13 @@ class Cron:
         try:
             import cronsim  # noqa: PLC0415 - the dependency is optional
         except ModuleNotFoundError as exc:
-            raise ConfigurationError("a cron line needs the package cronsim: pip install 'replikv[cron]'") from exc
+            raise ConfigurationError("cron schedules require the cronsim package: pip install 'replikv[cron]'") from exc
         try:
             self._zone = datetime.UTC if zone == "UTC" else zoneinfo.ZoneInfo(zone)
         except (LookupError, ValueError, TypeError, OSError) as exc:
             raise ConfigurationError(
-                f"there is no time zone {zone!r:.100}: write it as in 'Europe/Berlin'; a system without time zones"
-                " needs the package tzdata"
+                f"unknown time zone {zone!r:.100}; use a name like 'Europe/Berlin', and install the tzdata package if"
+                " this system has no time zone database"
             ) from exc
         fields = _NICKNAMES.get(str(line), str(line)).split()
         self._line = " ".join(fields)
@@ -77,8 +79,8 @@ class Cron:
             next(self._times(self._line, datetime.datetime.now(self._zone)))
         except (cronsim.CronSimError, ValueError, StopIteration) as exc:
             raise ConfigurationError(
-                f"{line!r:.100} is no cron line ({str(exc).lower() or 'it never comes'}): write minute, hour, day,"
-                " month and weekday, as in '0 3 * * *'"
+                f"{line!r:.100} is not a valid cron expression ({str(exc).lower() or 'it never matches'}); give the"
+                " minute, hour, day, month and weekday, as in '0 3 * * *'"
             ) from exc
         self.description = f"{self._line} {zone}"
 

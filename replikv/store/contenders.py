@@ -97,8 +97,8 @@ class Contenders:
     def __init__(self, store: Store, prefix: str, ttl_s: float) -> None:
         if not isinstance(store, Store):
             raise ConfigurationError(
-                f"Contenders needs the store of a replikv.Cluster, not {store!r:.100}: with one of replikv.aio or"
-                " replikv.blocking, import Contenders from there, too"
+                f"Contenders needs the store of a replikv.Cluster, not {store!r:.100}; if you use replikv.aio or"
+                " replikv.blocking, import Contenders from the same package"
             )
         self._store = store
         self._prefix = check_text("prefix", prefix)
@@ -246,7 +246,7 @@ class Contenders:
 
 def _lost(key: str, kind: Kind | None) -> LeaseExpiredError:
     reasons = {"delete": "was deleted by another process", "expire": "was deleted with its lease"}
-    reason = "does not exist any more" if kind is None else reasons[kind]
+    reason = "no longer exists" if kind is None else reasons[kind]
     return LeaseExpiredError(
-        f"the key {key!r} {reason}, so the lock or leadership that it represents is lost: enter the block again"
+        f"the key {key!r} {reason}, so the lock or leadership that it represents is lost; acquire it again"
     )

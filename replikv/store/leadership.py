@@ -99,7 +99,7 @@ class LeadershipRound(Generic[T]):
 def candidates(name: str) -> str:
     """Return the key prefix shared by all candidates for a leadership, including the current leader."""
     if not issubclass(type(name), str) or not name:
-        raise ConfigurationError(f"the name of a leadership must be a str that is not empty, not {name!r:.100}")
+        raise ConfigurationError(f"the name of a leadership must be a non-empty str, not {name!r:.100}")
     return PREFIX + str.__str__(name).replace("%", "%25").replace("/", "%2F") + "/"
 
 

@@ -257,7 +257,9 @@ class Lease(ProcessLocal):
     def _stop(self) -> None:
         """Mark the lease as lost and cancel the body, because the cluster is shutting down."""
         self._lose(
-            ClusterClosedError(f"the cluster was closed while lease {self.id} was held: it is not kept alive any more")
+            ClusterClosedError(
+                f"the cluster was closed while lease {self.id} was held, so the lease is no longer being renewed"
+            )
         )
 
     def _lose(self, loss: ReplikvError) -> None:
@@ -291,11 +293,11 @@ class Lease(ProcessLocal):
         cause = f"; {stall}" if stall else ""
         if isinstance(self._loss, LeaseExpiredError):
             return LeaseExpiredError(
-                f"lease {self.id} does not exist any more: another process has revoked it, or it has expired{cause}"
+                f"lease {self.id} no longer exists: it expired or was revoked by another process{cause}"
             )
         return self._loss or LeaseExpiredError(
-            f"lease {self.id} could not be kept alive: no leader has answered in the last"
-            f" {self._span_s * (1 - MARGIN):g} s; the cluster deletes its keys, if it has not done so yet{cause}"
+            f"lease {self.id} could not be kept alive: no leader responded in the last"
+            f" {self._span_s * (1 - MARGIN):g} s; the cluster will delete its keys if it has not already{cause}"
         )
 
 
@@ -327,10 +329,12 @@ def lease_id(lease: HeldLease | int | None) -> int:
         if not lease.remaining_s:
             if isinstance(lease, Lease) and isinstance(lease._loss, ClusterClosedError):
                 raise ClusterClosedError(str(lease._loss))
-            raise LeaseExpiredError(f"lease {lease.id} is over: its block has been left, or its time is up")
+            raise LeaseExpiredError(
+                f"lease {lease.id} is no longer held: its 'with' block has exited, or it has expired"
+            )
         return lease.id
     if type(lease) is not int or not 0 < lease < 1 << 64:
         raise ConfigurationError(
-            f"a lease is what 'async with store.lease() as lease' or grant_lease() gave, not {lease!r:.100}"
+            f"expected a lease from store.lease() or a lease ID from grant_lease(), not {lease!r:.100}"
         )
     return lease

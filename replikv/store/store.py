@@ -164,7 +164,7 @@ class Store(LocalReads):
         """
         if ttl_s is not None:
             if lease is not None:
-                raise ConfigurationError("a key has one lease: give either lease= or ttl_s=")
+                raise ConfigurationError("a key can have only one lease; pass either lease= or ttl_s=, not both")
             self._key(key), self._value(key, value)  # validate first, so that a bad put does not waste a lease
             lease = await self.grant_lease(ttl_s)
         if lease is KEEP:
@@ -210,7 +210,7 @@ class Store(LocalReads):
         an int.
         """
         if type(by) is not int:
-            raise EncodingError(f"increment adds an int, not {type(by).__qualname__}: {short_repr(by)}")
+            raise EncodingError(f"increment requires an int, not {type(by).__qualname__}: {short_repr(by)}")
         payload = commands.encode_increment(self._key(key), encode_value(by, self._value_bytes_max))
         total: int = decode_value(commands.decode_increment_result(await self._run(payload)).value)
         return total
@@ -286,7 +286,7 @@ class Store(LocalReads):
                 ``replikv.KEEP``), or the keys and values exceed ``settings.command_bytes_max`` bytes.
         """
         if not isinstance(mapping, Mapping):
-            raise EncodingError(f"update takes a mapping, not {type(mapping).__qualname__}: make it a dict")
+            raise EncodingError(f"update takes a mapping, not {type(mapping).__qualname__}; convert it to a dict")
         self._check_count(len(mapping))
         if lease is KEEP:
             if mapping:
@@ -611,14 +611,14 @@ class Store(LocalReads):
         await self._replicator.barrier()
         newest = self._keyspace().revision
         if revision > newest:
-            raise FutureRevisionError(f"revision {revision} is in the future: the newest is {newest}", newest)
+            raise FutureRevisionError(f"revision {revision} is in the future; the latest revision is {newest}", newest)
 
     def _check_retained(self, since: int | None) -> None:
         floor = self._keyspace().floor
         if since is not None and since < floor:
             raise CompactedError(
-                f"the changes since revision {since} are no longer retained, the history begins at {floor}:"
-                " read the present state, for example with snapshot=True",
+                f"the changes since revision {since} are no longer retained, because the history starts at revision"
+                f" {floor}; read the current state instead, for example with snapshot=True",
                 floor,
             )
 
@@ -704,12 +704,12 @@ class Store(LocalReads):
             return commands.decode_grant_result(await self._run(commands.encode_grant(ttl_ms)))
         if check_count("id", id, 1) > ID_MAX or id in NUMBERS:
             raise ConfigurationError(
-                f"the id of a lease must be from 1 to 2**63 - 1, except the 2**40 ids from 2**48 on, not {id}"
+                f"id must be from 1 to 2**63 - 1, excluding the 2**40 reserved lease IDs starting at 2**48, not {id}"
             )
         self.check_thread()
         await self._replicator.wait_commands(2)
         if not commands.decode_grant_chosen_result(await self._run(commands.encode_grant_chosen(id, ttl_ms))):
-            raise LeaseExistsError(f"there is a lease {id} already: choose another id, or revoke that lease first")
+            raise LeaseExistsError(f"lease {id} already exists; choose another ID, or revoke that lease first")
         return id
 
     async def keep_alive(self, lease: HeldLease | int) -> float:
@@ -833,13 +833,14 @@ class Store(LocalReads):
         limit = self._operations_max()
         if count > limit:
             raise ValueTooLargeError(
-                f"an update of {count} keys, at most {limit} are atomic: split it, or raise operations_per_command_max"
+                f"the update has {count} keys, but at most {limit} can be written atomically; split it, or raise"
+                " operations_per_command_max"
             )
 
     def _check_size(self, size: int) -> None:
         limit = self._settings.command_bytes_max
         if size > limit:
-            raise ValueTooLargeError(f"the command takes more than {limit} bytes: split it, or raise command_bytes_max")
+            raise ValueTooLargeError(f"the command is larger than {limit} bytes; split it, or raise command_bytes_max")
 
     async def _run(self, payload: bytes) -> bytes:
         result = await self._propose(MAP, payload)
@@ -852,4 +853,6 @@ def _check_beginning(since: int | None, snapshot: bool) -> None:
     if since is not None:
         check_count("since", since, 0)
         if snapshot:
-            raise ConfigurationError("snapshot=True begins with the present state, since= with the past: choose one")
+            raise ConfigurationError(
+                "snapshot=True starts from the current state and since= from a past revision; choose one"
+            )

@@ -226,7 +226,7 @@ class TypedStore(LocalReads, Generic[T]):
         If any value does not match the schema, nothing is written. See :meth:`Store.update`.
         """
         if not isinstance(mapping, Mapping):
-            raise EncodingError(f"update takes a mapping, not {type(mapping).__qualname__}: make it a dict")
+            raise EncodingError(f"update takes a mapping, not {type(mapping).__qualname__}; convert it to a dict")
         self._store._check_count(len(mapping))
         plain = {key: self._schema.encode(key, value) for key, value in mapping.items()}
         return await self._store.update(plain, lease=lease)
@@ -428,7 +428,9 @@ def _decoded(
 def _check_on_error(on_error: object) -> None:
     """Raise ConfigurationError unless ``on_error`` is None or a synchronous function."""
     if on_error is not None and (not callable(on_error) or inspect.iscoroutinefunction(on_error)):
-        raise ConfigurationError(f"on_error must be a plain function that takes a SchemaError, not {on_error!r:.100}")
+        raise ConfigurationError(
+            f"on_error must be a regular (non-async) function that takes a SchemaError, not {on_error!r:.100}"
+        )
 
 
 def _with_value(entry: Entry | None, value: T | None) -> TypedEntry[T] | None:
