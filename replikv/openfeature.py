@@ -99,7 +99,7 @@ class ReplikvProvider(AbstractProvider):
             if type(value) is int and float in kinds:
                 value = float(value)
         if type(value) not in kinds:
-            return _failed(default, ErrorCode.TYPE_MISMATCH, f"{key} is no {kinds[0].__name__}")
+            return _failed(default, ErrorCode.TYPE_MISMATCH, f"{key} is not of type {kinds[0].__name__}")
         return FlagResolutionDetails(value, reason=Reason.STATIC)
 
     async def _emit_changes(self, flags: replikv.Store) -> None:

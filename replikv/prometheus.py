@@ -32,36 +32,36 @@ class MetricSpec(NamedTuple):
 
 
 COUNTERS: Final = (
-    MetricSpec("proposals", "Commands of this peer's callers that were handed to the leader.", lambda m: m.proposals),
+    MetricSpec("proposals", "Commands from local callers that were submitted to the leader.", lambda m: m.proposals),
+    MetricSpec("failed_proposals", "Commands that failed with an error.", lambda m: m.failed_proposals),
     MetricSpec(
-        "failed_proposals", "Commands whose callers got an error instead of a result.", lambda m: m.failed_proposals
-    ),
-    MetricSpec(
-        "applied_commands", "Commands of all peers that this replica has applied.", lambda m: m.applied_commands
+        "applied_commands", "Commands from all peers that this replica has applied.", lambda m: m.applied_commands
     ),
     MetricSpec("leader_changes", "Terms in which this peer has seen a leader.", lambda m: m.leader_changes),
 )
 
 GAUGES: Final = (
-    MetricSpec("has_leader", "Whether this peer knows a leader.", lambda m: m.leader is not None),
-    MetricSpec("is_leader", "Whether this peer is the leader, as far as it knows.", lambda m: m.leader == m.node_id),
-    MetricSpec("term", "The term of Raft.", lambda m: m.term),
-    MetricSpec("commit_index", "The last entry that this peer knows to be committed.", lambda m: m.commit_index),
-    MetricSpec("applied_index", "The last entry that this replica has applied.", lambda m: m.applied_index),
-    MetricSpec("voters", "Members that vote.", lambda m: m.voters),
-    MetricSpec("learners", "Members that do not vote.", lambda m: m.learners),
+    MetricSpec("has_leader", "Whether this peer knows of a current leader.", lambda m: m.leader is not None),
+    MetricSpec("is_leader", "Whether this peer considers itself the leader.", lambda m: m.leader == m.node_id),
+    MetricSpec("term", "The current Raft term.", lambda m: m.term),
+    MetricSpec(
+        "commit_index", "Index of the last entry that this peer knows to be committed.", lambda m: m.commit_index
+    ),
+    MetricSpec("applied_index", "Index of the last entry that this replica has applied.", lambda m: m.applied_index),
+    MetricSpec("voters", "Number of voting members.", lambda m: m.voters),
+    MetricSpec("learners", "Number of non-voting members.", lambda m: m.learners),
     MetricSpec("unreachable_voters", "Voters that this peer cannot reach.", lambda m: m.unreachable_voters),
-    MetricSpec("log_entries", "Entries that are kept in the log.", lambda m: m.log_entries),
+    MetricSpec("log_entries", "Number of entries retained in the log.", lambda m: m.log_entries),
     MetricSpec("log_bytes", "Size of the entries in the log.", lambda m: m.log_bytes),
     MetricSpec("snapshot_bytes", "Size of the newest snapshot.", lambda m: m.snapshot_bytes),
     MetricSpec("state_bytes", "Size of the map.", lambda m: m.state_bytes),
-    MetricSpec("history_bytes", "Size of the kept history of the map.", lambda m: m.history_bytes),
-    MetricSpec("disk_free_bytes", "Free space on the disk of data_dir.", lambda m: m.disk_free_bytes),
-    MetricSpec("keys", "Keys of the map.", lambda m: m.keys),
+    MetricSpec("history_bytes", "Size of the map's retained history.", lambda m: m.history_bytes),
+    MetricSpec("disk_free_bytes", "Free space on the disk that holds data_dir.", lambda m: m.disk_free_bytes),
+    MetricSpec("keys", "Number of keys in the map.", lambda m: m.keys),
     MetricSpec("sessions", "Sessions in the replicated state.", lambda m: m.sessions),
-    MetricSpec("leases", "Leases that are granted.", lambda m: m.leases),
-    MetricSpec("watches", "Open watches and subscriptions of this process.", lambda m: m.watches),
-    MetricSpec("failing_backups", "Members whose last attempt at a backup failed.", lambda m: m.failing_backups),
+    MetricSpec("leases", "Number of active leases.", lambda m: m.leases),
+    MetricSpec("watches", "Open watches and subscriptions in this process.", lambda m: m.watches),
+    MetricSpec("failing_backups", "Members whose last backup attempt failed.", lambda m: m.failing_backups),
 )
 
 
@@ -86,19 +86,19 @@ class ClusterCollector(Collector):
 
     def describe(self) -> Iterator[Metric]:
         """Yield an empty family for each metric, so that the registry knows their names."""
-        yield _gauge("healthy", "Whether this process works: if not, restart it.")
-        yield _gauge("ready", "Whether this peer can serve.")
-        yield _gauge("problems", "Sentences of cluster.doctor(): each needs an operator.")
-        yield InfoMetricFamily("replikv_node", "The name of this peer.")
-        yield _histogram("commit_latency", "Time from a call until its result, for the oldest command of a batch.")
-        yield _histogram("log_sync", "Time of a write to the log on disk, with its sync.")
+        yield _gauge("healthy", "Whether this process is healthy. If not, restart it.")
+        yield _gauge("ready", "Whether this peer can serve requests.")
+        yield _gauge("problems", "Number of cluster.doctor() findings, each of which needs operator attention.")
+        yield InfoMetricFamily("replikv_node", "The node id of this peer.")
+        yield _histogram("commit_latency", "Time from call to result, measured for the oldest command in each batch.")
+        yield _histogram("log_sync", "Time taken to write to the on-disk log, including the sync.")
         for spec in COUNTERS:
             yield CounterMetricFamily(f"replikv_{spec.name}", spec.text)
         for spec in GAUGES:
             yield _gauge(spec.name, spec.text)
         yield GaugeMetricFamily(
             "replikv_member_lag_entries",
-            "Entries of the log that a member lacks. Only the leader knows.",
+            "Number of log entries that a member is missing. Reported only by the leader.",
             labels=["member"],
         )
 

@@ -234,8 +234,8 @@ class Settings:
         self._ascending("heartbeat_interval_s", "election_timeout_s")
         if round(self.election_timeout_s / self.heartbeat_interval_s) < 2:
             raise ConfigurationError(
-                f"election_timeout_s ({self.election_timeout_s}) must be at least two heartbeat_interval_s"
-                f" ({self.heartbeat_interval_s}): one lost heartbeat must not start an election"
+                f"election_timeout_s ({self.election_timeout_s}) must be at least twice heartbeat_interval_s"
+                f" ({self.heartbeat_interval_s}), so that one lost heartbeat does not start an election"
             )
         self._ascending("value_bytes_max", "command_bytes_max", "entry_bytes_max", "frame_bytes_max")
         self._ascending("message_bytes_max", "frame_bytes_max")

@@ -22,18 +22,18 @@ __all__ = ["exit_after_current_step", "exit_child", "forked_error", "unstarted_e
 def forked_error() -> ClusterClosedError:
     """Build the error raised by any use of the cluster in a forked child."""
     return ClusterClosedError(
-        "this process was forked from the one that runs the cluster, and cannot use the cluster of its parent: start a"
-        " cluster in each worker, after the fork (in gunicorn's post_worker_init, for example, or Celery's"
-        " worker_process_init); with workers=True, all workers of a machine may have the same arguments"
+        "this process was forked from the one that runs the cluster, and cannot use its parent's cluster: start a"
+        " cluster in each worker after the fork (for example, in gunicorn's post_worker_init or Celery's"
+        " worker_process_init); with workers=True, all workers on a host can use the same arguments"
     )
 
 
 def unstarted_error() -> ClusterClosedError:
     """Build the error raised when a cluster is used before it has started."""
     return ClusterClosedError(
-        "the cluster is not open yet: it was never started in this process, or its start has not ended; use it inside"
-        " its block, or after cluster.start(). If a hook of a server should start it, check that the hook runs: Celery"
-        " with --pool threads sends worker_init, and not worker_process_init (docs/workers.md)"
+        "the cluster is not open yet: it was never started in this process, or it is still starting; use it inside"
+        " its context manager, or after cluster.start(). If a server hook is supposed to start it, check that the"
+        " hook runs: Celery with --pool threads sends worker_init, not worker_process_init (docs/workers.md)"
     )
 
 
@@ -64,7 +64,7 @@ class _ExitAfterStep(trio.abc.Instrument):
     def after_task_step(self, task: trio.lowlevel.Task) -> None:
         exit_child(
             SystemExit(
-                f"the task {task.name!r} has forked, and the child process returned to the event loop of its parent:"
-                " end the child with os._exit(), or start it with multiprocessing or subprocess"
+                f"the task {task.name!r} forked, and the child process returned to its parent's event loop: exit the"
+                " child with os._exit(), or start it with multiprocessing or subprocess"
             )
         )

@@ -40,7 +40,7 @@ class ProcessLocal:
 
     def __reduce__(self) -> NoReturn:
         raise TypeError(
-            f"a {type(self).__name__} of replikv cannot be pickled or copied, since it belongs to this process: pass"
+            f"a replikv {type(self).__name__} cannot be pickled or copied, because it belongs to this process: pass"
             " plain data, such as dict(store.items()), or start a Cluster with workers=True in the other process"
         )
 

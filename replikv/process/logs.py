@@ -135,7 +135,7 @@ class Logger:
                     logging.raiseExceptions
                     and self._deduplicator.record(("logging has failed", describe(exc))) is not None
                 ):
-                    exc.add_note(f"a log line of replikv was lost by this error: {event}")
+                    exc.add_note(f"this error caused a replikv log line to be lost: {event}")
                     traceback.print_exception(exc)
 
     def _emit(self, level: str, event: str, fields: dict[str, object], error: BaseException | None) -> None:

@@ -34,10 +34,10 @@ def check_trio() -> None:
     """Raise WrongThreadError unless the caller is running under trio."""
     if not in_trio():
         if _get_running_loop() is not None:
-            hint = "in a program on asyncio, import everything from replikv.aio"
+            hint = "in an asyncio program, import everything from replikv.aio"
         else:
             hint = "start your program with trio.run(main), or import everything from replikv.blocking"
-        raise WrongThreadError(f"a Cluster of replikv runs in trio's event loop, and the caller does not: {hint}")
+        raise WrongThreadError(f"a replikv Cluster runs in trio's event loop, but the caller does not: {hint}")
 
 
 class LoopThread:
@@ -89,7 +89,7 @@ class LoopThread:
         if self.forked:
             return forked_error()
         return WrongThreadError(
-            "this cluster runs in another event loop than the caller: from a worker thread, call"
+            "this cluster runs in a different event loop from the caller: from a worker thread, call"
             " trio.from_thread.run(store.put, key, value), with trio_token= if trio did not start the thread;"
             " store[key], store.items() and other plain reads work in any thread"
         )
@@ -125,10 +125,10 @@ class LoopThread:
             self._token.run_sync_soon(lambda: results.put(capture(function)))
             return results.get(timeout=within_s).unwrap()
         except trio.RunFinishedError:
-            raise ClusterClosedError("the cluster is not open: its event loop has ended") from None
+            raise ClusterClosedError("the cluster is not open: its event loop has exited") from None
         except queue.Empty:
             silence = (
-                f"the event loop of this peer has not answered for {within_s:g} s: something blocks it, perhaps by"
+                f"this peer's event loop has not responded for {within_s:g} s: something is blocking it, perhaps by"
                 " waiting for this thread"
             )
             raise UnavailableError("; ".join(filter(None, (silence, self.stall_detector.stall(within_s))))) from None

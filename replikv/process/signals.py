@@ -57,7 +57,7 @@ class SignalHandlers:
     def __init__(self, signals: Sequence[int], handle: Callable[[], object]) -> None:
         if threading.current_thread() is not threading.main_thread():
             raise ConfigurationError(
-                "stop_on_signal() works in the main thread only, since no other thread gets signals: call it there"
+                "stop_on_signal() must be called from the main thread, because no other thread receives signals"
             )
         self._signals = signals or (signal.SIGTERM, signal.SIGINT)
         self._handle = handle

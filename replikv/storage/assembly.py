@@ -60,7 +60,7 @@ def find_owner(
         if replay is None:
             raise _corruption_error(directory / "wal", f"the log is missing, but {META_NAME} exists")
         if replay.identity != encode_owner(meta):
-            raise _corruption_error(directory / "wal", "it contains the log of another peer")
+            raise _corruption_error(directory / "wal", "it contains another peer's log")
         return meta
     if replay is None or replay.identity is None or replay.marker is None:
         return None
@@ -88,7 +88,7 @@ def assemble(directory: Path, replay: Replay, newest: SnapshotMetadata | None) -
         if snapshot is None or not _leads_to(replay, snapshot, marker):
             raise _corruption_error(
                 directory / "snapshots",
-                f"the log needs a snapshot at index {marker.index} or later, and there is none",
+                f"the log requires a snapshot at index {marker.index} or later, but there is none",
             )
     index, term = snapshot.index, snapshot.term
     first_index = replay.last_index - len(replay.entries) + 1
@@ -124,5 +124,8 @@ def _leads_to(replay: Replay, older: SnapshotMetadata, lost: SnapshotMetadata) -
 
 
 def _corruption_error(path: Path, problem: str) -> CorruptionError:
-    advice = "Restore the whole directory, or remove this peer from the cluster and let it join again with an empty one"
+    advice = (
+        "Restore the whole directory, or remove this peer from the cluster and let it join again with an empty"
+        " directory"
+    )
     return CorruptionError(f"{path} is damaged: {problem}. {advice}", str(path), 0)

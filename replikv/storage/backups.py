@@ -30,7 +30,7 @@ _FORMAT: Final = ChunkFormat(
     b"replikvB",
     1,
     "backup",
-    "take another copy of it, or an older backup",
+    "use another copy of this file, or an older backup",
     hashlib.sha256().digest_size,
 )
 _LENGTH: Final = struct.Struct(">Q")
@@ -73,7 +73,7 @@ class BackupWriter:
         self._filesystem = filesystem
         self._path = Path(path).absolute()
         if self._path.is_dir():
-            raise ConfigurationError(f"{self._path} is a directory: give the name of a file for the backup")
+            raise ConfigurationError(f"{self._path} is a directory; specify a file name for the backup")
         temporary = self._path.with_name(f"{self._path.name}.{uuid.uuid4().hex[:8]}{TEMPORARY_SUFFIX}")
         body = backup.encode()
         self._digest = _Digest()
@@ -114,13 +114,15 @@ class BackupReader:
         file = file or _open(self.path)
         if file.pread(1, 0) == b"{":
             file.close()
-            raise StorageError(f"{self.path} is an export, not a backup: 'replikv import' creates a cluster from it")
+            raise StorageError(
+                f"{self.path} is an export, not a backup; use 'replikv import' to create a cluster from it"
+            )
         self._file = ChunkFileReader(file, self.path, _FORMAT)
         try:
             self.backup = Backup.decode(self._file.body)
         except (ValueError, KeyError, TypeError, AttributeError) as exc:
             self._file.close()
-            raise self._file.corruption_error(0, f"its description is invalid: {exc}") from exc
+            raise self._file.corruption_error(0, f"its metadata is invalid: {exc}") from exc
 
     def __enter__(self) -> Self:
         return self
@@ -148,8 +150,8 @@ class BackupReader:
 def _open(path: Path) -> File:
     if path.is_dir():
         raise StorageError(
-            f"{path} is a directory, not a backup. If it is the data_dir of a stopped peer, 'replikv export'"
-            " writes its keys as lines of JSON"
+            f"{path} is a directory, not a backup. If it is the data_dir of a stopped peer, 'replikv export' can dump"
+            " its keys as JSON lines"
         )
     try:
         return OsFile(path, os.open(path, os.O_RDONLY | BINARY))

@@ -167,14 +167,14 @@ class ChunkFileReader:
     def _read_header(self) -> bytes:
         header = self._file.pread(_HEADER.size, 0)
         if len(header) < _HEADER.size:
-            raise self.corruption_error(0, "it is shorter than its head")
+            raise self.corruption_error(0, "it is shorter than its header")
         magic, version, length = _HEADER.unpack(header)
         if magic != self._format.magic or _HEADER.size + length + _CHECKSUM.size > self.size:
-            raise self.corruption_error(0, f"it does not begin like a {self._format.name}")
+            raise self.corruption_error(0, f"it does not start with a valid {self._format.name} header")
         body = self._file.pread(length + _CHECKSUM.size, _HEADER.size)
         self._checksum = zlib.crc32(body[:length], zlib.crc32(header))
         if (self._checksum,) != _CHECKSUM.unpack_from(body, length):
-            raise self.corruption_error(0, "the checksum of its head is wrong")
+            raise self.corruption_error(0, "the header checksum does not match")
         if version != self._format.version:
             raise StorageError(
                 f"{self._path} is a {self._format.name} in format {version}; this version of replikv reads format"
@@ -186,11 +186,11 @@ class ChunkFileReader:
     def _read_block(self, offset: int, checksum: int) -> tuple[int, bytes, int]:
         header = self._file.pread(_BLOCK.size, offset)
         if len(header) < _BLOCK.size:
-            raise self.corruption_error(offset, "the end of the file is missing")
+            raise self.corruption_error(offset, "the file is truncated")
         kind, length, expected = _BLOCK.unpack(header)
         if kind not in (_CHUNK, _TRAILER) or length > self.size - offset - _BLOCK.size:
-            raise self.corruption_error(offset, "no chunk begins here")
+            raise self.corruption_error(offset, "there is no valid chunk at this offset")
         data = self._file.pread(length, offset + _BLOCK.size)
         if zlib.crc32(data, checksum) != expected:
-            raise self.corruption_error(offset, "the checksum of a chunk is wrong")
+            raise self.corruption_error(offset, "a chunk checksum does not match")
         return kind, data, expected

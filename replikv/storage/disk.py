@@ -99,7 +99,7 @@ class DiskStorage(Storage):
         The call can be retried after StorageFullError. A crash at any point leaves the storage empty.
         """
         if self.identity is not None:
-            raise InternalError(f"{self._directory} belongs to {self.identity.node_id} already")
+            raise InternalError(f"{self._directory} already belongs to {self.identity.node_id}")
         self._expect_durable(snapshot)
         if snapshot.index > 0 and read_incarnation(self._filesystem, self._directory) is None:
             # Without this file, a crash before ``meta`` is written would look as if ``meta`` had been lost.
@@ -212,8 +212,8 @@ class DiskStorage(Storage):
         if missing:
             raise StorageError(
                 f"{missing[0]} was deleted, moved or replaced while this peer was running. Find the cause, such as a"
-                " cleaner of old files, and start the peer again. If its log is gone, restore the directory first, or"
-                " remove this peer from the cluster and let it join again with an empty one"
+                " cleanup job, and restart the peer. If its log is gone, restore the directory first, or remove this"
+                " peer from the cluster and let it join again with an empty directory"
             )
 
     @property
@@ -241,8 +241,8 @@ class DiskStorage(Storage):
             if not lock.try_lock():
                 raise DataDirInUseError(
                     f"the data directory {self._directory} is in use by another process, or by another Cluster object"
-                    " of this process: give each peer its own directory, or stop the other peer first; if several"
-                    " workers of a server, or a reloader, run this program, give the Cluster workers=True"
+                    " in this process: give each peer its own directory, or stop the other peer first; if this"
+                    " program runs in multiple server workers or under a reloader, pass workers=True to Cluster"
                 )
         except BaseException:
             lock.close()
@@ -302,7 +302,7 @@ class DiskStorage(Storage):
     def _expect_durable(self, snapshot: SnapshotMetadata) -> None:
         newest = self._snapshots.newest
         if snapshot.index > (0 if newest is None else newest.index):
-            raise InternalError(f"the log cannot begin after {snapshot.index}: the newest snapshot is {newest}")
+            raise InternalError(f"the log cannot start after {snapshot.index}: the newest snapshot is {newest}")
 
     def _initialized(self) -> Wal:
         if self._wal is None:

@@ -292,7 +292,7 @@ class OsFileSystem(FileSystem):
         except StorageError:
             raise
         except OSError as error:
-            raise storage_error("make the directory", path, error) from error
+            raise storage_error("create the directory", path, error) from error
 
     def sync_directory(self, path: Path) -> None:
         """Implement :meth:`FileSystem.sync_directory`."""
@@ -360,34 +360,34 @@ def storage_error(attempt: str, path: Path, error: OSError) -> StorageError:
         return StorageFullError(f"{reason}; free some space on that disk. No data was lost")
     if error.errno in _NO_DESCRIPTOR:
         return NoDescriptorError(
-            f"{reason}; the application has opened as many files as the process may: close some, or raise the limit"
-            " (ulimit -n, or LimitNOFILE= of systemd). No data was lost"
+            f"{reason}; the process has reached its open file limit: close some files, or raise the limit (ulimit -n,"
+            " or LimitNOFILE= in systemd). No data was lost"
         )
     if error.errno == errno.EFBIG:
         return StorageError(
-            f"{reason}; the file would exceed the size limit: raise the limit of the process (ulimit -f, or LimitFSIZE="
-            " of systemd), or that of the file system, then restart this peer"
+            f"{reason}; the file would exceed the size limit: raise the process's limit (ulimit -f, or LimitFSIZE= in"
+            " systemd) or the file system's limit, then restart this peer"
         )
     if error.errno == errno.EROFS:
         return StorageError(
-            f"{reason}; the file system is mounted read-only, or the kernel has made it so after an error of the disk:"
-            " check the mount and the kernel's log, then restart this peer"
+            f"{reason}; the file system is mounted read-only, or the kernel remounted it read-only after a disk error:"
+            " check the mount and the kernel log, then restart this peer"
         )
     if error.errno in _DENIED:
         denied = path if os.path.lexists(path) and not os.access(path, os.R_OK | os.W_OK) else path.parent
         return StorageError(
-            f"{reason}; the process must be able to read and write {denied}: change its permissions, or its owner"
+            f"{reason}; the process must be able to read and write {denied}: change its permissions or owner"
         )
     if error.errno in _WRONG_PATH:
-        return StorageError(f"{reason}; check the path: a part of it is missing, or is not a directory")
-    return StorageError(f"{reason}; check the disk and the kernel's log before you restart this peer")
+        return StorageError(f"{reason}; check the path: one of its components is missing or is not a directory")
+    return StorageError(f"{reason}; check the disk and the kernel log before you restart this peer")
 
 
 def directory_sync_error(path: Path, error: OSError) -> StorageError:
     """Build the StorageError for a failed directory sync, which is fatal even if the cause is a full disk."""
     if error.errno in _FULL | _NO_DESCRIPTOR:
         return StorageError(
-            f"cannot sync the directory {path}: {error.strerror or error}; a failed sync is not repeated: remove the"
+            f"cannot sync the directory {path}: {error.strerror or error}; a failed sync cannot be retried: fix the"
             " cause, then restart this peer"
         )
     return storage_error("sync the directory", path, error)

@@ -42,7 +42,7 @@ class VolatileStorage(Storage):
     def initialize(self, identity: Identity, snapshot: SnapshotMetadata) -> None:
         """Implement :meth:`Storage.initialize`. If the snapshot's index is above 0, it must be committed first."""
         if self.identity is not None:
-            raise InternalError(f"this storage belongs to {self.identity.node_id} already")
+            raise InternalError(f"this storage already belongs to {self.identity.node_id}")
         self._expect_covered(snapshot.index)
         self.image.install(snapshot)
         self.image.hard_state = HardState(snapshot.term, NO_NODE, snapshot.index)

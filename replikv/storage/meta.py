@@ -139,5 +139,5 @@ def _checksum(line: bytes) -> bytes:
 def _corruption_error(path: Path, problem: str) -> CorruptionError:
     advice = "Remove this peer from the cluster, and let it join again with an empty directory"
     if path.name == META_NAME:
-        advice = "Check the disk, and delete this file: the next start writes it again from the log"
+        advice = "Check the disk and delete this file; the next startup recreates it from the log"
     return CorruptionError(f"{path} is damaged at byte 0: {problem}. {advice}", str(path), 0)

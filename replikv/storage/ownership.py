@@ -48,6 +48,5 @@ def _change_owner(directory: Path, user: int, group: int) -> None:
                 os.chown(name, user, group, dir_fd=handle, follow_symlinks=False)
     except OSError as exc:
         raise StorageError(
-            f"cannot change the owner of the files in {directory} to the user id {user}: {exc.strerror or exc}; use"
-            " chown"
+            f"cannot change the owner of the files in {directory} to user id {user}: {exc.strerror or exc}; use chown"
         ) from exc

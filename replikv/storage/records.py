@@ -92,7 +92,7 @@ def decode_records(payload: bytes) -> Iterator[Record]:
                 raise ValueError(f"a record of {length} bytes does not fit into its frame")
             yield _decode(kind, payload, start, position)
         except (struct.error, LookupError, TypeError, InternalError) as error:
-            raise ValueError(f"a record that cannot be read: {error}") from error
+            raise ValueError(f"cannot decode a record: {error}") from error
 
 
 def pack_snapshot(snapshot: SnapshotMetadata) -> bytes:
@@ -127,4 +127,4 @@ def _decode(kind: int, payload: bytes, start: int, end: int) -> Record:
         case RecordKind.IDENTITY:
             return payload[start:end]
         case _:
-            raise ValueError(f"a record of the unknown kind {kind}: a newer version may have written it")
+            raise ValueError(f"a record has the unknown kind {kind}; it may have been written by a newer release")

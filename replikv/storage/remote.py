@@ -57,7 +57,7 @@ class RemoteFileSystem(FileSystem):
         self._name = name
         self._protocol = url.partition("://")[0]
         if self._protocol not in {*fsspec.available_protocols(), *fsspec.registry}:
-            raise ConfigurationError(f"the backup location {name} has a protocol that fsspec does not know")
+            raise ConfigurationError(f"the backup location {name} uses a protocol that fsspec does not support")
         self._connection: _Connection | None = None
 
     @contextlib.contextmanager

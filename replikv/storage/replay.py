@@ -118,10 +118,10 @@ class LogScan:
             self.sequence, self.previous = header.frame_sequence, header.previous
             self.replay.begin(header.first_index - 1)
         elif header.sequence != (expected := self.segments[-1].header.sequence + 1):
-            raise _corruption_error(path, 0, f"segment {expected} is missing before it")
+            raise _corruption_error(path, 0, f"the preceding segment {expected} is missing")
         elif (header.frame_sequence, header.previous) != (self.sequence, self.previous):
             before = self.segments[-1].path
-            raise _corruption_error(before, self.offset, f"frames are missing here, before those of {path.name}")
+            raise _corruption_error(before, self.offset, f"frames are missing between here and {path.name}")
         segment = Segment(path, header)
         self.segments.append(segment)
         self.offset, self.last_frame = FRAMES_START, b""
@@ -132,14 +132,14 @@ class LogScan:
         self.tail = classify_tail(data, self.offset, self.sequence, self.previous)
         if self.tail is Tail.DAMAGED or not (last or self.tail is Tail.CLEAN):
             raise _corruption_error(
-                path, self.offset, f"frame {self.sequence} is damaged: it was synced, and has changed since"
+                path, self.offset, f"frame {self.sequence} is damaged: it has changed since it was synced"
             )
 
     def _read_frame(self, segment: Segment, payload: bytes) -> None:
         try:
             for number, record in enumerate(decode_records(payload)):
                 if self.offset == FRAMES_START and number == 0 and not isinstance(record, bytes):
-                    raise ValueError("the segment does not begin with the identity of its peer")
+                    raise ValueError("the segment does not start with its peer's identity")
                 if isinstance(record, Entry):
                     segment.last_index = max(segment.last_index, record.index)
                     self.entries += 1
@@ -201,7 +201,7 @@ def sync(file: File) -> None:
 
 def failed_sync(error: StorageFullError) -> StorageError:
     """Build the fatal error for a sync that failed because the disk was full."""
-    return StorageError(f"{error}; a failed sync is not repeated: restart this peer")
+    return StorageError(f"{error}; a failed sync cannot be retried: restart this peer")
 
 
 def _corruption_error(path: Path, offset: int, problem: str) -> CorruptionError:

@@ -66,7 +66,7 @@ class SegmentHeader(NamedTuple):
         """
         header = data[: _HEADER.size]
         if len(data) < FRAMES_START or (zlib.crc32(header),) != _CHECKSUM.unpack_from(data, _HEADER.size):
-            raise CorruptionError(f"{path} is damaged at byte 0: its head is invalid", str(path), 0)
+            raise CorruptionError(f"{path} is damaged at byte 0: its header is invalid", str(path), 0)
         magic, version, *fields = _HEADER.unpack(header)
         if magic != _MAGIC or version != FORMAT:
             raise StorageError(
@@ -76,15 +76,17 @@ class SegmentHeader(NamedTuple):
         found = cls(*fields)
         if found.name != path.name:
             raise CorruptionError(
-                f"{path} is damaged at byte 0: by its head, its name must be {found.name}", str(path), 0
+                f"{path} is damaged at byte 0: according to its header, its name must be {found.name}", str(path), 0
             )
         if found.length != len(data):
             offset = min(found.length, len(data))
-            problem = f"it has {len(data)} bytes, but was created with {found.length}, so it was cut or extended"
+            problem = f"it has {len(data)} bytes, but was created with {found.length}, so it was truncated or extended"
             raise CorruptionError(f"{path} is damaged at byte {offset}: {problem}", str(path), offset)
         if data[_HEADER.size + _CHECKSUM.size : FRAMES_START].strip(b"\0"):
             offset = _HEADER.size + _CHECKSUM.size
-            raise CorruptionError(f"{path} is damaged at byte {offset}: the head must end in zeros", str(path), offset)
+            raise CorruptionError(
+                f"{path} is damaged at byte {offset}: the header padding is not zero", str(path), offset
+            )
         return found
 
 

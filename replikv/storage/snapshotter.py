@@ -141,7 +141,9 @@ class SnapshotReader:
         try:
             self.metadata = SnapshotMetadata(*unpack_snapshot(self._file.body))
             if _name(self.metadata) != path.name:
-                raise self._file.corruption_error(0, f"by its head, its name must be {_name(self.metadata)}")
+                raise self._file.corruption_error(
+                    0, f"according to its header, its name must be {_name(self.metadata)}"
+                )
         except BaseException:
             self._file.close()
             raise

@@ -111,7 +111,7 @@ class IoUring:
             _busy.discard(self)
             return False
         if taken != 2:
-            raise OSError(errno.EIO, "the kernel began to write, but will not sync")
+            raise OSError(errno.EIO, "the kernel accepted the write but not the sync")
         return True
 
     @property

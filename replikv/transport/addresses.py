@@ -33,7 +33,7 @@ def parse_address(text: str, *, listening: bool = False) -> Address:
     """
     if "://" in text:
         rest = text.partition("://")[2].partition("/")[0]
-        raise ConfigurationError(f"address {text!r} is a URL, but peers do not speak HTTP: write only {rest!r}")
+        raise ConfigurationError(f"address {text!r} is a URL, but peers do not use HTTP; write only {rest!r}")
     host, colon, port_text = text.rpartition(":")
     if not colon or not host:
         raise ConfigurationError(f"address {text!r} lacks a host or a port: {EXPECTED}")
@@ -50,8 +50,8 @@ def parse_address(text: str, *, listening: bool = False) -> Address:
     address = Address(_ipv6(text, host[1:-1]) if bracketed else _name(text, host), port)
     if not listening and address.host in ANY_HOST:
         raise ConfigurationError(
-            f"address {text!r} stands for all interfaces of a machine, so other peers cannot dial it: set address= to"
-            f" an address where they reach this peer, and listen={text!r}"
+            f"address {text!r} is a wildcard for all interfaces, so other peers cannot dial it: set address= to an"
+            f" address at which they can reach this peer, and listen={text!r}"
         )
     return address
 
@@ -89,7 +89,9 @@ def _name(text: str, host: str) -> str:
         )
         raise ConfigurationError(f"address {text!r} has {what}: {EXPECTED}")
     if not host.isprintable() or any(character in " /@[]?#" for character in host):
-        raise ConfigurationError(f"address {text!r} has characters that a host name cannot have: {EXPECTED}")
+        raise ConfigurationError(
+            f"address {text!r} contains characters that are not allowed in a host name: {EXPECTED}"
+        )
     try:
         host.encode("idna")  # getaddrinfo does this too, but would raise UnicodeError only when dialing
     except UnicodeError as exc:

@@ -113,7 +113,7 @@ class SharedSecret:
             raise ConfigurationError(f"secret must be str, bytes or a list of those, not {type(secret).__name__}")
         if not 1 <= len(alternatives) <= SECRETS_MAX:
             raise ConfigurationError(
-                f"secret= has {len(alternatives)} secrets: give one, or up to {SECRETS_MAX} while it is changed"
+                f"secret= has {len(alternatives)} secrets: pass one, or up to {SECRETS_MAX} during rotation"
             )
         self._secrets = tuple(map(_as_bytes, alternatives))
 
@@ -129,7 +129,7 @@ class SharedSecret:
         lines = [line for line in text.splitlines() if line.strip()]
         if not lines:
             raise ConfigurationError(
-                f"{SECRET_VARIABLE} is set, but empty. Give it a secret, or unset it to run without one"
+                f"{SECRET_VARIABLE} is set, but empty. Set it to a secret, or unset it to run without one"
             )
         try:
             return cls(lines)
@@ -169,8 +169,8 @@ def _as_bytes(secret: str | bytes) -> bytes:
         raise ConfigurationError("secret has characters that UTF-8 cannot encode: pass it as bytes") from exc
     if len(data) < SECRET_BYTES_MIN:
         raise ConfigurationError(
-            f"secret has {len(data)} bytes, but needs at least {SECRET_BYTES_MIN} random ones:"
-            " secrets.token_urlsafe(32) creates one"
+            f"secret has {len(data)} bytes, but needs at least {SECRET_BYTES_MIN} random bytes; generate one with"
+            " secrets.token_urlsafe(32)"
         )
     return data
 
@@ -210,6 +210,6 @@ class MacFrameDecoder(FrameDecoder):
         frame = signed[:-MAC_BYTES]
         mac = hmac.digest(self._key, _SEQUENCE.pack(self._count) + frame, "sha256")[:MAC_BYTES]
         if not hmac.compare_digest(mac, signed[-MAC_BYTES:]):
-            raise ProtocolError(f"frame {self._count} of this connection was changed in transit: its seal is invalid")
+            raise ProtocolError(f"frame {self._count} of this connection was changed in transit: its MAC is invalid")
         self._count += 1
         return frame

@@ -51,14 +51,14 @@ def listen_failure(address: Address, exc: OSError) -> str:
         return f"the name {address.host} cannot be resolved ({exc.strerror}); check its spelling"
     if exc.errno == errno.EADDRINUSE:
         return (
-            "the port is taken, by another process or by another peer of this process; stop that one ('ss -ltnp' shows"
-            " it), or give this peer another port; if several workers of a server, or a reloader, run this program,"
-            " give the Cluster workers=True"
+            "the port is taken by another process, or by another peer in this process; stop it (find it with 'ss"
+            " -ltnp'), or give this peer a different port; if this program runs in multiple server workers or under a"
+            " reloader, pass workers=True to Cluster"
         )
     if exc.errno == errno.EADDRNOTAVAIL:
         return (
-            "this machine does not have that address; set listen= to an address of this machine, and address= to the"
-            " one that other peers dial"
+            "this host does not have that address; set listen= to one of this host's addresses, and address= to the"
+            " address that other peers dial"
         )
     if exc.errno == errno.EACCES:
         return f"this process has no permission to bind port {address.port}; choose a port from 1024 up"

@@ -43,4 +43,4 @@ def expiry_warning(owner: str, validity: Validity, now: float) -> str | None:
     if left_s <= 0:
         return f"the certificate of {owner} has expired ({until}), so other peers reject it: load a new one"
     left = f"{left_s / DAY_S:.0f} days" if left_s >= 2 * DAY_S else f"{left_s / 3600:.1f} hours"
-    return f"the certificate of {owner} expires in {left} ({until}): load a new one into its SSL contexts before that"
+    return f"the certificate of {owner} expires in {left} ({until}): load a new one into its SSL contexts before then"

@@ -169,10 +169,12 @@ class Connection:
                 break
             data = await self._receive_raw(RECEIVE_BYTES_MAX)
             if not data:
-                raise ConnectionLostError(f"the other side closed the connection during the {TLS} handshake")
+                raise ConnectionLostError(f"the remote peer closed the connection during the {TLS} handshake")
             if data.startswith(MAGIC, HEADER_BYTES):
                 await self.send(REFUSAL_WITHOUT_TLS)
-                raise UnauthenticatedError(f"this peer uses {TLS}, and the other side does not: configure both alike")
+                raise UnauthenticatedError(
+                    f"this peer uses {TLS}, but the remote peer does not: configure both the same way"
+                )
             error = session.do_handshake(data)
         self._tls = session
         self._plain = session.decrypt(b"") or b""  # data that arrived with the last handshake message
@@ -198,7 +200,9 @@ class Connection:
             if header.startswith(TLS_RECORDS):
                 if self._tls is None:
                     await self.send(TLS_ALERT)
-                raise UnauthenticatedError(f"the other side uses {TLS}, and this peer does not: configure both alike")
+                raise UnauthenticatedError(
+                    f"the remote peer uses {TLS}, but this peer does not: configure both the same way"
+                )
             outgoing = handshake.receive(await self._receive_exactly(frame_length(header, HANDSHAKE_BYTES_MAX)))
 
     def certificate_mismatch(self, hello: Hello) -> str | None:
@@ -238,7 +242,7 @@ class Connection:
         if not (handshake.unauthenticated or nameless):
             return (DeclinedError if handshake.declined else RefusedError)(reason)
         return UnauthenticatedError(
-            reason if handshake.declined else f"the other side rejects us without authenticating itself: {reason}"
+            reason if handshake.declined else f"the remote peer rejected us without authenticating itself: {reason}"
         )
 
     async def _receive_some(self, bytes_max: int) -> bytes:
@@ -250,7 +254,7 @@ class Connection:
             if plain is None:
                 return b""
             if not data and not plain:
-                raise ConnectionLostError("the connection ended without the closing alert of TLS")
+                raise ConnectionLostError("the connection was closed without a TLS close_notify alert")
             self._plain = plain
         taken, self._plain = self._plain[:bytes_max], self._plain[bytes_max:]
         return taken
@@ -277,7 +281,7 @@ class Connection:
         while len(received) < count:
             data = await self._receive_some(count - len(received))
             if not data:
-                raise ConnectionLostError("the other side closed the connection during the handshake")
+                raise ConnectionLostError("the remote peer closed the connection during the handshake")
             received += data
         return received
 
@@ -285,7 +289,7 @@ class Connection:
 def _describe(exc: Exception) -> str:
     cause = exc if isinstance(exc, OSError) else exc.__cause__
     if isinstance(cause, OSError) and cause.errno == errno.ETIMEDOUT:
-        return "the other side has not answered for too long"
+        return "the remote peer stopped responding"
     return str(cause or exc) or "the connection broke"
 
 
@@ -304,7 +308,7 @@ class StreamChannel(Channel):
         """Send one frame, waiting if the remote peer is slow."""
         self._check_open()
         if len(frame) > self._frame_bytes_max:
-            raise InternalError(f"a frame of {len(frame)} bytes for a channel is over {self._frame_bytes_max}")
+            raise InternalError(f"a channel frame of {len(frame)} bytes exceeds the limit of {self._frame_bytes_max}")
         try:
             await self._connection.send(self._connection.encode([frame]))
         except PeerConnectionError as exc:
@@ -318,7 +322,7 @@ class StreamChannel(Channel):
                 data = await self._connection.receive()
                 self._ready.extend(self._decoder.feed(data))
                 if not data and not self._decoder.at_boundary:
-                    raise ProtocolError("the channel ended within a frame")
+                    raise ProtocolError("the channel was closed in the middle of a frame")
             except PeerConnectionError as exc:
                 raise self._failure(exc) from exc
             if not data:
@@ -332,7 +336,7 @@ class StreamChannel(Channel):
 
     def _check_open(self) -> None:
         if self._closed:
-            raise trio.ClosedResourceError("this channel was closed by this side")
+            raise trio.ClosedResourceError("this channel was closed locally")
 
     def _failure(self, error: PeerConnectionError) -> Exception:
         """Return ClosedResourceError if the channel was closed locally, and BrokenResourceError otherwise.
@@ -340,5 +344,5 @@ class StreamChannel(Channel):
         A channel that was closed because ``Transport.run`` exited counts as broken.
         """
         if self._closed:
-            return trio.ClosedResourceError("this channel was closed by this side")
+            return trio.ClosedResourceError("this channel was closed locally")
         return trio.BrokenResourceError(str(error))

@@ -65,7 +65,7 @@ class Dialer:
                 attempts.connected.close()
             raise
         if attempts.connected is None:
-            message = f"no address of {host} answers on port {port}"
+            message = f"cannot connect to any address of {host} on port {port}"
             raise OSError(message) from ExceptionGroup(message, attempts.errors)
         return trio.SocketStream(attempts.connected)
 

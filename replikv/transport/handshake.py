@@ -102,8 +102,8 @@ def _encode(kind: str, fields: dict[str, Any]) -> bytes:
     body = MAGIC + cbor2.dumps({"kind": kind, **fields}, canonical=True)
     if len(body) > HANDSHAKE_BYTES_MAX:
         raise ConfigurationError(
-            f"the {kind} of the handshake has {len(body)} bytes, more than {HANDSHAKE_BYTES_MAX}:"
-            f" shorten the node id, the address or the attributes"
+            f"the handshake {kind} is {len(body)} bytes, which exceeds the limit of {HANDSHAKE_BYTES_MAX}: shorten the"
+            " node id, the address or the attributes"
         )
     return encode_frames([body])
 
@@ -127,7 +127,7 @@ def _decode(body: bytes) -> tuple[str, dict[str, Any]]:
     except Exception as exc:  # hostile input can cause any decoder error, and must not crash this peer
         raise ProtocolError(f"a handshake frame is not plain CBOR: {exc}") from exc
     if stream.tell() != len(body) - len(MAGIC):
-        raise ProtocolError("a handshake frame has bytes after its CBOR")
+        raise ProtocolError("a handshake frame has trailing bytes after its CBOR data")
     if type(fields) is not dict:
         raise ProtocolError("a handshake frame is not a CBOR map")
     return _field(fields, "kind", str), fields
@@ -136,7 +136,7 @@ def _decode(body: bytes) -> tuple[str, dict[str, Any]]:
 def _field(fields: dict[str, Any], name: str, kind: type[T]) -> T:
     value = fields.get(name)
     if type(value) is not kind:  # not isinstance(), which accepts a bool as an int
-        raise ProtocolError(f"a handshake frame has a {name!r} that is not of the type {kind.__name__}")
+        raise ProtocolError(f"the {name!r} field of a handshake frame is not of type {kind.__name__}")
     return value
 
 
@@ -178,7 +178,9 @@ def _hello(fields: dict[str, Any]) -> Hello:
         attributes=attributes,
     )
     if hello.protocol_min > hello.protocol_max:
-        raise ProtocolError(f"a handshake frame has the versions {hello.protocol_min} to {hello.protocol_max}")
+        raise ProtocolError(
+            f"a handshake frame has the invalid version range {hello.protocol_min} to {hello.protocol_max}"
+        )
     return hello
 
 
@@ -190,7 +192,10 @@ def _reason(fields: dict[str, Any]) -> str:
 
 REFUSAL_WITHOUT_TLS: Final = _encode(
     "refusal",
-    {"reason": f"this peer uses {TLS}, and the one that dialed it does not: configure both alike", "auth": "tls"},
+    {
+        "reason": f"this peer uses {TLS}, but the peer that dialed it does not: configure both the same way",
+        "auth": "tls",
+    },
 )
 """The unencrypted refusal that a TLS peer sends to a plaintext peer."""
 
@@ -250,7 +255,7 @@ class Handshake(abc.ABC):
             self._on_refusal(fields)
             return None
         if got != kind:
-            raise ProtocolError(f"a handshake frame is of the kind {got!r}, but {kind!r} was expected")
+            raise ProtocolError(f"received a {got!r} handshake frame, but {kind!r} was expected")
         return fields
 
     def _on_refusal(self, fields: dict[str, Any]) -> None:
@@ -286,20 +291,24 @@ class Handshake(abc.ABC):
         self.version = min(ours.protocol_max, theirs.protocol_max)
         if self.version < max(ours.protocol_min, theirs.protocol_min):
             return (
-                f"{ours.node_id} supports the peer protocol versions {ours.protocol_min} to {ours.protocol_max},"
-                f" {theirs.node_id} {theirs.protocol_min} to {theirs.protocol_max}: upgrade the older one"
+                f"{ours.node_id} supports peer protocol versions {ours.protocol_min} to {ours.protocol_max}, but"
+                f" {theirs.node_id} supports {theirs.protocol_min} to {theirs.protocol_max}: upgrade the older peer"
             )
         if auth != self._auth:
             self.unauthenticated = True
             return (
-                f"{ours.node_id} {AUTHENTICATES_BY} {self._auth!r}, {theirs.node_id} by {auth!r}: configure both alike"
+                f"{ours.node_id} {AUTHENTICATES_BY} {self._auth!r}, {theirs.node_id} by {auth!r}: configure both the"
+                " same way"
             )
         if self._secrets is not None and (len(nonce) != NONCE_BYTES or nonce == self._nonce):
-            raise ProtocolError(f"the nonce has {len(nonce)} bytes, or is a copy of ours")
+            raise ProtocolError(f"the nonce has the wrong length ({len(nonce)} bytes) or is a copy of ours")
         if self.purpose not in PURPOSES:
-            return f"{ours.node_id} does not know the purpose {self.purpose!r} of a connection"
+            return f"{ours.node_id} does not recognize the connection purpose {self.purpose!r}"
         if ours.node_id == theirs.node_id and self.purpose != CALL:  # the join protocol detects duplicate ids
-            return f"{ours.node_id} is the node id of both sides: give each peer its own, and do not dial this peer"
+            return (
+                f"{ours.node_id} is the node id of both sides: give each peer a unique id, and make sure that no peer"
+                " dials itself"
+            )
         return None
 
     def _remote(self) -> Hello:
@@ -307,7 +316,10 @@ class Handshake(abc.ABC):
         return self.theirs
 
     def _no_common_secret(self) -> str:
-        return f"{self._ours.node_id} and {self._remote().node_id} do not know the {SAME_SECRET}: configure both alike"
+        return (
+            f"{self._ours.node_id} and {self._remote().node_id} do not know the {SAME_SECRET}: configure both the same"
+            " way"
+        )
 
     def _proof(self, label: Label) -> bytes:
         return _encode("proof", {"proof": tag(self._secret, label, self._transcript) if self._secret else b""})
@@ -315,7 +327,7 @@ class Handshake(abc.ABC):
     @staticmethod
     def _check_empty(proof: bytes) -> None:
         if proof:
-            raise ProtocolError(f"the authentication is {AUTH_NONE!r}, but the other side sent a proof")
+            raise ProtocolError(f"the authentication mechanism is {AUTH_NONE!r}, but the remote peer sent a proof")
 
 
 class Initiator(Handshake):
@@ -353,7 +365,7 @@ class Initiator(Handshake):
             return self._on_proof(proof, self._secrets)
         else:
             if self._secrets.known(Label.ADMITTED, self._transcript, proof) != self._secret:
-                raise ProtocolError("the responder has admitted us with an invalid proof")
+                raise ProtocolError("the responder admitted us with an invalid proof")
             self.keys = (
                 tag(self._secret, Label.FRAMES_OF_DIALER, self._transcript),
                 tag(self._secret, Label.FRAMES_OF_RESPONDER, self._transcript),

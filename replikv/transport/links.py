@@ -62,14 +62,14 @@ class Backoff:
 def admit_expected(receiver: Receiver, node_id: str, address: str, hello: Hello) -> str | None:
     """Return a reason to reject a dialed peer, or None if it has the expected node id and the receiver admits it."""
     if hello.node_id != node_id:
-        return f"{address} {DIALED_AS} {node_id} and is {hello.node_id}"
+        return f"{address} {DIALED_AS} {node_id} but is {hello.node_id}"
     return receiver.admit(hello)
 
 
 def admit_non_member(served: int) -> str | None:
     """Return a reason to reject a non-member call while ``served`` calls are in progress, or None to accept it."""
     if served >= NON_MEMBER_CALLS_MAX:
-        return f"{served} strangers are being served already: try again later, or try another member"
+        return f"{served} non-members are already being served: try again later, or try another member"
     return None
 
 
@@ -130,7 +130,7 @@ class Link(abc.ABC):
         """Queue a frame. Return False if it was dropped."""
         if len(frame) > self._settings.frame_bytes_max:
             raise InternalError(
-                f"a frame of {len(frame)} bytes for {self.node_id} is over frame_bytes_max"
+                f"a frame of {len(frame)} bytes for {self.node_id} exceeds frame_bytes_max"
                 f" ({self._settings.frame_bytes_max}): the sender must split it"
             )
         if self.connected and self._enqueue(frame):

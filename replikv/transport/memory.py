@@ -73,7 +73,7 @@ class MemoryNetwork:
             if not 0.0 <= probability <= 1.0:
                 raise ConfigurationError(f"{name} must be a probability from 0 to 1, not {probability!r}")
         if not 0.0 <= delay_s[0] <= delay_s[1] < math.inf:
-            raise ConfigurationError(f"delay_s must be the shortest and the longest delay in seconds, not {delay_s!r}")
+            raise ConfigurationError(f"delay_s must be the minimum and maximum delay in seconds, not {delay_s!r}")
         self.loss, self.delay_s, self.duplication, self.reordering = loss, delay_s, duplication, reordering
 
     def partition(self, *groups: Iterable[str]) -> None:
@@ -138,8 +138,8 @@ class MemoryNetwork:
         """Raise WrongThreadError if called from a different event loop, since waking its tasks would crash both."""
         if self._listening and self._loop is not trio.lowlevel.current_trio_token():
             raise WrongThreadError(
-                "a MemoryNetwork connects peers of one event loop: run them in the same trio.run, or use TcpTransport"
-                " between threads"
+                "a MemoryNetwork only connects peers in one event loop: run them in the same trio.run, or use"
+                " TcpTransport between threads"
             )
 
     def _unlisten(self, address: str) -> None:
@@ -318,13 +318,14 @@ class MemoryTransport(LinkedTransport):
         address = self._addresses.get(node_id)
         if self._nursery is None or address is None:
             raise OSError(
-                errno.EHOSTUNREACH, f"no channel to {node_id}: its address is unknown, or this transport does not run"
+                errno.EHOSTUNREACH,
+                f"cannot open a channel to {node_id}: its address is unknown, or this transport is not running",
             )
         await self.network._round_trip()
         try:
             target = self.network._connect(self, node_id, address)
         except PeerConnectionError as exc:
-            raise OSError(errno.ECONNREFUSED, f"no channel to {node_id}: {exc}") from exc
+            raise OSError(errno.ECONNREFUSED, f"cannot open a channel to {node_id}: {exc}") from exc
         near_end, far_end = _Pipe(self.network, (self.node_id, target.node_id), self, target, self._settings).ends
         target._serve_channel(self.node_id, far_end)
         return near_end
@@ -343,13 +344,13 @@ class MemoryTransport(LinkedTransport):
                 if reason is not None:
                     raise RefusedError(reason)
             except PeerConnectionError as exc:
-                raise OSError(errno.ECONNREFUSED, f"no call to {address!r}: {exc}") from exc
+                raise OSError(errno.ECONNREFUSED, f"cannot connect to {address!r}: {exc}") from exc
             near_end, far_end = _Pipe(self.network, (hello.node_id, target.node_id), None, target, settings).ends
             near_end.hello = target.receiver.hello()
             target._serve_non_member(hello, far_end)
             return near_end
         raise OSError(
-            errno.ETIMEDOUT, f"no call to {address!r}: it did not answer within {settings.connect_timeout_s} s"
+            errno.ETIMEDOUT, f"cannot connect to {address!r}: it did not answer within {settings.connect_timeout_s} s"
         )
 
     # -- links ---------------------------------------------------------------------------------------------------------
@@ -457,7 +458,7 @@ class _MemoryLink(Link):
             await session.ended.wait()
         finally:
             target._incoming.discard(session)
-        raise PeerConnectionError("the other side has closed the connection")
+        raise PeerConnectionError("the remote peer closed the connection")
 
 
 # -- channels ----------------------------------------------------------------------------------------------------------
@@ -538,7 +539,7 @@ class _MemoryChannel(Channel):
             await self._outgoing.send(frame)
         except (trio.BrokenResourceError, trio.ClosedResourceError) as exc:
             self._check()
-            raise trio.BrokenResourceError("the other side has closed the channel") from exc
+            raise trio.BrokenResourceError("the remote peer closed the channel") from exc
 
     async def receive(self) -> bytes:
         """Return the next frame."""
@@ -566,6 +567,6 @@ class _MemoryChannel(Channel):
 
     def _check(self) -> None:
         if self._closed:
-            raise trio.ClosedResourceError("this channel was closed by this side")
+            raise trio.ClosedResourceError("this channel was closed locally")
         if self._pipe.broken:
-            raise trio.BrokenResourceError("the connection of the channel was lost")
+            raise trio.BrokenResourceError("the channel's connection was lost")

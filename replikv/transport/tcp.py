@@ -183,7 +183,7 @@ class TcpTransport(LinkedTransport):
                 stopping = exc.errno == errno.EADDRINUSE and trio.current_time() < taken_until
                 if not (stopping or may_succeed_later(address, exc)):
                     raise
-                self._listen_problems = [f"{self._node_id} {exc.strerror}; this peer tries again"]
+                self._listen_problems = [f"{self._node_id} {exc.strerror}; this peer will keep retrying"]
                 self._log.warning("waiting for the own address", reason=exc.strerror)
             await trio.sleep(backoff.next_delay_s())
         if self._listen_problems:
@@ -192,9 +192,9 @@ class TcpTransport(LinkedTransport):
         hosts = [str(listener.socket.getsockname()[0]) for listener in listeners]
         if self._secret is None and self._tls is None and is_exposed(hosts):
             reason = (
-                f"{self._node_id} listens at {address} with neither a secret nor TLS: any process that reaches it can"
-                " read and change all data, and join; give all peers secret=, or the environment variable"
-                " REPLIKV_SECRET"
+                f"{self._node_id} listens at {address} with neither a secret nor TLS: any process that can reach it"
+                " can read and change all data, and join the cluster; set secret= or the REPLIKV_SECRET environment"
+                " variable on all peers"
             )
             self._listen_problems = [reason]
             self._log.warning("anybody can join", reason=reason)
@@ -241,17 +241,18 @@ class TcpTransport(LinkedTransport):
         address = self._addresses.get(node_id)
         if self._nursery is None or address is None:
             raise OSError(
-                errno.EHOSTUNREACH, f"no channel to {node_id}: its address is unknown, or this transport does not run"
+                errno.EHOSTUNREACH,
+                f"cannot open a channel to {node_id}: its address is unknown, or this transport is not running",
             )
         try:
             connection = await self._dial_peer(node_id, address, CHANNEL)
         except UnauthenticatedError as exc:
-            raise AuthenticationError(f"no channel to {node_id}: {exc}") from exc
+            raise AuthenticationError(f"cannot open a channel to {node_id}: {exc}") from exc
         except PeerConnectionError as exc:
-            raise OSError(errno.ECONNREFUSED, f"no channel to {node_id}: {exc}") from exc
+            raise OSError(errno.ECONNREFUSED, f"cannot open a channel to {node_id}: {exc}") from exc
         if self._nursery is None:
             await connection.aclose()
-            raise OSError(errno.EHOSTUNREACH, f"no channel to {node_id}: the transport has stopped")
+            raise OSError(errno.EHOSTUNREACH, f"cannot open a channel to {node_id}: the transport has stopped")
         self._channels_out.add(connection)
         return StreamChannel(connection, self._settings.frame_bytes_max)
 
@@ -265,9 +266,9 @@ class TcpTransport(LinkedTransport):
         try:
             connection = await self._dial(address, lambda: hello, CALL, theirs.append, settings.connect_timeout_s)
         except UnauthenticatedError as exc:
-            raise AuthenticationError(f"no call to {address}: {exc}") from exc
+            raise AuthenticationError(f"cannot connect to {address}: {exc}") from exc
         except PeerConnectionError as exc:
-            raise OSError(errno.ECONNREFUSED, f"no call to {address}: {exc}") from exc
+            raise OSError(errno.ECONNREFUSED, f"cannot connect to {address}: {exc}") from exc
         channel = StreamChannel(connection, settings.frame_bytes_max)
         channel.hello = theirs[0]
         return channel
@@ -396,7 +397,7 @@ class TcpTransport(LinkedTransport):
                     raise
             finally:
                 self._handshakes.pop(scope, None)
-        raise ConnectionLostError("its handshake took too long")
+        raise ConnectionLostError("the handshake timed out")
 
     def _admit(self, connection: Connection, hello: Hello, purpose: str) -> str | None:
         reason = connection.certificate_mismatch(hello) or self._decide(hello, purpose)
@@ -414,9 +415,9 @@ class TcpTransport(LinkedTransport):
         if purpose == CALL:
             return admit_non_member(non_members)
         if len(inbound) - non_members >= CONNECTIONS_MAX:
-            return f"{CONNECTIONS_MAX} connections are open already"
+            return f"{CONNECTIONS_MAX} connections are already open"
         if purpose == CHANNEL and inbound.count(_Inbound(hello.node_id, CHANNEL)) >= CHANNELS_PER_PEER_MAX:
-            return f"{hello.node_id} has {CHANNELS_PER_PEER_MAX} channels open already"
+            return f"{hello.node_id} already has {CHANNELS_PER_PEER_MAX} channels open"
         reason = self._receiver.admit(hello)
         if reason is None:
             self._admitted(hello.node_id)
@@ -537,8 +538,8 @@ class _TcpLink(Link):
     @staticmethod
     async def _watch(connection: Connection) -> None:
         if await connection.receive():
-            raise ConnectionLostError("the other side has sent data, but only we may send on this connection")
-        raise ConnectionLostError("the other side has closed the connection")
+            raise ConnectionLostError("the remote peer sent data on a send-only connection")
+        raise ConnectionLostError("the remote peer closed the connection")
 
 
 # -- sockets -----------------------------------------------------------------------------------------------------------

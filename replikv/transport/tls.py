@@ -45,13 +45,15 @@ class TlsContexts:
         ):
             if context.protocol not in (protocol, BOTH):
                 raise ConfigurationError(
-                    f"tls has a context of {context.protocol.name} for the {side} side. A peer accepts and dials, so it"
-                    " needs two: tls=(accepting, dialing), of PROTOCOL_TLS_SERVER and PROTOCOL_TLS_CLIENT"
+                    f"tls has a {context.protocol.name} context for the {side} side. A peer both accepts and dials, so"
+                    " it needs two contexts: tls=(accepting, dialing), using PROTOCOL_TLS_SERVER and"
+                    " PROTOCOL_TLS_CLIENT"
                 )
             if context.verify_mode is not ssl.CERT_REQUIRED:
                 raise ConfigurationError(
-                    f"the {side} context of tls has verify_mode {context.verify_mode.name}, so it accepts peers without"
-                    " a certificate: set verify_mode = ssl.CERT_REQUIRED, and load the authority of your cluster"
+                    f"the {side} context of tls has verify_mode {context.verify_mode.name}, so it accepts peers"
+                    " without a certificate: set verify_mode = ssl.CERT_REQUIRED, and load your cluster's CA"
+                    " certificate"
                 )
 
     def accept(self) -> TlsSession:
@@ -63,7 +65,7 @@ class TlsContexts:
         try:
             return TlsSession(self._dialing, host, names=self._names)
         except (ValueError, ssl.SSLError) as exc:
-            raise UnauthenticatedError(f"no {CERTIFICATE} can be for the name {host!r}: {exc}") from exc
+            raise UnauthenticatedError(f"no {CERTIFICATE} can match the name {host!r}: {exc}") from exc
 
     def own_validity(self, host: str) -> Validity | None:
         """Return the validity period of our certificate. If the contexts differ, use the one that expires first.
@@ -161,17 +163,15 @@ class TlsSession:
         names = [value for kind, value in alternatives if kind == "DNS"]
         if hello.node_id in names:
             return None
-        return (
-            f"{hello.node_id!r} has sent a {CERTIFICATE} for {', '.join(names) or 'no name'}, not for {hello.node_id!r}"
-        )
+        return f"{hello.node_id!r} sent a {CERTIFICATE} for {', '.join(names) or 'no name'}, not for {hello.node_id!r}"
 
 
 def _tls_error(exc: ssl.SSLError) -> UnauthenticatedError:
     reason = exc.reason or str(exc)
     if isinstance(exc, ssl.SSLCertVerificationError):
-        return UnauthenticatedError(f"the {CERTIFICATE} of the other side is rejected: {exc.verify_message}")
+        return UnauthenticatedError(f"the remote peer's {CERTIFICATE} was rejected: {exc.verify_message}")
     if "ALERT" in reason:
-        return UnauthenticatedError(f"the other side rejects our {CERTIFICATE}, or our {TLS}: {reason}")
+        return UnauthenticatedError(f"the remote peer rejected our {CERTIFICATE} or our {TLS} configuration: {reason}")
     if "PEER_DID_NOT_RETURN_A_CERTIFICATE" in reason:
-        return UnauthenticatedError(f"the other side has sent no {CERTIFICATE}")
-    return UnauthenticatedError(f"the {TLS} handshake with the other side failed: {reason}")
+        return UnauthenticatedError(f"the remote peer sent no {CERTIFICATE}")
+    return UnauthenticatedError(f"the {TLS} handshake with the remote peer failed: {reason}")

@@ -61,7 +61,7 @@ def frame_length(header: bytes | bytearray | memoryview, limit: int, offset: int
     """Return the frame length in a header. Raises ProtocolError if it exceeds the limit."""
     length: int = HEADER.unpack_from(header, offset)[0]
     if length > limit:
-        raise ProtocolError(f"the header of a frame has the length {length}, but the limit is {limit}")
+        raise ProtocolError(f"a frame header declares a length of {length}, but the limit is {limit}")
     return length
 
 

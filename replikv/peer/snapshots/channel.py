@@ -133,7 +133,7 @@ async def send_frame(channel: Channel, frame: bytes) -> None:
     with trio.move_on_after(IDLE_TIMEOUT_S) as scope:
         await channel.send(frame)
     if scope.cancelled_caught:
-        raise TransferTimeoutError(f"the other side has accepted nothing for {IDLE_TIMEOUT_S} s")
+        raise TransferTimeoutError(f"the remote peer has accepted nothing for {IDLE_TIMEOUT_S} s")
 
 
 async def receive_frame(channel: Channel, limit_s: float) -> bytes:
@@ -146,7 +146,7 @@ async def receive_frame(channel: Channel, limit_s: float) -> bytes:
         with trio.move_on_after(limit_s) as scope:
             frame = await channel.receive()
         if scope.cancelled_caught:
-            raise TransferTimeoutError(f"the other side has sent nothing for {limit_s} s")
+            raise TransferTimeoutError(f"the remote peer has sent nothing for {limit_s} s")
     return frame
 
 

@@ -180,13 +180,14 @@ class ContinuousBackup:
             return owner.epoch + 1
         if is_leader and self._owned_since is not None and self._owned_since < first_epoch(generations, owner.origin):
             reason = (
-                f"cluster {owner.origin} was started from it while this one was running: give each its own location"
+                f"cluster {owner.origin} was restored from this location while this cluster was running: give each"
+                " cluster its own location"
             )
             self._log.warning("another cluster uses the backup location", reason=reason)
             return owner.epoch + 1
         raise StorageError(
-            f"{self.location.name} belongs to another cluster (origin {owner.origin[:8]}), so this one writes nothing"
-            " there: give each cluster its own location, or move the other's files away"
+            f"{self.location.name} belongs to another cluster (origin {owner.origin[:8]}), so this cluster will not"
+            " write to it: give each cluster its own location, or move the other cluster's files away"
         )
 
     # -- reading -------------------------------------------------------------------------------------------------------
@@ -241,7 +242,7 @@ class ContinuousBackup:
         own = self._runtime().replica
         if not own.supported_versions.covers(state.cluster_settings.versions):
             raise own.upgrade_required(
-                f"the backup {reader.path} is of a cluster that uses", state.cluster_settings.versions
+                f"the backup {reader.path} is from a cluster that uses", state.cluster_settings.versions
             )
         return state
 

@@ -245,7 +245,7 @@ class SnapshotReceiver:
                 await self._finish(offer, partial_snapshot)
                 return
             log = log.bind(chunks=partial_snapshot.chunks)
-            log.warning("snapshot interrupted", sender=offer.node_id, reason="another sender has taken the place")
+            log.warning("snapshot interrupted", sender=offer.node_id, reason="superseded by another sender")
         if not partial_snapshot.chunks:
             self._drop()
 
@@ -291,11 +291,13 @@ async def receive_initial_snapshot(channel: Channel, storage: Storage) -> Snapsh
     Raises TransferError if the transfer fails, or StorageError.
     """
     if storage.identity is not None:
-        raise InternalError(f"this storage belongs to {storage.identity.node_id}: it already has a first snapshot")
+        raise InternalError(
+            f"this storage belongs to {storage.identity.node_id}, so it already has an initial snapshot"
+        )
     try:
         header = decode(await receive_frame(channel, RESPONSE_TIMEOUT_S), "the sender", "")
         if not isinstance(header, SnapshotHeader):
-            raise TransferError(f"the other side sent {type(header).__name__} instead of a snapshot")
+            raise TransferError(f"the remote peer sent {type(header).__name__} instead of a snapshot")
         partial_snapshot = PartialSnapshot(storage, header.snapshot, None)
         try:
             await partial_snapshot.receive_from(channel, Transfer(trio.current_time(), waiting=False))
@@ -351,7 +353,7 @@ class PartialSnapshot:
             await trio.lowlevel.checkpoint()
         await call_storage(self._storage, self._write)
         if frame != self._digest.end():
-            raise TransferError("the number or the digest of the chunks is wrong")
+            raise TransferError("the chunk count or digest does not match")
         if self.restorer is not None and not self.restorer.complete:
             raise TransferError("the chunks are not a complete snapshot")
 

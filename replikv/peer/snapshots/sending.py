@@ -183,8 +183,9 @@ class SnapshotSender:
         fragment_bytes = (self._frame_bytes_max if theirs is None else min(theirs, self._frame_bytes_max)) - len(CHUNK)
         if len(chunk) > fragment_bytes and theirs is None:
             raise TransferError(
-                f"a chunk of {len(chunk):,} bytes is larger than a frame, and {node_id} runs an older replikv, which"
-                f" does not accept chunks in pieces: update {node_id}, or raise Settings.frame_bytes_max here"
+                f"a chunk of {len(chunk):,} bytes is larger than a frame, and {node_id} runs an earlier replikv"
+                f" release that does not support fragmented chunks: upgrade {node_id}, or raise"
+                " Settings.frame_bytes_max on this peer"
             )
         due = self._rate_limiter.reserve(len(chunk))
         while due > trio.current_time() + KEEPALIVE_INTERVAL_S:

@@ -109,7 +109,7 @@ class SnapshotTaker:
                 self._retry_at = trio.current_time() + FULL_RETRY_S
                 self._log.bind(index=metadata.index, reason=str(exc)).warning("disk full")
             except StorageError as exc:
-                self.failure = ClusterClosedError(f"the snapshot has failed, which ends this peer: {exc}")
+                self.failure = ClusterClosedError(f"this peer is stopping because the snapshot failed: {exc}")
                 raise
             else:
                 seconds = round(trio.current_time() - started, 3)
